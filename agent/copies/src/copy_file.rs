@@ -71,7 +71,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let origin = CopyFile::origin(HostId::new(1).unwrap());
         origin.write(folder.path()).unwrap();
-        assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), ORIGIN);
+        let with_successors = ORIGIN.replace("]}}", r#"],"successors":0}}"#);
+        assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), with_successors);
+        fs::write(folder.path().join(FILE), ORIGIN).unwrap();
         assert_eq!(CopyFile::read(folder.path(), HostId::new(1).unwrap(), true), origin);
         // The copy of another host still has that host's file.
         let copied = CopyFile::read(folder.path(), HostId::new(2).unwrap(), true);

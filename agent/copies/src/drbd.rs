@@ -432,6 +432,8 @@ impl Store for Drbd {
                 self.has_tried = false;
             }
             CopyOrder::Remake { keeps_old, .. } => self.remake(keeps_old)?,
+            // The keeper does that for every kind of data.
+            CopyOrder::End => {}
             CopyOrder::Rebuild => {
                 // It may not be connected.
                 drop(self.resource.adm(&["disconnect"]));

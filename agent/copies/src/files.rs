@@ -44,3 +44,10 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
     let last = errors.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("no message");
     Err(format!("{program}: {last} ({})", ended.status))
 }
+
+/// The room on the disk of this folder.
+pub(crate) fn free_bytes(folder: &Path) -> Result<u64, String> {
+    let disk =
+        nix::sys::statvfs::statvfs(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    Ok(disk.blocks_available() * disk.fragment_size())
+}

@@ -9,6 +9,7 @@ use palisade_core::action::CopyOrder;
 use palisade_proto::HostId;
 
 use crate::link::{Agent, Event};
+use crate::pause;
 
 /// How often the data is looked at. The clients of a primary may wait until a change is seen.
 const LOOK: Duration = Duration::from_millis(100);
@@ -75,7 +76,15 @@ fn obey(
     done
 }
 
-/// Keeps the copy for as long as this process exists.
+/// Stops the data program for good. A primary goes on, because only the agent may stop a workload.
+fn end(store: &mut dyn Store) -> Result<(), String> {
+    if store.accepts_writes()? {
+        return Err("the configuration no longer has this copy, but its data still accepts writes".to_owned());
+    }
+    store.demote()
+}
+
+/// Keeps the copy until the agent ends it.
 pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<Event>) {
     let mut is_configured = false;
     let mut said = String::new();
@@ -84,6 +93,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
     // Such as a register for which the disk had no room.
     let mut failed: Vec<CopyOrder> = Vec::new();
     let mut next_attempt = Instant::now();
+    let mut is_to_end = false;
     loop {
         let wait = if promotion.is_some() { LOOK_SOON } else { LOOK };
         let done = match events.recv_timeout(wait) {
@@ -93,10 +103,21 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
                 Ok(())
             }
             Ok(Event::Command(CopyCommand::Configure(settings))) => {
-                is_configured = true;
+                (is_configured, is_to_end) = (true, false);
                 told = CopyDetails::default();
                 store.configure(settings, agent)
             }
+            Ok(Event::Command(CopyCommand::Order(CopyOrder::End))) => {
+                is_to_end = true;
+                Ok(())
+            }
+            Err(RecvTimeoutError::Timeout) if is_to_end => match end(&mut *store) {
+                Ok(()) => return,
+                failed @ Err(_) => {
+                    pause(ATTEMPT);
+                    failed
+                }
+            },
             Ok(Event::Command(CopyCommand::Order(order))) => {
                 failed.retain(|old| discriminant(old) != discriminant(&order));
                 obey(&mut *store, order, &mut failed, agent)

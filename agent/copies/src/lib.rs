@@ -15,7 +15,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nix::unistd::{User, initgroups, setgid, setuid};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_core::config::part::OwnCopy;
 use palisade_proto::HostId;
 
@@ -67,6 +68,13 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         Verb::Supervise => loop {
             // The data goes on meanwhile.
             let ended = again("keep")?.status().map_err(|error| error.to_string())?;
+            if ended.success() {
+                drop(std::fs::remove_file(socket));
+                // A program that still copies data ends, too, and so does this process.
+                return killpg(getpgrp(), Signal::SIGTERM)
+                    .map(|()| ExitCode::SUCCESS)
+                    .map_err(|error| error.to_string());
+            }
             eprintln!("the program that keeps the copy has ended and starts again: {ended}");
             pause(RESTART);
         },

@@ -318,6 +318,8 @@ impl Store for Own {
                 self.following = Some(host);
                 self.next_follow = Instant::now();
             }
+            // The keeper does that for every kind of data.
+            CopyOrder::End => {}
             CopyOrder::Rebuild => {
                 self.end_follow();
                 self.ask_to_remake(agent);

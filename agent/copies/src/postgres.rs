@@ -42,6 +42,8 @@ pub(crate) struct Postgres {
     settings: Option<CopySettings>,
     /// The file beside the data as the agent knows it.
     reported: Option<CopyFile>,
+    /// The connection of the last look at the standby. A new one costs PostgreSQL a new process.
+    session: Option<Session>,
     /// The server accepts writes.
     primary: Option<Primary>,
     /// The hosts that the server is to wait for, also after a restart. `None`: the agent has not said it yet.
@@ -71,6 +73,7 @@ impl Postgres {
             server: Server::find(name)?,
             settings: None,
             reported: None,
+            session: None,
             primary: None,
             waits_for: None,
             waits_order: None,
@@ -160,7 +163,7 @@ impl Postgres {
     fn look_at_standby(&mut self, agent: &Agent) -> Result<(), String> {
         let settings = self.settings()?.clone();
         let file = self.report(settings.me, agent);
-        let now = Instant::now();
+        let (now, session) = (Instant::now(), self.session.take());
         if self.server.is_primary() {
             return self.find_primary(settings);
         }
@@ -178,9 +181,23 @@ impl Postgres {
             }
             return Ok(());
         }
-        let mut session = Session::open(&self.server, "palisade")?;
+        let mut session = session.map_or_else(|| Session::open(&self.server, "palisade"), Ok)?;
+        self.ask_standby(&mut session, &settings, &file, agent)?;
+        self.session = Some(session);
+        Ok(())
+    }
+
+    /// Whether the running standby follows the primary.
+    fn ask_standby(
+        &mut self,
+        session: &mut Session,
+        settings: &CopySettings,
+        file: &CopyFile,
+        agent: &Agent,
+    ) -> Result<(), String> {
+        let now = Instant::now();
         self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
-        self.details.problem = self.check_collations(&mut session).err();
+        self.details.problem = self.check_collations(session).err();
         let Some(primary) = self.following else {
             "waits for a primary".clone_into(&mut self.details.does);
             return Ok(());
@@ -205,7 +222,7 @@ impl Postgres {
         self.details.does = format!("waits for {}", self.name(primary));
         let since = *self.silent_since.get_or_insert(now);
         let address = host.address.to_string();
-        if now > since + UNABLE && is_primary_there(&self.server, &settings, &address) {
+        if now > since + UNABLE && is_primary_there(&self.server, settings, &address) {
             self.silent_since = None;
             self.cannot_follow(agent);
         }
@@ -325,6 +342,8 @@ impl Store for Postgres {
                 };
                 self.begin_to_remake(from, old)?;
             }
+            // The keeper does that for every kind of data.
+            CopyOrder::End => {}
             CopyOrder::Rebuild => {
                 self.removes_old = true;
                 "stops, so that the copy can be made anew".clone_into(&mut self.details.does);
@@ -336,7 +355,7 @@ impl Store for Postgres {
     }
 
     fn promote(&mut self, agent: &Agent) -> Result<(), String> {
-        self.primary = None;
+        (self.primary, self.session) = (None, None);
         self.removes_old = false;
         let settings = self.settings()?.clone();
         let waits_for =

@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
 use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, workload};
-use palisade_tests::measure::{bench, clients, databases, demo, hangs, pacemaker, quiet, scsi};
+use palisade_tests::measure::{bench, clients, databases, demo, hangs, pacemaker, quiet, scsi, throughput};
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::{guests, machines};
 
@@ -56,7 +56,10 @@ enum Command {
         /// Repeats the faults of a run.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Measures so many deaths of the primary's host instead.
+        /// Compares the throughput of `pgbench` with replication by hand instead, in so many turns.
+        #[arg(long, conflicts_with_all = ["deaths", "hangs"])]
+        throughput: Option<usize>,
+        /// Measures so many deaths of each host instead.
         #[arg(long)]
         deaths: Option<usize>,
         /// Plays faults that the cluster has to repair alone instead.
@@ -168,6 +171,7 @@ fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Demo => demo::run()?,
         Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
+        Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,
         Command::Databases { rounds, seed, .. } => databases::rounds(rounds, seed)?,
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),

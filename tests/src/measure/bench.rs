@@ -195,7 +195,7 @@ pub fn witness() -> Result<bool> {
 }
 
 /// The middle of sorted values; of two middle ones the later, so that a budget is never met by rounding.
-fn median<T: Copy>(sorted: &[T]) -> Option<T> {
+pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len() / 2).copied()
 }
 

@@ -14,16 +14,22 @@ use crate::scenario::check;
 const WORKLOAD: &str = "db";
 const ADDRESS: &str = "10.77.1.50";
 /// For everything to be well again. Replacing a whole copy on a busy machine takes the longest.
-const WELL: Duration = Duration::from_secs(90);
+pub(super) const WELL: Duration = Duration::from_secs(90);
 
 /// A hanging database is noticed in this time.
 const NOTICED: Duration = Duration::from_secs(15);
 
 /// In the folder of the database's hosts.
-const SET_UP: &str = "set-up";
+pub(super) const SET_UP: &str = "set-up";
 const TABLE: &str = "runuser -u postgres -- psql -q -c 'create role client superuser login' -c 'create table written (number int primary key)'";
 /// PostgreSQL writes changed settings to its log, which more people can read than its configuration.
 const LOGS_NO_PASSWORD: &str = "cut -d : -f 5 /etc/postgresql/15/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
+
+const FILL: &str =
+    "fallocate -l $(df --output=avail -B1 /var/lib/postgresql | tail -1) /var/lib/postgresql/ballast";
+/// The standby has to log in again afterwards.
+const OTHER_PASSWORD: &str = "timeout 5 runuser -u postgres -- psql -c \"alter role palisade password 'other'\" \
+    -c 'select pg_terminate_backend(pid) from pg_stat_replication'";
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +48,12 @@ enum Fault {
     Moves,
     DiskFills,
     DiskHangs,
+    StandbyIsPromoted,
+    PasswordChanges,
+    RebuildOnFullDisk,
 }
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 17] = [
     Fault::PrimaryDies,
     Fault::StandbyDies,
     Fault::BothDie,
@@ -59,6 +68,9 @@ const FAULTS: [Fault; 14] = [
     Fault::Moves,
     Fault::DiskFills,
     Fault::DiskHangs,
+    Fault::StandbyIsPromoted,
+    Fault::PasswordChanges,
+    Fault::RebuildOnFullDisk,
 ];
 
 /// A small generator of random numbers (xorshift), so that a seed repeats a run.
@@ -98,26 +110,35 @@ pub fn rounds(count: usize, seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// Measures `times` deaths of the primary's host, until clients have the next acknowledged write.
+/// Measures `times` deaths of the primary's host, and as many deaths and hangs of the standby's host, until clients have the next acknowledged
+/// write.
 ///
 /// # Errors
 /// The database did not come back.
 pub fn deaths(times: usize) -> Result<()> {
     let (mut lab, writers) = begin()?;
-    let mut took = Vec::new();
-    for _ in 0..times {
-        let (primary, _) = roles(&lab)?;
-        let killed_ms = clock_ms();
-        lab.machine(&primary)?.switch_off()?;
-        lab.wait_until(WELL, "a write after the death", |_| {
-            writers.first_after(killed_ms + 20).map(drop).during("an acknowledged row")
-        })?;
-        took.push(writers.first_after(killed_ms + 20).unwrap_or(killed_ms) - killed_ms);
-        return_all(&mut lab, &writers)?;
-        writers.check()?;
+    println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
+    for (name, fault) in [
+        ("the primary's host dies", Fault::PrimaryDies),
+        ("the standby's host dies", Fault::StandbyDies),
+        ("the standby's host hangs", Fault::StandbyHangs),
+    ] {
+        let mut took = Vec::new();
+        for _ in 0..times {
+            let (primary, other) = roles(&lab)?;
+            let begun = clock_ms();
+            inject(&mut lab, fault, &primary, &other)?;
+            // A write that was under way may still be acknowledged.
+            let struck = clock_ms() + 100;
+            lab.wait_until(WELL, "a write after the fault", |_| {
+                writers.first_after(struck).map(drop).during("an acknowledged row")
+            })?;
+            took.push(writers.longest_gap_ms(begun));
+            return_all(&mut lab, &writers)?;
+            writers.check()?;
+        }
+        bench::row(name, took, None);
     }
-    println!("death of the primary's host -> the next acknowledged write, ms");
-    bench::row("PostgreSQL, 2 hosts and the witness", took, None);
     Ok(())
 }
 
@@ -168,11 +189,11 @@ pub fn hangs() -> Result<()> {
     Ok(())
 }
 
-fn folder() -> PathBuf {
+pub(super) fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("databases")
 }
 
-fn begin() -> Result<(Lab, Writers)> {
+pub(super) fn begin() -> Result<(Lab, Writers)> {
     let mut lab = Lab::build(&Hardware::read(&folder().join("hardware.toml"))?)?;
     let begun = set_up(&mut lab);
     let writers = begun.map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
@@ -231,10 +252,13 @@ fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()>
         Fault::PostmasterIsKilled => {
             lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/15/main/postmaster.pid)")
         }
-        Fault::DiskFills => lab.shell(
-            primary,
-            "fallocate -l $(df --output=avail -B1 /var/lib/postgresql | tail -1) /var/lib/postgresql/ballast",
-        ),
+        Fault::DiskFills => lab.shell(primary, FILL),
+        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster 15 main promote"),
+        Fault::PasswordChanges => lab.shell(primary, OTHER_PASSWORD),
+        Fault::RebuildOnFullDisk => {
+            lab.shell(other, FILL)?;
+            lab.cli(other, &["copy", "rebuild", WORKLOAD, other, "--reason", "a test", "--yes"]).map(drop)
+        }
         Fault::DiskHangs => disk::hang(&lab.machine(primary)?.dir),
         Fault::AgentRestarts => lab.signal(primary, "USR2"),
         Fault::AgentIsKilled => lab.signal(primary, "KILL"),

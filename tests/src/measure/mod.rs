@@ -8,6 +8,7 @@ pub mod hangs;
 pub mod pacemaker;
 pub mod quiet;
 pub mod scsi;
+pub mod throughput;
 
 use std::time::Duration;
 

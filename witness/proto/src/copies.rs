@@ -29,6 +29,32 @@ pub struct CopyRegister {
     pub by: Option<Incarnation>,
     /// The lives with complete copies, in rising order. `by` is one of them.
     pub complete: Vec<Incarnation, MAX_COPIES>,
+    /// The hosts that may take over from this register with a loss that the configuration accepts (`max_loss`).
+    #[serde(default)]
+    pub successors: Successors,
+}
+
+/// A set of hosts: one bit for each id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successors(pub u32);
+
+impl Successors {
+    /// Whether this host is in the set.
+    #[must_use]
+    pub fn contains(self, host: HostId) -> bool {
+        self.0 & 1 << host.index() != 0
+    }
+
+    /// The hosts in rising order.
+    pub fn iter(self) -> impl Iterator<Item = HostId> {
+        (0..).map_while(HostId::new).filter(move |host| self.contains(*host))
+    }
+}
+
+impl FromIterator<HostId> for Successors {
+    fn from_iter<T: IntoIterator<Item = HostId>>(hosts: T) -> Self {
+        Self(hosts.into_iter().fold(0, |bits, host| bits | 1 << host.index()))
+    }
 }
 
 impl CopyRegister {

@@ -4,7 +4,7 @@
 mod common;
 
 use common::{bare, full, name};
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState};
+use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, Successors};
 use palisade_proto::message::{
     Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence, Wishes,
 };
@@ -97,12 +97,15 @@ fn heartbeats() {
             version: 2,
             by: Some(name(0, 0xa1)),
             complete: [name(0, 0xa1), name(1, 0xb1)].into_iter().collect(),
+            successors: Successors::default(),
         },
         state: CopyState::Usable,
         behind: Some(Duration(90_000)),
         in_force: true,
     };
     let copies = Heartbeat { copies: [copy].into_iter().collect(), ..neighbour.clone() };
+    let mut successors = copies.clone();
+    successors.copies[0].register.successors = Successors(0b1000_0011);
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -114,6 +117,7 @@ fn heartbeats() {
         (fenced_ago, include_str!("golden/heartbeat-fenced-ago.hex")),
         (neighbour, include_str!("golden/heartbeat-neighbour.hex")),
         (copies, include_str!("golden/heartbeat-copies.hex")),
+        (successors, include_str!("golden/heartbeat-successors.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

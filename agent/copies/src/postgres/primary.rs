@@ -30,8 +30,8 @@ pub(super) struct Primary {
     server: Server,
     settings: CopySettings,
     session: Session,
-    /// Whether the role exists by which the other copies log in.
-    allows_copies: bool,
+    /// The role by which the other copies log in, as this program has left it.
+    role: Option<String>,
     /// The hosts that PostgreSQL is to wait for.
     waits_for: Vec<HostId>,
     /// Whether PostgreSQL has proved that it waits for them.
@@ -78,7 +78,7 @@ impl Primary {
             server,
             settings,
             session,
-            allows_copies: false,
+            role: None,
             waits_for,
             test: None,
             catching_up: None,
@@ -102,7 +102,7 @@ impl Primary {
     /// Another configuration.
     pub(super) fn configure_anew(&mut self, settings: CopySettings) -> Result<(), String> {
         self.settings = settings;
-        self.allows_copies = false;
+        self.role = None;
         let waits_for = match &self.test {
             Some(test) => WaitsFor::Test(test.hosts.clone()),
             None => WaitsFor::Hosts(self.waits_for.clone()),
@@ -167,9 +167,8 @@ impl Primary {
 
     /// Looks at the standbys. An error means that the server does not answer.
     pub(super) fn look(&mut self, agent: &Agent) -> Result<(), String> {
-        if !self.allows_copies {
-            self.session.allow_copies(&self.settings)?;
-            self.allows_copies = true;
+        if self.role.is_none() {
+            self.role = Some(self.session.allow_copies(&self.settings)?);
         }
         let (now, position) = (Instant::now(), self.session.position()?);
         let standbys = self.session.standbys()?;
@@ -182,6 +181,9 @@ impl Primary {
         }
         if now > self.reported + AGAIN {
             self.reported = now;
+            // An administrator may have changed its password, or dropped it.
+            let role = self.session.role()?;
+            self.role.take_if(|left| *left != role);
             self.standbys.values_mut().for_each(|seen| seen.reported = None);
         }
         let others = self.settings.hosts.keys().copied().filter(|host| *host != self.settings.me);

@@ -4,17 +4,16 @@
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use nix::sys::statvfs::statvfs;
-
 use super::server::Server;
 use super::session::Session;
+use crate::files::free_bytes;
 
 /// The pause between two writes.
 const EVERY: Duration = Duration::from_secs(1);
 /// A server that nobody could write to for so long hangs.
 const HANGS: Duration = Duration::from_secs(10);
 /// PostgreSQL stops at the next 16 MiB of its log that it cannot write.
-const ROOM: u64 = 32 << 20;
+pub(super) const ROOM: u64 = 32 << 20;
 
 pub(super) struct Probe {
     server: Server,
@@ -65,8 +64,7 @@ fn write(server: &Server) -> Result<(), String> {
 
 /// An error if the disk of the data is full.
 pub(super) fn has_room(server: &Server) -> Result<(), String> {
-    let disk = statvfs(&server.data).map_err(|error| format!("{}: {error}", server.data.display()))?;
-    if disk.blocks_available() * disk.fragment_size() < ROOM {
+    if free_bytes(&server.data)? < ROOM {
         return Err(format!("the disk of {} is full", server.data.display()));
     }
     Ok(())

@@ -9,9 +9,11 @@ use palisade_client::copies::CopySettings;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyRegister, CopyState};
 
+use super::probe::ROOM;
 use super::server::{Server, standby_name};
+use super::session::size_there;
 use crate::copy_file::CopyFile;
-use crate::files::{at, output, sync_folder};
+use crate::files::{at, free_bytes, output, sync_folder};
 
 /// How a copy is made anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +51,8 @@ pub(super) fn remake(
     server.stop()?;
     let host = settings.hosts.get(&primary).ok_or("the configuration no longer has the primary")?;
     server.write_password(settings)?;
-    let login = server.login(&host.address.to_string(), &standby_name(settings.me));
+    let address = host.address.to_string();
+    let login = server.login(&address, &standby_name(settings.me));
     let rewound = match old {
         Old::Rewind if has_data => rewind(server, &login),
         Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
@@ -60,7 +63,7 @@ pub(super) fn remake(
             if !why.is_empty() {
                 eprintln!("PostgreSQL copies all data from the primary, because {why}");
             }
-            copy_all(server, &login, old)?
+            copy_all(server, &login, old, size_there(server, settings, &address)?)?
         }
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;
@@ -139,12 +142,27 @@ fn segment(position: &str, timeline: &str) -> Option<String> {
     Some(format!("{:08X}{high:08X}{:08X}", timeline.parse::<u64>().ok()?, low >> 24))
 }
 
-/// Copies everything into a new folder, which then takes the place of the old one.
-fn copy_all(server: &Server, login: &str, old: Old) -> Result<Done, String> {
+/// Copies everything into a new folder, which then takes the place of the old one. The primary has so many `bytes`.
+fn copy_all(server: &Server, login: &str, old: Old, bytes: u64) -> Result<Done, String> {
     let new = server.data.with_extension("palisade-new");
     remove(&new)?;
     if old == Old::Remove {
         remove(&server.data)?;
+    }
+    // A copy that fills the disk again and again would harm everything else on it.
+    let folder = server.data.parent().unwrap_or(&server.data);
+    let (free, needed) = (free_bytes(folder)?, bytes + ROOM);
+    if free < needed {
+        let way_out = match old {
+            Old::Rewind => "Free some space, or remove the old copy with `palisade copy rebuild`",
+            Old::Keep | Old::Remove => "Free some space",
+        };
+        return Err(format!(
+            "{} has {} MiB free, and a new copy needs {} MiB. {way_out}",
+            folder.display(),
+            free >> 20,
+            needed.div_ceil(1 << 20)
+        ));
     }
     let mut copy = server.program("pg_basebackup");
     copy.arg("--pgdata").arg(&new).arg("--dbname").arg(login);

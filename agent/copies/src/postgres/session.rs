@@ -1,16 +1,21 @@
 //! The SQL that the program sends to the server on this host.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use palisade_client::copies::CopySettings;
 use palisade_proto::HostId;
-use postgres::{Client, Config, NoTls, SimpleQueryMessage};
+use postgres::{Client, Config, NoTls, SimpleQueryMessage, Statement};
 use postgres_protocol::password::scram_sha_256;
 
 use super::server::{ROLE, Server, standby_name};
 
 /// A connection as the superuser `postgres`. Its own writes wait for no other copy.
-pub(crate) struct Session(Client);
+pub(crate) struct Session {
+    client: Client,
+    /// The queries that come ten times a second. PostgreSQL needs longer to plan them than to answer them.
+    prepared: BTreeMap<&'static str, Statement>,
+}
 
 /// A position in the write-ahead log, in bytes.
 pub(crate) type Position = u64;
@@ -31,11 +36,26 @@ impl Session {
         config.host("/var/run/postgresql").port(server.port).user("postgres").dbname("postgres");
         config.application_name(application).connect_timeout(Duration::from_secs(3));
         config.options("-c synchronous_commit=local -c statement_timeout=5s");
-        config.connect(NoTls).map(Self).map_err(|error| in_words(&error))
+        let client = config.connect(NoTls).map_err(|error| in_words(&error))?;
+        Ok(Self { client, prepared: BTreeMap::new() })
+    }
+
+    /// The rows of a query that comes again and again. All its columns are texts.
+    fn polled(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
+        let mut ask = || -> Result<_, postgres::Error> {
+            let statement = match self.prepared.get(query) {
+                Some(statement) => statement.clone(),
+                None => self.client.prepare(query)?,
+            };
+            let rows = self.client.query(&statement, &[])?;
+            self.prepared.insert(query, statement);
+            rows.iter().map(|row| (0..row.len()).map(|at| row.try_get(at)).collect()).collect()
+        };
+        ask().map_err(|error| in_words(&error))
     }
 
     fn rows(&mut self, query: &str) -> Result<Vec<Vec<String>>, String> {
-        let messages = self.0.simple_query(query).map_err(|error| in_words(&error))?;
+        let messages = self.client.simple_query(query).map_err(|error| in_words(&error))?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => {
                 Some((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect())
@@ -46,8 +66,7 @@ impl Session {
     }
 
     fn value(&mut self, query: &str) -> Result<String, String> {
-        let first = self.rows(query)?.into_iter().next().and_then(|row| row.into_iter().next());
-        first.ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+        first_value(self.rows(query)?)
     }
 
     /// Whether the server is a standby.
@@ -67,16 +86,20 @@ impl Session {
 
     /// The end of the last write.
     pub(crate) fn position(&mut self) -> Result<Position, String> {
-        read_position(&self.value("select pg_current_wal_flush_lsn()")?)
+        read_position(&first_value(self.polled("select pg_current_wal_flush_lsn()::text")?)?)
     }
 
-    /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key.
-    pub(crate) fn allow_copies(&mut self, settings: &CopySettings) -> Result<(), String> {
-        let exists = !self.rows(&format!("select 1 from pg_roles where rolname = '{ROLE}'"))?.is_empty();
-        let verb = if exists { "alter" } else { "create" };
+    /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key. Returns the
+    /// role as [`Session::role`] describes it then.
+    pub(crate) fn allow_copies(&mut self, settings: &CopySettings) -> Result<String, String> {
+        let verb = if self.role()?.is_empty() { "create" } else { "alter" };
         // PostgreSQL may log this statement, so it gets only what it stores of a password.
         let password = scram_sha_256(settings.password.as_bytes());
-        self.rows(&format!("{verb} role {ROLE} login replication password '{password}'"))?;
+        self.rows(&format!(
+            "{verb} role {ROLE} login replication password '{password}' valid until 'infinity'"
+        ))?;
+        // For the size of the databases.
+        self.rows(&format!("grant pg_read_all_stats to {ROLE}"))?;
         // What `pg_rewind` reads (PostgreSQL's manual, "pg_rewind").
         for function in [
             "pg_ls_dir(text, boolean, boolean)",
@@ -86,13 +109,19 @@ impl Session {
         ] {
             self.rows(&format!("grant execute on function pg_catalog.{function} to {ROLE}"))?;
         }
-        Ok(())
+        self.role()
+    }
+
+    /// A text that changes with the password and the rights of the role by which the copies log in. Empty if there is no such role.
+    pub(crate) fn role(&mut self) -> Result<String, String> {
+        let query = format!("select role::text from pg_authid role where rolname = '{ROLE}'");
+        Ok(self.rows(&query)?.concat().concat())
     }
 
     /// The standbys that are connected.
     pub(crate) fn standbys(&mut self) -> Result<Vec<Standby>, String> {
-        let rows = self.rows(
-            "select application_name, state, coalesce(flush_lsn, '0/0') from pg_stat_replication \
+        let rows = self.polled(
+            "select application_name, coalesce(state, ''), coalesce(flush_lsn, '0/0')::text from pg_stat_replication \
              where application_name like 'palisade\\_%'",
         )?;
         let read = |row: &[String]| {
@@ -119,10 +148,10 @@ impl Session {
 
     /// For how many milliseconds the oldest commit has been waiting for a standby.
     pub(crate) fn longest_wait_ms(&mut self) -> Result<u64, String> {
-        let waits = self.value(
-            "select coalesce(max(extract(epoch from clock_timestamp() - state_change) * 1000), 0)::bigint \
+        let waits = first_value(self.polled(
+            "select coalesce(max(extract(epoch from clock_timestamp() - state_change) * 1000), 0)::bigint::text \
              from pg_stat_activity where wait_event = 'SyncRep'",
-        )?;
+        )?)?;
         waits.parse().map_err(|_| format!("PostgreSQL has returned {waits:?} instead of a number"))
     }
 
@@ -162,16 +191,29 @@ impl Session {
     }
 }
 
+fn first_value(rows: Vec<Vec<String>>) -> Result<String, String> {
+    rows.into_iter().flatten().next().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+}
+
 /// Whether the server on another host accepts writes.
 pub(crate) fn is_primary_there(server: &Server, settings: &CopySettings, address: &str) -> bool {
+    ask_there(server, settings, address, "select pg_is_in_recovery()::text")
+        .is_ok_and(|is_standby| is_standby == "false")
+}
+
+/// The bytes of all databases of the server on another host.
+pub(crate) fn size_there(server: &Server, settings: &CopySettings, address: &str) -> Result<u64, String> {
+    let size =
+        ask_there(server, settings, address, "select sum(pg_database_size(oid))::text from pg_database")?;
+    size.parse().map_err(|_| format!("PostgreSQL has returned {size:?} instead of a number"))
+}
+
+fn ask_there(server: &Server, settings: &CopySettings, address: &str, query: &str) -> Result<String, String> {
     let mut config = Config::new();
     config.host(address).port(server.port).user(ROLE).password(&settings.password).dbname("postgres");
     config.application_name("palisade").connect_timeout(Duration::from_secs(3));
-    let answer = config.connect(NoTls).and_then(|mut client| {
-        let row = client.query_one("select pg_is_in_recovery()", &[])?;
-        row.try_get::<_, bool>(0)
-    });
-    answer.is_ok_and(|is_standby| !is_standby)
+    let answer = config.connect(NoTls).and_then(|mut client| client.query_one(query, &[])?.try_get(0));
+    answer.map_err(|error| in_words(&error))
 }
 
 /// PostgreSQL writes a position as two hexadecimal numbers of 32 bits: `16/B374D848`.

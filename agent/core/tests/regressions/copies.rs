@@ -6,7 +6,7 @@ use palisade_core::action::{
     Action, CopyOrder, CopyReport, Request, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState};
+use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, Successors};
 use palisade_proto::message::{Grant, Presence};
 use palisade_proto::wire::{HEARTBEAT_VERSION, MACS_VERSION, encode_heartbeat};
 use palisade_proto::{Founding, HostId, Incarnation, Time, WorkloadId};
@@ -220,6 +220,7 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
     let (own, both) = (register(3, 0, old, &[old]), register(3, 0, old, &[old, life(1, 9)]));
     let newer = register(4, 0, life(1, 9), &[life(1, 9)]);
     let disk = |register: &CopyRegister, state| Some(CopyNotice { state, ..notice(register, false) });
+    let with_successor = CopyRegister { successors: Successors(0b11), ..own.clone() };
     for (why, extra, stored, other, may_start) in [
         ("only this copy counted", "", &own, None, true),
         ("b may have gone on", "", &both, None, false),
@@ -232,6 +233,7 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
         ),
         ("b has gone on", "", &own, disk(&newer, CopyState::Usable), false),
         ("b may have taken over with a loss", "max_loss = \"1min\"\n", &own, None, false),
+        ("the same, and `max_loss` was removed since", "", &with_successor, None, false),
     ] {
         let mut bench = bench(extra, true);
         found(&mut bench, stored);
@@ -247,10 +249,12 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
 /// The copy is brought up to date now and then, and the primary does not wait for it.
 #[test]
 pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only() {
-    for (behind, may_start) in [(10_000, true), (70_000, false)] {
+    for (behind, successors, may_start) in
+        [(10_000, 0b11, true), (70_000, 0b11, false), (10_000, 0b10, false)]
+    {
         let mut bench = bench("max_loss = \"1min\"\n", true);
         let b = life(1, 1);
-        let alone = register(3, 1, b, &[b]);
+        let alone = CopyRegister { successors: Successors(successors), ..register(3, 1, b, &[b]) };
         found(&mut bench, &register(2, 0, b, &[b]));
         live(&mut bench, 500, &alone, true);
         report(&mut bench, CopyReport::Behind { ms: behind });

@@ -27,7 +27,7 @@ fn c() -> Incarnation {
 
 fn register(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> CopyRegister {
     let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
-    CopyRegister { losses, term: 2, version, by: Some(by), complete }
+    CopyRegister { losses, term: 2, version, by: Some(by), complete, ..CopyRegister::default() }
 }
 
 /// Host a with a copy, in a cluster with b, which has the other copy, and c.

@@ -22,7 +22,9 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyCountsUnwaited | Mutant::CopyRemovalStoredFirst | Mutant::CopyToldFirst => {
                 copies::safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_by_step
             }
-            Mutant::CopyEmptyCounts => copies::safe_13_after_a_power_failure_only_the_newest_register_counts,
+            Mutant::CopyEmptyCounts | Mutant::CopySuccessorForgotten => {
+                copies::safe_13_after_a_power_failure_only_the_newest_register_counts
+            }
             Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {
                 copies::safe_13_a_restarted_agent_knows_that_its_copy_was_left_out
             }

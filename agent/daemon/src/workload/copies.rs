@@ -66,7 +66,8 @@ impl Copied {
         let limits = of.limits();
         let keeper = Command::new(of.host.clone(), of.tag.clone(), of.name, argv, limits, LSB, Vec::new());
         let keeper = Arc::new(keeper);
-        let link = of.host.copies.link(&socket, &keeper);
+        let link = of.host.copies.link(&socket);
+        link.is_kept_by(&keeper);
         Self { keeper, link, limits, start_conf }
     }
 }
@@ -122,6 +123,19 @@ fn socket(run_dir: &Path, kind: &str, name: &str) -> PathBuf {
     run_dir.join(format!("copy-{kind}-{name}.sock"))
 }
 
+/// The same for the part of this workload whose data is copied, if it has one.
+fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
+    let part = workload.parts.iter().find(|part| part.kind.copies_data())?;
+    Some(socket(run_dir, part.kind.name(), &part.kind.which()))
+}
+
+/// The sockets of all programs that keep a copy on this host.
+fn sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let is_one = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
+    let entries = std::fs::read_dir(run_dir).into_iter().flatten().flatten();
+    entries.filter(move |entry| entry.file_name().to_str().is_some_and(is_one)).map(|entry| entry.path())
+}
+
 /// The links to all programs that keep copies, by their sockets.
 #[derive(Default)]
 pub(super) struct Copies {
@@ -131,16 +145,15 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    fn link(&self, socket: &Path, keeper: &Arc<Command>) -> Arc<Link> {
+    fn link(&self, socket: &Path) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let link = links
             .entry(socket.to_owned())
             .or_insert_with(|| Arc::new(Link::new(socket.to_owned(), self.ended.clone())));
-        link.is_kept_by(keeper);
         link.clone()
     }
 
-    /// Begins to keep the copies of this configuration that belong on this host.
+    /// Begins to keep the copies of this configuration that belong on this host, and ends those of parts that it no longer has.
     pub(super) fn configure(
         &self,
         cluster: &Cluster,
@@ -148,8 +161,17 @@ impl Copies {
         run_dir: &Path,
         reports: &mpsc::Sender<Report>,
     ) {
-        for workload in cluster.workloads.iter().filter(|one| one.copies_data() && one.hosts.contains(&me)) {
-            let Some(link) = self.of(workload, run_dir) else { continue };
+        let configured: Vec<PathBuf> =
+            cluster.workloads.iter().filter_map(|one| socket_of(one, run_dir)).collect();
+        // An earlier process of the agent may have started the program.
+        for socket in sockets(run_dir).filter(|socket| !configured.contains(socket)) {
+            self.link(&socket).end();
+        }
+        for workload in &cluster.workloads {
+            // On a host that was removed from `hosts`, the engine says when the copy ends.
+            let is_kept = |socket: &PathBuf| workload.hosts.contains(&me) || socket.exists();
+            let Some(socket) = socket_of(workload, run_dir).filter(is_kept) else { continue };
+            let link = self.link(&socket);
             match settings(cluster, workload, me) {
                 Ok(settings) => link.begin(workload.id, settings, reports.clone()),
                 Err(why) => tracing::error!("the data of {} is not copied: {why}", workload.name),
@@ -159,15 +181,8 @@ impl Copies {
 
     /// Passes an order of the engine on.
     pub(super) fn order(&self, workload: &Workload, run_dir: &Path, order: CopyOrder) {
-        if let Some(link) = self.of(workload, run_dir) {
-            link.order(order);
-        }
-    }
-
-    fn of(&self, workload: &Workload, run_dir: &Path) -> Option<Arc<Link>> {
-        let part = workload.parts.iter().find(|part| part.kind.copies_data())?;
-        let socket = socket(run_dir, part.kind.name(), &part.kind.which());
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).get(&socket).cloned()
+        let Some(link) = socket_of(workload, run_dir).map(|socket| self.link(&socket)) else { return };
+        if order == CopyOrder::End { link.end() } else { link.order(order) }
     }
 }
 

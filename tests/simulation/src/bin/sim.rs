@@ -31,6 +31,9 @@ struct Arguments {
     /// This plot instead of the seed's own.
     #[arg(long, value_parser = plot, conflicts_with = "recovery")]
     plot: Option<Plot>,
+    /// With `--seeds`: leave out the seeds whose cluster has more hosts.
+    #[arg(long, requires = "seeds")]
+    most_hosts: Option<usize>,
     /// Print how long recovery takes, over so many seeds for each kind of cluster.
     #[arg(long)]
     recovery: Option<u64>,
@@ -51,12 +54,12 @@ fn plot(name: &str) -> Result<Plot, String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let plot = arguments.plot;
+    let (plot, most_hosts) = (arguments.plot, arguments.most_hosts.unwrap_or(usize::MAX));
     let well = match (arguments.seed, arguments.seeds, arguments.recovery) {
         (Some(seed), _, _) => one(History { seed, plot }, arguments.only, arguments.trace),
         (None, _, Some(count)) => recovery(count),
-        (None, Some((from, to)), None) => many(from, to, plot),
-        (None, None, None) => many(0, 1000, plot),
+        (None, Some((from, to)), None) => many(from, to, plot, most_hosts),
+        (None, None, None) => many(0, 1000, plot, most_hosts),
     };
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -82,16 +85,16 @@ fn one(history: History, only: Option<Vec<usize>>, whole: bool) -> bool {
     report.failure.is_none()
 }
 
-fn many(from: u64, to: u64, plot: Option<Plot>) -> bool {
+fn many(from: u64, to: u64, plot: Option<Plot>, most_hosts: usize) -> bool {
     let began = Instant::now();
     let mut told = std::io::stderr();
-    let tally = sweep(from..to, plot, &mut told);
+    let tally = sweep(from..to, plot, most_hosts, &mut told);
     println!(
         "{} histories, {} events, {} power cuts, {} without a failure, {:.1} s",
-        to - from,
+        tally.histories,
         tally.events,
         tally.cuts,
-        (to - from) - tally.failed.len() as u64,
+        tally.histories - tally.failed.len() as u64,
         began.elapsed().as_secs_f64()
     );
     if plot == Some(Plot::Copies) {

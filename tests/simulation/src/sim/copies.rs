@@ -258,6 +258,10 @@ impl World {
                 copy.follows = Some(primary.index());
                 None
             }
+            CopyOrder::End => {
+                copy.follows = None;
+                None
+            }
             // No operator wants that here.
             CopyOrder::Rebuild => None,
             CopyOrder::Remake { .. } if !is_alive => None,
@@ -491,6 +495,7 @@ fn in_words(order: &CopyOrder) -> String {
             format!("wait for {:?}", hosts.iter().map(|host| NAMES[host.index()]).collect::<Vec<_>>())
         }
         CopyOrder::Rebuild => "stop, so that the copy can be made anew".to_owned(),
+        CopyOrder::End => "end".to_owned(),
         CopyOrder::Follow(host) => format!("follow {}", NAMES[host.index()]),
         CopyOrder::Remake { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),
         CopyOrder::CatchUp { host, order } => format!("has {} caught up? ({order})", NAMES[host.index()]),

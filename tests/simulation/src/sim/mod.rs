@@ -85,14 +85,19 @@ pub fn run_through_snapshots(history: impl Into<History>) -> Report {
     world.run(Micros::MAX)
 }
 
-fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> World {
+/// The cluster of `history`, and the random numbers for all that follows.
+fn draw_cluster(history: History) -> (Setup, Rng) {
     let mut rng = Rng::new(history.seed);
-    let setup = loop {
+    loop {
         let setup = Setup::draw(&mut rng);
         if history.plot.is_none_or(|plot| plot.suits(&setup)) {
-            break setup;
+            return (setup, rng);
         }
-    };
+    }
+}
+
+fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> World {
+    let (setup, mut rng) = draw_cluster(history);
     let setup = if history.plot == Some(Plot::Copies) { setup.with_copies(&rng) } else { setup };
     let (boots, timeline) = timeline::draw(&mut rng, &setup, history.plot);
     let faults = timeline.into_iter().enumerate();

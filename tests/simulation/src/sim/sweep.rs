@@ -5,7 +5,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{CopyEvents, History, Plot, run};
+use super::{CopyEvents, History, Plot, draw_cluster, run};
 
 /// How often a long sweep says how far it is.
 const TELL_EVERY: u64 = 50_000;
@@ -13,6 +13,8 @@ const TELL_EVERY: u64 = 50_000;
 /// What many histories came to.
 #[derive(Debug, Default)]
 pub struct Tally {
+    /// How many histories were run.
+    pub histories: u64,
     /// Things that happened in all of them.
     pub events: u64,
     /// Power cuts in all of them.
@@ -23,19 +25,25 @@ pub struct Tally {
     pub failed: BTreeMap<u64, String>,
 }
 
-/// Runs every seed of the range, in this plot or in its own; a failure is said on `told` when it is found.
+/// Runs every seed of the range whose cluster has at most `most_hosts`, in this plot or in its own; a failure is said on `told` when it is found.
 ///
 /// # Panics
 /// If a history panics.
-pub fn sweep(seeds: Range<u64>, plot: Option<Plot>, told: &mut (impl Write + Send)) -> Tally {
+pub fn sweep(
+    seeds: Range<u64>,
+    plot: Option<Plot>,
+    most_hosts: usize,
+    told: &mut (impl Write + Send),
+) -> Tally {
     let next = AtomicU64::new(seeds.start);
     let told = std::sync::Mutex::new(told);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         let workers: Vec<_> =
-            (0..threads).map(|_| scope.spawn(|| work(&next, seeds.end, plot, &told))).collect();
+            (0..threads).map(|_| scope.spawn(|| work(&next, seeds.end, plot, most_hosts, &told))).collect();
         let tallies = workers.into_iter().map(|worker| worker.join().expect("no history panics"));
         tallies.fold(Tally::default(), |mut all, one| {
+            all.histories += one.histories;
             all.events += one.events;
             all.cuts += one.cuts;
             all.copies.add(&one.copies);
@@ -49,6 +57,7 @@ fn work(
     next: &AtomicU64,
     end: u64,
     plot: Option<Plot>,
+    most_hosts: usize,
     told: &std::sync::Mutex<&mut (impl Write + Send)>,
 ) -> Tally {
     let mut tally = Tally::default();
@@ -57,7 +66,12 @@ fn work(
         if seed >= end {
             return tally;
         }
-        let report = run(History { seed, plot }, false);
+        let history = History { seed, plot };
+        if draw_cluster(history).0.hosts > most_hosts {
+            continue;
+        }
+        let report = run(history, false);
+        tally.histories += 1;
         tally.events += report.events;
         tally.cuts += report.cuts;
         tally.copies.add(&report.copies);

@@ -4,12 +4,15 @@ use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{DecodeError, Field, WireName, names_from_wire, wire_name};
-use crate::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES};
+use crate::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES, Successors};
 use crate::{Duration, Heartbeat, WorkloadId};
 
 /// What version 8 says beyond version 7. The lives are written in full: most of those that a disk remembers ended long ago, so the
 /// heartbeat's table does not have them.
 pub(super) type Copies = Vec<Notice, MAX_COPIED>;
+
+/// What version 9 says beyond version 8: the successors of each notice's register. It is written only if a register has any.
+pub(super) type AllSuccessors = Vec<Successors, MAX_COPIED>;
 
 const IN_FORCE: u8 = 1;
 
@@ -29,7 +32,7 @@ pub(super) struct Notice {
 /// The first `count` notices.
 pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
     let notice = |notice: &CopyNotice| {
-        let CopyRegister { losses, term, version, by, complete } = &notice.register;
+        let CopyRegister { losses, term, version, by, complete, successors: _ } = &notice.register;
         Notice {
             workload: notice.workload.0,
             state: match notice.state {
@@ -49,9 +52,26 @@ pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
     heartbeat.copies.iter().take(count).map(notice).collect()
 }
 
-pub(super) fn read_copies(notices: &Copies) -> Result<Vec<CopyNotice, MAX_COPIED>, DecodeError> {
+/// The successors of the first `count` notices, if there are any.
+pub(super) fn successors(heartbeat: &Heartbeat, count: usize) -> Option<AllSuccessors> {
+    let all = heartbeat.copies.iter().take(count).map(|notice| notice.register.successors);
+    Some(all.collect()).filter(has_successors)
+}
+
+fn has_successors(all: &AllSuccessors) -> bool {
+    all.iter().any(|successors| *successors != Successors::default())
+}
+
+pub(super) fn read_copies(
+    notices: &Copies,
+    successors: Option<&AllSuccessors>,
+) -> Result<Vec<CopyNotice, MAX_COPIED>, DecodeError> {
+    // One message has one encoding.
+    if successors.is_some_and(|all| all.len() != notices.len() || !has_successors(all)) {
+        return Err(DecodeError::SuccessorsCount);
+    }
     let mut copies: Vec<CopyNotice, MAX_COPIED> = Vec::new();
-    for notice in notices {
+    for (at, notice) in notices.iter().enumerate() {
         let workload = WorkloadId(notice.workload);
         let rises = copies.last().is_none_or(|last| last.workload < workload);
         if !rises || !notice.losses.is_sorted_by(|loss, next| loss < next) {
@@ -74,6 +94,7 @@ pub(super) fn read_copies(notices: &Copies) -> Result<Vec<CopyNotice, MAX_COPIED
             version: notice.version,
             by,
             complete,
+            successors: successors.and_then(|all| all.get(at)).copied().unwrap_or_default(),
         };
         let in_force = notice.flags & IN_FORCE != 0;
         // No longer than what it is taken from.

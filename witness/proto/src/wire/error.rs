@@ -169,6 +169,8 @@ pub enum DecodeError {
     MacsNotRising,
     /// Version 8 without a copy, or with copies or losses that are not in strictly rising order.
     CopiesNotRising,
+    /// Version 9 without any successor, or not with one set of successors for each copy.
+    SuccessorsCount,
 }
 
 impl fmt::Display for DecodeError {
@@ -234,6 +236,9 @@ impl fmt::Display for DecodeError {
             Self::CopiesNotRising => f.write_str(
                 "the list of copied workloads in the message, or a list of accepted losses, is empty, not sorted, or contains an entry twice",
             ),
+            Self::SuccessorsCount => {
+                f.write_str("the list of successors in the message is empty, or does not match its list of copied workloads")
+            }
             Self::AilsNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }

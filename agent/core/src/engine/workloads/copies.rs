@@ -16,9 +16,9 @@ mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED};
+use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED, Successors};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::wire::{COPIES_VERSION, HEARTBEAT_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +67,9 @@ pub(crate) struct LocalCopy {
     others: BTreeSet<Incarnation>,
     /// Later than that, no host was the primary of which this life does not know.
     unknown_until: Option<Time>,
+    /// The driver was told that this host no longer keeps the copy.
+    #[serde(default)]
+    has_ended: bool,
 }
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
@@ -196,7 +199,10 @@ impl Engine {
 
     pub(in crate::engine) fn told_copies(&self) -> heapless::Vec<CopyNotice, MAX_COPIED> {
         // As long as an older agent is heard, no register comes into force: a primary goes on, and no other host takes over.
-        if self.workloads.copies.is_empty() || self.speaks_to_older(HEARTBEAT_VERSION) {
+        let mut copies = self.workloads.copies.values();
+        let has_successors = copies.any(|copy| copy.known.successors != Successors::default());
+        let version = if has_successors { HEARTBEAT_VERSION } else { COPIES_VERSION };
+        if self.workloads.copies.is_empty() || self.speaks_to_older(version) {
             return heapless::Vec::new();
         }
         let notice = |(id, copy): (&WorkloadId, &LocalCopy)| CopyNotice {

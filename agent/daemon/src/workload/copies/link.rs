@@ -11,6 +11,7 @@ use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::WorkloadId;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::AbortHandle;
 
 use crate::workload::command::Command;
 use crate::workload::driver::{Drive as _, StartError};
@@ -30,6 +31,8 @@ type Done = Result<(), String>;
 pub(super) struct Link {
     socket: PathBuf,
     commands: mpsc::UnboundedSender<CopyCommand>,
+    /// Locked by the task that keeps the connection.
+    received: tokio::sync::Mutex<mpsc::UnboundedReceiver<CopyCommand>>,
     state: Mutex<State>,
     numbers: AtomicU64,
     /// Tells the executor that a workload may have ended.
@@ -46,8 +49,8 @@ struct Asked {
 struct State {
     keeper: Option<Arc<Command>>,
     settings: Option<CopySettings>,
-    /// Taken by the task that keeps the connection.
-    received: Option<mpsc::UnboundedReceiver<CopyCommand>>,
+    /// The workload, and the task that keeps the connection for it.
+    task: Option<(WorkloadId, AbortHandle)>,
     asked: BTreeMap<u64, Asked>,
     /// The last order of each kind that the program has not carried out yet, as far as the agent knows. A program that starts again gets
     /// them once more.
@@ -67,7 +70,7 @@ impl State {
             (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
             (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
             // The program reports that the copy has to be made anew, and the engine orders it again.
-            (CopyOrder::Remake { .. }, _) => false,
+            (CopyOrder::Remake { .. } | CopyOrder::End, _) => false,
             // These orders say how things are to be from now on.
             (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
             (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,
@@ -79,8 +82,8 @@ impl Link {
     pub(super) fn new(socket: PathBuf, ended: Arc<Notify>) -> Self {
         // The engine gives a few orders at each change, and waits for the answers.
         let (commands, received) = mpsc::unbounded_channel();
-        let state = State { received: Some(received), ..State::default() };
-        Self { socket, commands, state: Mutex::new(state), numbers: AtomicU64::new(0), ended }
+        let received = tokio::sync::Mutex::new(received);
+        Self { socket, commands, received, state: Mutex::default(), numbers: AtomicU64::new(0), ended }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -103,9 +106,32 @@ impl Link {
         if old.is_some_and(|old| old != settings) {
             self.send(CopyCommand::Configure(settings));
         }
-        if let Some(received) = state.received.take() {
-            tokio::spawn(self.clone().run(id, received, reports));
+        // The part may have been given to another workload.
+        if let Some((_, task)) = state.task.take_if(|(old, _)| *old != id) {
+            task.abort();
+            state.open.clear();
         }
+        if state.task.is_none() {
+            state.task = Some((id, tokio::spawn(self.clone().run(id, reports)).abort_handle()));
+        }
+    }
+
+    /// Tells the program to end, and no longer starts it.
+    pub(super) fn end(&self) {
+        let mut state = self.state();
+        if let Some((_, task)) = state.task.take() {
+            task.abort();
+        }
+        state.open.clear();
+        state.asked.clear();
+        let socket = self.socket.clone();
+        tokio::spawn(async move {
+            // Without a connection, there is no program to end.
+            let Ok(stream) = UnixStream::connect(&socket).await else { return };
+            if let Err(error) = send(&stream, &CopyCommand::Order(CopyOrder::End)).await {
+                tracing::warn!(socket = %socket.display(), %error, "cannot end the program that keeps a copy");
+            }
+        });
     }
 
     pub(super) fn order(&self, order: CopyOrder) {
@@ -140,12 +166,8 @@ impl Link {
     }
 
     /// Keeps the connection, and starts the program if it does not run.
-    async fn run(
-        self: Arc<Self>,
-        id: WorkloadId,
-        mut commands: mpsc::UnboundedReceiver<CopyCommand>,
-        reports: mpsc::Sender<Report>,
-    ) {
+    async fn run(self: Arc<Self>, id: WorkloadId, reports: mpsc::Sender<Report>) {
+        let mut commands = self.received.lock().await;
         while !reports.is_closed() {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) => {

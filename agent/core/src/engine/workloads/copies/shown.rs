@@ -96,6 +96,10 @@ impl Engine {
                     ),
                 }
             }
+            Lack::Missing(hosts) if hosts.iter().any(|host| !workload.hosts.contains(host)) => format!(
+                "{name} waits for {0}, which may have newer writes than the copy on {here}, and no longer stands in the workload's `hosts`. Add {0} there again, until {name} has started. If its data is lost for good, run {accept}",
+                names(&hosts.into_iter().filter(|host| !workload.hosts.contains(host)).collect::<Vec<_>>())
+            ),
             Lack::Missing(hosts) => format!(
                 "{name} waits for {0}, which may have newer writes than the copy on {here}. Start {0}, or repair the network to it. If its data is lost for good, run {accept}",
                 names(&hosts)

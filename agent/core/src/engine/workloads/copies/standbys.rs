@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIES};
+use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIES, Successors};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{HostId, Incarnation, WorkloadId};
+use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use crate::action::{Action, CopyOrder};
 use crate::engine::Engine;
@@ -35,9 +36,29 @@ impl Engine {
             let standby_of = |id: &&WorkloadId| !self.workloads.here.contains_key(*id);
             let standby_of: Vec<WorkloadId> =
                 self.workloads.copies.keys().filter(standby_of).copied().collect();
-            standby_of.into_iter().for_each(|id| self.follow_primary(id));
+            for id in standby_of {
+                if self.still_keeps_copy(id) {
+                    self.follow_primary(id);
+                }
+            }
         }
         self.watch_copies();
+    }
+
+    /// Ends a standby that the configuration no longer has, as soon as the primary goes on without it. The host still answers for it.
+    fn still_keeps_copy(&mut self, id: WorkloadId) -> bool {
+        let workload = self.cluster.workload(id).filter(|workload| workload.copies_data());
+        let is_wanted = workload.map(|workload| workload.hosts.contains(&self.me.host));
+        let Some(copy) = self.workloads.copies.get_mut(&id) else { return false };
+        // It may be the last complete copy.
+        let counts = copy.known.names(self.me.host);
+        let ends = is_wanted.is_none_or(|is_wanted| !is_wanted && (!counts || copy.has_ended));
+        if ends && !copy.has_ended {
+            (copy.following, copy.behind) = (None, None);
+            self.actions.push_back(Action::Copy { id, order: CopyOrder::End });
+        }
+        copy.has_ended = ends;
+        !ends
     }
 
     fn follow_primary(&mut self, id: WorkloadId) {
@@ -89,12 +110,16 @@ impl Engine {
                 *who == self.me || (works && hosts.contains(&who.host))
             };
             let complete: heapless::Vec<_, _> = copy.known.complete.iter().copied().filter(stays).collect();
-            if complete == copy.known.complete {
-                self.look_for_copies(id);
+            let next = CopyRegister { version: copy.known.version + 1, ..copy.known.clone() };
+            let (wanted, named) = (self.wanted_successors(id), next.successors);
+            let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
+            if complete != next.complete || successors != named {
+                self.write_register(id, CopyRegister { complete, successors, ..next });
+            } else if wanted != named && !self.speaks_to_older(HEARTBEAT_VERSION) {
+                // A new successor learns of this register only when it is on the disk.
+                self.store_register(id, CopyRegister { successors: wanted, ..next });
             } else {
-                let register =
-                    CopyRegister { version: copy.known.version + 1, complete, ..copy.known.clone() };
-                self.write_register(id, register);
+                self.look_for_copies(id);
             }
         }
         // Until the new register is in force and on the disk, writes go on waiting for the copy that is left out.
@@ -102,6 +127,12 @@ impl Engine {
             self.store_known(id);
         }
         self.waits_for_copies(id);
+    }
+
+    /// The hosts that the configuration allows to take over with a loss.
+    fn wanted_successors(&self, id: WorkloadId) -> Successors {
+        let workload = self.cluster.workload(id).filter(|workload| workload.max_loss > Duration(0));
+        workload.into_iter().flat_map(|workload| workload.hosts.iter().copied()).collect()
     }
 
     /// Lets one copy at a time count again, in these steps: the data program waits for it; it has every write up to a position that was read

@@ -47,7 +47,8 @@ impl Engine {
     /// The reason why this host may go on with its copy: it lacks no acknowledged write, or the loss is accepted. Otherwise why it may lack
     /// some.
     fn basis_of(&self, id: WorkloadId, claim: Seq) -> Result<Basis, Lack> {
-        let copy = self.workloads.copies.get(&id).filter(|copy| copy.state == CopyState::Usable);
+        let copy =
+            self.workloads.copies.get(&id).filter(|copy| copy.state == CopyState::Usable && !copy.has_ended);
         let copy = copy.ok_or(Lack::NoCopy)?;
         let workload = self.cluster.workload(id);
         let (hosts, max_loss) = workload.map_or((&[][..], Duration(0)), |one| (&one.hosts, one.max_loss));
@@ -89,13 +90,15 @@ impl Engine {
                 || mutant::on(Mutant::CopyColdAlone)
                 || notices.iter().any(|(who, notice)| who.host == host && has_disk(notice))
         };
-        // If the configuration accepts losses, any other host may have taken over after the last one that this register names.
-        let may_be_given_up =
-            max_loss > Duration(0) && newest.by.is_some() && !mutant::on(Mutant::CopyGivenUpStarts);
+        // A successor may have taken over with a loss, whatever the configuration says now. Registers of heartbeat version 8 name no
+        // successors, so the hosts of the configuration count too.
+        let configured = hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.by.is_some());
+        let named = newest.successors.iter().filter(|_| !mutant::on(Mutant::CopySuccessorForgotten));
+        let successors = configured.chain(named).filter(|_| !mutant::on(Mutant::CopyGivenUpStarts));
         let knows_newest =
             |host: HostId| notices.iter().any(|(who, notice)| who.host == host && notice.register == *newest);
         let complete = || newest.complete.iter().map(|who| who.host);
-        let given_up = hosts.iter().copied().filter(|host| may_be_given_up && !knows_newest(*host));
+        let given_up = successors.filter(|host| !knows_newest(*host));
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
         let all_are_here = newest.names(self.me.host) && missing.is_empty();
         if !is_named && !all_are_here && !mutant::on(Mutant::CopyAnyStarts) {
@@ -148,7 +151,9 @@ impl Engine {
             .iter()
             .any(|(_, notice)| notice.state == CopyState::Usable && notice.behind.is_some_and(is_better));
         let is_allowed = lost <= max_loss || mutant::on(Mutant::CopyLossUnlimited);
-        max_loss > Duration(0) && is_lost && is_allowed && !better
+        // SAFE-13: when the last primary returns, it waits only for the successors in its register.
+        let is_successor = copy.known.successors.contains(self.me.host);
+        max_loss > Duration(0) && is_successor && is_lost && is_allowed && !better
     }
 
     /// Remembers until when another host may have been the primary without the knowledge of this life.
@@ -188,7 +193,9 @@ impl Engine {
             };
             complete.sort_unstable();
             let complete = complete.into_iter().take(MAX_COPIES).collect();
-            let register = CopyRegister { losses, term, version, by: Some(self.me), complete };
+            // The other hosts learn this register before it is on the disk, so it must not name a new successor.
+            let successors = newest.successors;
+            let register = CopyRegister { losses, term, version, by: Some(self.me), complete, successors };
             if let Some(copy) = self.workloads.copies.get_mut(&id) {
                 copy.proposed_for = Some(claim);
                 copy.accepted_loss = None;
