@@ -479,7 +479,15 @@ impl World {
         if register.complete.len() > living.len() {
             return Some("a lost copy still counts".to_owned());
         }
-        let lacking = living.into_iter().find(|host| !counts(*host) && self.setup.copied_every.is_none());
+        // A copy that is made now and then never counts, but it has to be of use when the primary is lost.
+        let is_sound = |host: &usize| {
+            let (copy, writes) = (&database.copies[*host], &database.copies[primary].writes);
+            match self.setup.copied_every {
+                Some(_) => copy.state == CopyState::Usable && writes.starts_with(&copy.writes),
+                None => counts(*host),
+            }
+        };
+        let lacking = living.into_iter().find(|host| !is_sound(host));
         lacking.map(|host| format!("the copy of {} does not count", NAMES[host]))
     }
 }
