@@ -104,6 +104,9 @@ impl Machine {
     /// # Errors
     /// The host's first process did not appear.
     pub fn switch_on(&self) -> Result<()> {
+        // The BMC and the lab may press the button at the same moment, and the host must boot only once.
+        let button = fs::File::open(&self.dir).during(self.dir.display())?;
+        button.lock().during("the power button")?;
         if self.is_on() {
             return Ok(());
         }

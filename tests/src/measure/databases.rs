@@ -222,6 +222,11 @@ fn play(lab: &mut Lab, writers: &Writers, random: &mut Random) -> Result<Vec<Fau
     for _ in 0..=random.below(3) {
         let at = usize::try_from(random.below(FAULTS.len() as u64)).unwrap_or(0);
         let fault = FAULTS.get(at).copied().unwrap_or(Fault::PrimaryDies);
+        // The lab would wait for ever for its own command.
+        let writes = matches!(fault, Fault::DiskFills | Fault::RebuildOnFullDisk | Fault::StandbyIsPromoted);
+        if writes && faults.iter().any(|fault| matches!(fault, Fault::DiskHangs)) {
+            continue;
+        }
         faults.push(fault);
         // In the midst of a takeover nobody is the primary.
         let (primary, other) = roles(lab).unwrap_or_else(|_| ("a".to_owned(), "b".to_owned()));
