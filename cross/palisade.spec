@@ -11,7 +11,7 @@ Requires: systemd
 Requires(post): coreutils, systemd
 Requires(preun): systemd
 Recommends: iputils
-Suggests: palisade-witness, fence-agents-all, restic, libvirt-client, podman, nftables, openssh-clients
+Suggests: palisade-witness, fence-agents-all, restic, pgbackrest, libvirt-client, podman, nftables, openssh-clients
 
 %description
 Restarts the workloads of a lost hypervisor host on other hosts, in clusters of

@@ -204,10 +204,11 @@ RESTIC_PASSWORD_FILE=/etc/palisade/backup.pass inside restic --quiet --repo /mnt
 check "the agent starts, with its key as a credential" inside systemctl start palisade
 check "a backup runs in a unit of its own" inside palisade backup run hosts
 check "... and the agent knows its result" knows backup-hosts healthy
+check "a proof restores it in a unit of its own" inside palisade backup prove hosts
 # A backup that hangs, with a child of its own.
 printf '#!/bin/sh\nsleep 54321 &\nsleep 54321\n' >"$root/usr/local/bin/restic"
 chmod 755 "$root/usr/local/bin/restic"
-inside systemctl start palisade-job@backup-hosts
+inside sh -c 'touch /run/palisade/jobs/backup-hosts.asked && systemctl start palisade-job@backup-hosts'
 check "a backup starts other programs" inside pgrep -f 'sleep [5]4321'
 inside systemctl kill --kill-who=main --signal=KILL palisade-job@backup-hosts
 check "... which end if its program is killed" inside sh -c '! pgrep -f "sleep [5]4321"'

@@ -168,9 +168,9 @@ waiting() {
     step "copied databases" "$target/shipped/lab" databases --rounds 5
     step "units: duties" sh systemd/duties.sh "$target/shipped"
     await packed
-    # shellcheck disable=SC2046 # a list of names; 25 services take minutes to install
+    # shellcheck disable=SC2046 # a list of names; 25 services take minutes to install, and an archive takes minutes to be due
     step "machines" "$target/shipped/lab" machines --jobs 3 \
-        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vx "${deep:+nothing but }services")
+        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|from-nothing)")
     # The rest of it builds agent and witness for each architecture, some of it twice: `sh cross/test.sh`.
     step "a board" sh cross/test.sh refuses board
 }

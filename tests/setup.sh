@@ -55,6 +55,10 @@ if [ "$what" = all ]; then
     need zstd zstd
     need nvme nvme-cli
     need restic restic
+    need rclone rclone
+    need pgbackrest pgbackrest
+    need virtnbdbackup virtnbdbackup
+    need qemu-img qemu-utils
     need redis-server redis-server
     need pg_createcluster postgresql
     need iscsi-inq libiscsi-bin

@@ -66,6 +66,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The probe {{ $labels.probe }} has failed on {{ $labels.instance }}. Run `palisade status` there to see why."
+      - alert: PalisadeRestoreUnproven
+        expr: palisade_job_interval_seconds{name=~"prove-.*"} unless palisade_job_succeeded_seconds <= palisade_job_interval_seconds + 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The last proven restore of {{ $labels.name }} on {{ $labels.instance }} is too old, or there is none. Run `palisade backup list` there."
+      - alert: PalisadeBackupTrouble
+        expr: palisade_job_trouble == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The job {{ $labels.name }} on {{ $labels.instance }} has trouble ({{ $labels.cause }}). Run `palisade backup list` there."
       - alert: PalisadeDisarmed
         expr: max by (job) (palisade_disarmed_seconds) > 0
         labels: { severity: warning }

@@ -38,6 +38,8 @@ tests:
       - { eval_time: 19m, alertname: PalisadeFencePathOld }
       - { eval_time: 19m, alertname: PalisadeWitnessSilent }
       - { eval_time: 19m, alertname: PalisadeNotArmed }
+      - { eval_time: 19m, alertname: PalisadeRestoreUnproven }
+      - { eval_time: 19m, alertname: PalisadeBackupTrouble }
       - { eval_time: 19m, alertname: PalisadeJournalFailing }
       - { eval_time: 19m, alertname: PalisadeProbeFailed }
       - { eval_time: 19m, alertname: PalisadeDisarmed }
@@ -227,3 +229,30 @@ tests:
         exp_alerts:
           - exp_labels: { severity: info, job: palisade-kiel, host: b }
             exp_annotations: { summary: "b is drained and runs no workload. To end this, run `palisade host undrain b`." }
+  - name: a backup is only as good as its last proven restore
+    interval: 1m
+    input_series:
+      - { series: 'palisade_job_interval_seconds{instance="a",name="prove-shop"}', values: '604800x70' }
+      - { series: 'palisade_job_succeeded_seconds{instance="a",name="prove-shop"}', values: '691100+60x70' }
+      - { series: 'palisade_job_interval_seconds{instance="a",name="prove-fresh"}', values: '604800x70' }
+      - { series: 'palisade_job_succeeded_seconds{instance="a",name="prove-fresh"}', values: '0+60x70' }
+      - { series: 'palisade_job_interval_seconds{instance="a",name="prove-never"}', values: '604800x70' }
+      - { series: 'palisade_job_interval_seconds{instance="a",name="backup-shop"}', values: '3600x70' }
+      - { series: 'palisade_job_trouble{instance="a",name="backup-shop",cause="password"}', values: '1x70' }
+    alert_rule_test:
+      - { eval_time: 59m, alertname: PalisadeRestoreUnproven }
+      - eval_time: 65m
+        alertname: PalisadeRestoreUnproven
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, name: prove-shop }
+            exp_annotations:
+              summary: "The last proven restore of prove-shop on a is too old, or there is none. Run `palisade backup list` there."
+          - exp_labels: { severity: warning, instance: a, name: prove-never }
+            exp_annotations:
+              summary: "The last proven restore of prove-never on a is too old, or there is none. Run `palisade backup list` there."
+      - eval_time: 2m
+        alertname: PalisadeBackupTrouble
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, name: backup-shop, cause: password }
+            exp_annotations:
+              summary: "The job backup-shop on a has trouble (password). Run `palisade backup list` there."

@@ -1,21 +1,30 @@
 //! The backups of the configuration, as commands about them need them.
 
 use std::path::Path;
+use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
 
+use palisade_client::jobs::{JobFiles, Progress};
 use palisade_client::{SOCKET, Status};
-use palisade_core::config::{Backup, Cluster};
-use palisade_jobs::backup::BackupJob;
+use palisade_core::config::{Backup, BackupTask, Cluster};
+use palisade_jobs::backup::{BackupHere, size};
+use palisade_jobs::start::{start, unit};
+use palisade_jobs::{Job, RunsHere};
 
-use crate::command::Failure;
+use crate::command::{Ended, Failure, failed, print};
 use crate::files::{CONFIG, configuration};
-use crate::socket;
+use crate::{socket, terminal};
+
+/// How often the progress is shown.
+const LOOK: Duration = Duration::from_millis(200);
 
 /// The configuration, and the state of the cluster if an agent runs here.
 pub(crate) struct Backups {
     pub(crate) cluster: Cluster,
     pub(crate) status: Option<Status>,
     /// The name of this host.
-    host: String,
+    pub(crate) host: String,
 }
 
 impl Backups {
@@ -32,9 +41,9 @@ impl Backups {
     }
 
     /// The backup with this name.
-    pub(crate) fn named(&self, name: &str) -> Result<BackupJob, Failure> {
+    pub(crate) fn named(&self, name: &str) -> Result<BackupHere, Failure> {
         let backups = &self.cluster.backups;
-        backups.iter().find(|backup| backup.name == name).map(|backup| self.job(backup)).ok_or_else(|| {
+        backups.iter().find(|backup| backup.name == name).map(|backup| self.here(backup)).ok_or_else(|| {
             let known: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
             Failure::usage(match known.as_slice() {
                 [] => format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG}"),
@@ -43,7 +52,140 @@ impl Backups {
         })
     }
 
-    pub(crate) fn job(&self, backup: &Backup) -> BackupJob {
-        BackupJob::new(&self.cluster, backup, &self.host)
+    pub(crate) fn here(&self, backup: &Backup) -> BackupHere {
+        BackupHere::new(&self.cluster, backup, &self.host)
+    }
+
+    /// Fails unless this host has to run the job.
+    pub(crate) fn check_here(&self, job: &impl Job) -> Result<(), Failure> {
+        match self.status.as_ref().map(|status| job.runs_here(status)) {
+            Some(RunsHere::Yes) => Ok(()),
+            Some(RunsHere::No(why)) => {
+                Err(Failure::failed(format!("{why}. Run this command on the host that runs the workload")))
+            }
+            Some(RunsHere::Unknown) | None => {
+                Err(Failure::failed("the agent does not know yet what this host runs. See `palisade status`"))
+            }
+        }
+    }
+
+    /// Runs a job of a backup now, and prints its result.
+    pub(crate) fn run_now(&self, backup: &BackupHere, task: BackupTask) -> Ended {
+        let job = backup.job(task);
+        if !backup.settings.tasks().any(|own| own == task) {
+            let name = &backup.settings.name;
+            return Err(Failure::usage(format!(
+                "backup `{name}` has no job {}. Switch it on in its [[backup]] in {CONFIG}",
+                job.name()
+            )));
+        }
+        self.check_here(&job)?;
+        let files = JobFiles(job.name());
+        // A run that began earlier may lack what the operator has changed since.
+        wait_for(&files, "is already running");
+        let read = || files.record().map_err(|error| failed("the result of the run", &error));
+        let before = read()?.begun;
+        let (ended, end) = mpsc::channel();
+        files
+            .ask()
+            .and_then(|()| start(job.name(), ended))
+            .map_err(|error| failed(format!("{} cannot start", job.name()), &error))?;
+        show_progress(&files, &end);
+        // The scheduler may have been first.
+        wait_for(&files, "is running");
+        let (record, log) = (read()?, unit(job.name()));
+        let end = record.last_end(files.runs()).filter(|_| record.begun != before);
+        let end = end.ok_or_else(|| {
+            Failure::failed(format!("{} has not run to its end. `journalctl -u {log}` shows why", job.name()))
+        })?;
+        if let Some(why) = end.failure {
+            return Err(Failure::failed(format!("{why}. `journalctl -u {log}` shows the log")));
+        }
+        let warning = end.warning.map(|warning| format!("warning: {warning}\n"));
+        print(&format!("{}\n{}", end.result, warning.unwrap_or_default()));
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn wait_for(files: &JobFiles<'_>, state: &str) {
+    if files.runs() {
+        eprintln!("{} {state}. The command waits for its end", files.0);
+    }
+    while files.runs() {
+        std::thread::park_timeout(LOOK);
+    }
+}
+
+/// Waits while a host saves this workload, because a move would end the backup.
+pub(crate) fn wait_for_backups(workload: &str) {
+    let Ok(backups) = Backups::of_this_host() else { return };
+    let id = backups.cluster.workload_named(workload).map(|workload| workload.id);
+    let mut all = backups.status.iter().flat_map(|status| &status.workloads);
+    let Some(host) = all.find(|one| one.name == workload).and_then(|one| one.on.first()) else { return };
+    for backup in backups.cluster.backups.iter().filter(|backup| backup.workload == id) {
+        let job = BackupTask::Save.job(&backup.name);
+        let runs = || match *host == backups.host {
+            true => JobFiles(&job).runs(),
+            false => socket::status_at(Path::new(SOCKET), host)
+                .is_ok_and(|there| there.jobs.iter().any(|one| one.name == job && one.progress.is_some())),
+        };
+        if runs() {
+            eprintln!(
+                "backup {} is running on {host}, so the move waits for its end. To end the backup instead, add --no-wait",
+                backup.name
+            );
+        }
+        while runs() {
+            std::thread::park_timeout(LOOK * 5);
+        }
+    }
+}
+
+/// Shows the progress of a run on a terminal, until `end` receives something or is closed.
+pub(crate) fn show_progress<T>(files: &JobFiles<'_>, end: &Receiver<T>) {
+    let shows = terminal::size().is_some();
+    while matches!(end.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
+        if let Some(progress) = files.progress().filter(|_| shows) {
+            print(&format!("\r\x1b[K{}", bar(&progress)));
+        }
+    }
+    if shows {
+        print("\r\x1b[K");
+    }
+}
+
+/// The jobs that are running, for `palisade status`.
+pub(crate) fn running(status: &Status) -> String {
+    let line = |job: &palisade_client::jobs::JobStatus| {
+        Some(format!("{}: {}\n", job.name, bar(job.progress.as_ref()?)))
+    };
+    status.jobs.iter().filter_map(line).collect()
+}
+
+/// How far a run is: `saving [######----] 60 % of 1.2 GiB`.
+pub(crate) fn bar(Progress { step, done_bytes, total_bytes, .. }: &Progress) -> String {
+    const CELLS: u64 = 20;
+    let step = if step.is_empty() { "beginning" } else { step };
+    // restic still counts the files while it saves the first ones.
+    let Some(percent) = done_bytes.saturating_mul(100).checked_div(*total_bytes) else {
+        return step.to_owned();
+    };
+    let percent = percent.min(100);
+    let done = "#".repeat(usize::try_from(percent * CELLS / 100).unwrap_or_default());
+    format!("{step} [{done:-<20}] {percent} % of {}", size(*total_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bar_shows_how_far_a_run_is() {
+        let bar = |done_bytes, total_bytes| {
+            bar(&Progress { step: "saving".to_owned(), done_bytes, total_bytes, unchanged_ms: None })
+        };
+        assert_eq!(bar(0, 0), "saving");
+        assert_eq!(bar(3 << 29, 3 << 30), "saving [##########----------] 50 % of 3.0 GiB");
+        assert_eq!(bar(2048, 1024), "saving [####################] 100 % of 1.0 KiB");
     }
 }

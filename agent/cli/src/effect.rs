@@ -52,6 +52,10 @@ pub(crate) enum Effect<'a> {
 }
 
 impl Waiting {
+    pub(crate) fn waits(&self) -> bool {
+        !self.no_wait
+    }
+
     /// Waits for the effect of an order that was accepted.
     pub(crate) fn until(&self, mut effect: Effect<'_>) -> Ended {
         if self.no_wait {

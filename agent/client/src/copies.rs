@@ -36,7 +36,19 @@ pub struct CopySettings {
     /// Whether a standby reports how old its data are, because the configuration accepts the loss of the last writes (`max_loss`).
     #[serde(default)]
     pub reports_age: bool,
+    /// The backup into whose repository PostgreSQL archives its log.
+    #[serde(default)]
+    pub archive: Option<String>,
 }
+
+/// The configuration of pgBackRest, beside `postgresql.conf`. `palisade-jobs` writes it.
+pub const PGBACKREST_FILE: &str = "palisade-pgbackrest.conf";
+/// While this file lies beside `postgresql.conf`, PostgreSQL archives nothing: its data was just restored, and may be taken back.
+pub const RESTORING_FILE: &str = "palisade-restoring";
+/// If this file lies beside `postgresql.conf`, the next copy that is made anew keeps the old one aside, which is corrupt.
+pub const CORRUPT_FILE: &str = "palisade-corrupt";
+/// The file beside the data that says what the copy is worth.
+pub const COPY_FILE: &str = "palisade-copy.json";
 
 /// By this text, the program that keeps a copy finds the data of a part: a name, or all settings of a part of kind `copy`.
 #[must_use]
@@ -83,4 +95,17 @@ pub struct CopyDetails {
     pub newest_write_ms: Option<u64>,
     /// Folders with data that only this host had, and that no copy has now.
     pub kept_aside: Vec<String>,
+}
+
+/// The value of a setting in `postgresql.conf`. The last line about it counts.
+#[must_use]
+pub fn postgres_setting(text: &str, name: &str) -> Option<String> {
+    let value = |line: &str| {
+        let rest = line.trim_start().strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
+        Some(match rest.strip_prefix('\'') {
+            Some(quoted) => quoted.split('\'').next()?.to_owned(),
+            None => rest.split(|end: char| end == '#' || end.is_whitespace()).next()?.to_owned(),
+        })
+    };
+    text.lines().filter_map(value).next_back()
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
+pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,8 @@ use serde::{Deserialize, Serialize};
 const RESULTS: &str = "/var/lib/palisade/jobs";
 /// Locks and progress, which do not.
 const RUNS: &str = "/run/palisade/jobs";
+/// Ends the name of the file in which a run notes what has to be removed if it is interrupted.
+const LEFTOVERS: &str = "left";
 /// The lock that `palisade-jobs` holds while it starts the jobs. No job has this name, because the name of each job has a hyphen.
 const SCHEDULER: &str = "scheduler";
 
@@ -43,6 +46,17 @@ impl Moment {
         Self { unix_ms: ms(unix), boot: boot.trim().to_owned(), up_ms: ms(up) }
     }
 
+    /// The moment so long before this one.
+    #[must_use]
+    pub fn earlier(&self, time: Duration) -> Self {
+        let unix_ms = self.unix_ms.saturating_sub(ms(time));
+        match self.up_ms.checked_sub(ms(time)) {
+            Some(up_ms) => Self { unix_ms, boot: self.boot.clone(), up_ms },
+            // Only the time of day knows moments before the boot.
+            None => Self { unix_ms, boot: String::new(), up_ms: 0 },
+        }
+    }
+
     /// How much time has passed since `earlier`. `None`: the clock went back over a reboot, so it cannot be told.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
@@ -55,7 +69,9 @@ impl Moment {
     }
 }
 
-fn ms(time: Duration) -> u64 {
+/// A time in ms.
+#[must_use]
+pub fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -80,6 +96,24 @@ pub struct JobRecord {
     /// When the last successful run began.
     #[serde(default)]
     pub succeeded: Option<Moment>,
+    /// How the run before ended, while a run is under way. An alarm lasts until a run has succeeded.
+    #[serde(default)]
+    pub before: Option<RunEnd>,
+    /// What the runs have noted for later ones.
+    #[serde(default)]
+    pub memory: JobMemory,
+}
+
+/// What a run notes for later ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobMemory {
+    /// The last backup that this host has made, and its bytes.
+    pub saved: Option<(String, u64)>,
+    /// The day (since 1970) whose part of the repository was read last.
+    pub verified_day: Option<u64>,
+    /// The last successful proofs by restoring, the oldest first.
+    pub proofs: Vec<Proof>,
 }
 
 /// How a run ended.
@@ -93,34 +127,38 @@ pub struct RunEnd {
     /// What is wrong although it succeeded.
     #[serde(default)]
     pub warning: Option<String>,
+    /// The kind of the failure or warning.
+    #[serde(default)]
+    pub cause: Option<Cause>,
     /// Its result in words.
     #[serde(default)]
     pub result: String,
 }
 
 impl JobRecord {
-    /// Why the last run failed, if it did. `runs`: whether a run is under way.
+    /// How the last run ended that is over. `runs`: whether a run is under way.
     #[must_use]
-    pub fn failure(&self, runs: bool) -> Option<&str> {
+    pub fn last_end(&self, runs: bool) -> Option<RunEnd> {
         match &self.ended {
-            Some(end) => end.failure.as_deref(),
-            None if runs || self.begun.is_none() => None,
+            Some(end) => Some(end.clone()),
+            None if runs || self.begun.is_none() => self.before.clone(),
             None => {
-                Some("the last run was interrupted, because its process was killed or the host restarted")
+                let why =
+                    "the last run was interrupted, because its process was killed or the host restarted";
+                Some(RunEnd { failure: Some(why.to_owned()), cause: Some(Cause::Other), ..RunEnd::default() })
             }
         }
     }
 }
 
-/// How far a run is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// What it does now.
-    pub step: String,
-    /// So many bytes are done.
-    pub done_bytes: u64,
-    /// Of so many; zero: not known.
-    pub total_bytes: u64,
+/// The progress of a run as its file has it.
+#[derive(Serialize, Deserialize)]
+struct ProgressFile {
+    #[serde(flatten)]
+    progress: Progress,
+    /// When the bytes last changed, in a step that counts them.
+    #[serde(default)]
+    changed: Option<Moment>,
 }
 
 /// The files of one job.
@@ -162,18 +200,96 @@ impl JobFiles<'_> {
         replace(&self.file(RESULTS, "json"), &serde_json::to_vec(record)?, true)
     }
 
-    /// How far the run is that is under way.
-    #[must_use]
-    pub fn progress(&self) -> Option<Progress> {
-        self.runs().then(|| read(&self.file(RUNS, "progress")).ok().flatten())?
+    /// The job as people and its probe see it.
+    ///
+    /// # Errors
+    /// As [`Self::record`].
+    pub fn status(&self) -> io::Result<JobStatus> {
+        // Before the record is read: a run that ends in between has a result there.
+        let progress = self.progress();
+        let (plan, mut record) = (self.plan()?.unwrap_or_default(), self.record()?);
+        let end = record.last_end(progress.is_some()).unwrap_or_default();
+        let mut status = JobStatus {
+            name: self.0.to_owned(),
+            every_ms: plan.every_ms,
+            not_here: plan.not_here,
+            progress,
+            succeeded_ms: record.succeeded.and_then(|begun| Moment::now().since(&begun)).map(ms),
+            failure: end.failure,
+            warning: end.warning,
+            cause: end.cause,
+            result: Some(end.result).filter(|result| !result.is_empty()),
+            proof: record.memory.proofs.pop(),
+        };
+        status.cause = status.stalled_ms().map(|_| Cause::Stalled).or(status.cause);
+        Ok(status)
     }
 
-    /// Tells how far the run is.
+    /// How far the run is that is under way. `None`: there is none.
+    #[must_use]
+    pub fn progress(&self) -> Option<Progress> {
+        self.runs().then(|| {
+            let Ok(Some(ProgressFile { progress, changed })) = read(&self.file(RUNS, "progress")) else {
+                return Progress::default();
+            };
+            Progress {
+                unchanged_ms: changed.and_then(|changed| Moment::now().since(&changed)).map(ms),
+                ..progress
+            }
+        })
+    }
+
+    /// Tells how far the run is. `counts`: the bytes keep changing in this step, unless it hangs.
     ///
     /// # Errors
     /// /run is full.
-    pub fn tell(&self, progress: &Progress) -> io::Result<()> {
-        replace(&self.file(RUNS, "progress"), &serde_json::to_vec(progress)?, false)
+    pub fn tell(&self, progress: &Progress, counts: bool) -> io::Result<()> {
+        let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
+        replace(&self.file(RUNS, "progress"), &serde_json::to_vec(&file)?, false)
+    }
+
+    /// Notes that an operator wants the next run, so it does its work even if that is not due.
+    ///
+    /// # Errors
+    /// /run is full.
+    pub fn ask(&self) -> io::Result<()> {
+        make_dir(RUNS)?;
+        replace(&self.file(RUNS, "asked"), b"", false)
+    }
+
+    /// Whether a run is wanted that has not begun yet.
+    #[must_use]
+    pub fn is_asked(&self) -> bool {
+        self.file(RUNS, "asked").exists()
+    }
+
+    /// Whether an operator wants this run. The next run is an ordinary one again.
+    #[must_use]
+    pub fn take_asked(&self) -> bool {
+        fs::remove_file(self.file(RUNS, "asked")).is_ok()
+    }
+
+    /// What a run has noted as to be removed.
+    ///
+    /// # Errors
+    /// As [`Self::record`].
+    pub fn leftovers<T: DeserializeOwned>(&self) -> io::Result<Vec<T>> {
+        read(&self.file(RESULTS, LEFTOVERS)).map(Option::unwrap_or_default)
+    }
+
+    /// Replaces that list. It is on the disk when this returns.
+    ///
+    /// # Errors
+    /// The disk does not take it.
+    pub fn keep_leftovers<T: Serialize>(&self, leftovers: &[T]) -> io::Result<()> {
+        let path = self.file(RESULTS, LEFTOVERS);
+        make_dir(RESULTS)?;
+        match leftovers {
+            [] if !path.exists() => return Ok(()),
+            [] => fs::remove_file(&path).map_err(|error| at(&path, error))?,
+            _ => replace(&path, &serde_json::to_vec(leftovers)?, true)?,
+        }
+        File::open(RESULTS)?.sync_all()
     }
 
     /// Whether a run is under way.
@@ -193,6 +309,17 @@ impl JobFiles<'_> {
     fn file(&self, dir: &str, end: &str) -> PathBuf {
         Path::new(dir).join(format!("{}.{end}", self.0))
     }
+}
+
+/// The jobs that have left something to remove, and that no longer run.
+#[must_use]
+pub fn interrupted() -> Vec<String> {
+    let files = fs::read_dir(RESULTS).into_iter().flatten().flatten().map(|entry| entry.path());
+    let lists = files.filter(|path| path.extension().is_some_and(|end| end == LEFTOVERS));
+    lists
+        .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
+        .filter(|job| !JobFiles(job).runs())
+        .collect()
 }
 
 /// Becomes the process that starts the jobs of this host, until the file is closed. `None`: another one is.
@@ -254,7 +381,7 @@ fn make_dir(dir: &str) -> io::Result<()> {
 }
 
 fn replace(path: &Path, content: &[u8], sync: bool) -> io::Result<()> {
-    let new = path.with_extension("new");
+    let new = path.with_added_extension("new");
     let write = || {
         let mut options = OpenOptions::new();
         let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
@@ -283,6 +410,9 @@ mod tests {
             up_ms: up_s * 1000,
         };
         let before = moment(1_800_000_000, "one", 50);
+        for ago in [10, 3600].map(Duration::from_secs) {
+            assert_eq!(before.since(&before.earlier(ago)), Some(ago), "within this boot, and before it");
+        }
         for (now, passed, case) in [
             (moment(1_800_000_010, "one", 60), Some(10), "as usual"),
             (moment(1_900_000_000, "one", 60), Some(10), "the clock jumped forward"),

@@ -1,52 +1,84 @@
-//! `[[backup]]`: what is saved, where to, and how often.
+//! `[[backup]]`: what is saved, how often, and how it is proven. `tool` has the programs that save it, and `repository` the places.
 
-use std::path::{Path, PathBuf};
+mod repository;
+mod tool;
+
+use std::path::PathBuf;
 
 use palisade_proto::{Duration, WorkloadId};
 use serde::Deserialize;
 use toml::Spanned;
 
 use crate::error::ConfigError;
-use crate::secret::{RawSecret, SecretRef};
+use crate::part::PartKind;
 use crate::setting::{Setting, Table};
 use crate::source::{Number, Occurrences, Source, Text, duration, shown};
 use crate::workload::Workload;
+use repository::RawRepository;
+pub use repository::Repository;
+pub use tool::{BackupCommand, BackupTool};
+use tool::{RawCommand, RawPgBackRest, RawRestic, RawVirtNbdBackup};
 
-/// The most backups of a cluster (SAFE-12): each has its probe on every host.
+/// The most backups of a cluster (SAFE-12): each has its probes on every host.
 const BACKUPS_MAX: usize = 64;
-/// The most paths of one backup: each is an argument of a program.
-const PATHS_MAX: usize = 64;
 /// A shorter interval would keep a host busy with looking for changed files.
 const EVERY_MIN: Duration = Duration::secs(60);
 const EVERY_MAX: Duration = Duration::secs(31 * 24 * 3600);
-/// A first backup may take days.
-const TIMEOUT: Duration = Duration::secs(24 * 3600);
-/// The kinds of places that restic knows ("Preparing a new repository" in its manual). A path is one without such a word.
-const PLACES: [&str; 9] = ["local:", "sftp:", "rest:", "s3:", "swift:", "b2:", "azure:", "gs:", "rclone:"];
+const DAY: Duration = Duration::secs(24 * 3600);
+const WEEK: Duration = Duration::secs(7 * 24 * 3600);
+const GIB: u64 = 1 << 30;
+/// Not in Palisade's own folder, which only root may enter: PostgreSQL and QEMU read a restored copy as other users.
+const SCRATCH: &str = "/var/lib/palisade-scratch";
+
+/// The job that removes what an interrupted job or restore has left.
+pub const CLEAN_UP: &str = "clean-up";
 
 pub(crate) const TABLE: Table = Table::new(
     "[[backup]]",
-    "A backup, which `palisade-jobs` makes regularly. Each backup needs either `workload` or `cluster = true`.",
+    "A backup, which `palisade-jobs` makes regularly, and proves by restoring it. Each backup needs either `workload` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
     &[
         Setting::needed("name", "name", "\"shop\"").means("the backup's name in messages and commands"),
         Setting::new("workload", "workload", "needed without `cluster`", "\"shop\"")
             .means("the backup runs on the host that runs this workload, also after the workload has moved"),
         Setting::new("cluster", "true or false", "false", "true").means(
-            "with `true`, each host saves its own configuration, keys and journal: `/etc/palisade`, `/var/lib/palisade/journal`, and all key files outside of these directories",
+            "with `true`, each host saves its own configuration, keys and journal with `restic`: `/etc/palisade`, `/var/lib/palisade/journal`, all key files outside of these directories, and the configuration of PostgreSQL, DRBD and virtual machines that workloads use",
         ),
-        Setting::needed(
+        Setting::new(
             "restic",
             "table",
+            "needed without another tool",
             "{ repository = \"sftp:backup@10.0.0.9:/shop\", paths = [\"/srv/shop\"], password = { file = \"/etc/palisade/shop.pass\" } }",
         )
         .means(
-            "where restic saves the backup: `repository` as restic writes it, the `paths` to save (only with `workload`), the `password` that encrypts the repository, and, if a server needs a login, `environment`: a file with lines such as `AWS_SECRET_ACCESS_KEY=...`",
+            "saves files: `repository` as restic writes it, the `paths` to save (only with `workload`), the `password` that encrypts the repository, and, if a server needs a login, `environment`: a file with lines such as `AWS_SECRET_ACCESS_KEY=...`. With `append_only = true`, the server deletes old backups, and Palisade checks that it does",
+        ),
+        Setting::new("pgbackrest", "table", "needed without another tool", "{ repository = \"/mnt/backup/shop\" }").means(
+            "saves the workload's part `postgres`, so that it can be restored to any second: `repository` is a directory that all hosts share, or `s3:/PATH`, `azure:/PATH` or `gcs:/PATH`. Optional: `password` to encrypt it, `environment` (a file with options such as `repo1-s3-key=...`), and `full_every` (default `7d`)",
+        ),
+        Setting::new("virtnbdbackup", "table", "needed without another tool", "{ repository = \"/mnt/backup/vm\" }").means(
+            "saves the disks of the workload's part `libvirt` while it runs: `repository` is a directory that all hosts share. Optional: `full_every` (default `7d`)",
+        ),
+        Setting::new(
+            "command",
+            "table",
+            "needed without another tool",
+            "{ repository = \"tape0\", paths = [\"/srv/shop\"], save = [\"/opt/tape\", \"save\"], list = [\"/opt/tape\", \"list\"], restore = [\"/opt/tape\", \"restore\"] }",
+        )
+        .means("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. BACKUPS.md describes them"),
+        Setting::new("second", "table", "only one repository", "{ repository = \"/mnt/other/shop\" }").means(
+            "a second `repository` for the same tool, with its own `password`, `environment` and `append_only`. Without a `password`, that of the first repository counts. A restore tries both in turn",
         ),
         Setting::new("every", "1min to 31days", "24h", "\"1h\"").means("how often the backup runs"),
         Setting::new("timeout", "time", "24h", "\"6h\"")
-            .means("a run that takes longer than this time is ended, and counts as failed"),
+            .means("a backup, proof or check that takes longer than this time is ended, and counts as failed"),
         Setting::new("keep", "table", "all backups are kept", "{ last = 3, hourly = 24, daily = 30, weekly = 12, monthly = 12, yearly = 7 }")
             .means("how many backups are kept: the `last` ones, and the last one of so many hours, days, weeks, months and years. All others are deleted"),
+        Setting::new("prove", "table", "every 7 days, with up to 20GiB", "{ every = \"7d\", check = [\"/usr/local/bin/shop-check\"], space = \"20GiB\" }")
+            .means("the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy"),
+        Setting::new("verify", "true or false", "true", "false")
+            .means("whether a part of the repository is read each day, so that all of it is read within four weeks"),
+        Setting::new("scrub", "table", "the live data is not checked", "{ every = \"7d\" }")
+            .means("checks the live data so often: a part `postgres` by `pg_amcheck`, a part `drbd` by `drbdadm verify`, other data by your own `program`"),
     ],
 );
 
@@ -56,59 +88,115 @@ pub(crate) const TABLE: Table = Table::new(
 pub struct Backup {
     /// Its name in messages and commands.
     pub name: String,
-    /// The data that is saved.
-    pub source: BackupSource,
-    /// Where restic saves it.
-    pub restic: Restic,
+    /// The workload whose data is saved. `None`: each host saves its configuration, keys and journal.
+    pub workload: Option<WorkloadId>,
+    /// The program that saves it.
+    pub tool: BackupTool,
+    /// One or two, in the order in which a restore tries them.
+    pub repositories: Vec<Repository>,
     /// How often.
     pub every: Duration,
     /// A run that takes longer is ended.
     pub timeout: Duration,
     /// Which backups are kept; `None`: all.
     pub keep: Option<Keep>,
+    /// How it is proven by restoring; `None`: never.
+    pub prove: Option<Prove>,
+    /// Whether the repositories are read regularly.
+    pub verify: bool,
+    /// How the live data is checked; `None`: never.
+    pub scrub: Option<Scrub>,
+}
+
+/// The jobs that a backup can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupTask {
+    /// Makes the backup.
+    Save,
+    /// Restores it into a scratch folder.
+    Prove,
+    /// Reads a part of the repository.
+    Verify,
+    /// Watches how PostgreSQL archives its log.
+    Archive,
+    /// Checks the live data.
+    Scrub,
+}
+
+impl BackupTask {
+    /// The name of this job of the named backup.
+    #[must_use]
+    pub fn job(self, backup: &str) -> String {
+        let verb = match self {
+            Self::Save => "backup",
+            Self::Prove => "prove",
+            Self::Verify => "verify",
+            Self::Archive => "archive",
+            Self::Scrub => "scrub",
+        };
+        format!("{verb}-{backup}")
+    }
 }
 
 impl Backup {
-    /// The name of the job that makes it.
+    /// The jobs that this backup has.
+    pub fn tasks(&self) -> impl Iterator<Item = BackupTask> + use<> {
+        let all = [
+            (BackupTask::Save, true),
+            (BackupTask::Prove, self.prove.is_some()),
+            (BackupTask::Verify, self.verify),
+            (BackupTask::Archive, self.archives()),
+            (BackupTask::Scrub, self.scrub.is_some()),
+        ];
+        all.into_iter().filter_map(|(task, is_wanted)| is_wanted.then_some(task))
+    }
+
+    /// Whether PostgreSQL sends its log to the repository.
     #[must_use]
-    pub fn job(&self) -> String {
-        format!("backup-{}", self.name)
+    pub fn archives(&self) -> bool {
+        matches!(self.tool, BackupTool::PgBackRest { .. })
     }
 }
 
-/// The data that a backup saves.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BackupSource {
-    /// Files of a workload, on the host that runs it.
-    Workload {
-        /// Which workload.
-        workload: WorkloadId,
-        /// Absolute, never empty.
-        paths: Vec<PathBuf>,
-    },
-    /// Configuration, keys and journal of each host.
-    Cluster,
+/// The names of all jobs that these backups need.
+pub(crate) fn jobs(backups: &[Backup]) -> Vec<String> {
+    let own = backups.iter().flat_map(|backup| backup.tasks().map(|task| task.job(&backup.name)));
+    own.chain(backups.first().map(|_| CLEAN_UP.to_owned())).collect()
 }
 
-/// A repository of restic.
+/// How a backup is proven by restoring it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Restic {
-    /// As restic takes it; without a password (SAFE-6).
-    pub repository: String,
-    /// The password that encrypts the repository.
-    pub password: SecretRef,
-    /// A file with variables for restic, by which it logs in to some kinds of servers.
-    pub environment: Option<SecretRef>,
+pub struct Prove {
+    /// How often.
+    pub every: Duration,
+    /// The program that asks the restored copy.
+    pub check: Option<Vec<String>>,
+    /// The most bytes that the restored copy may take.
+    pub space: u64,
+    /// Where it is restored.
+    pub folder: PathBuf,
 }
 
-impl Restic {
-    /// The directory of the repository, if it is one on this host.
-    #[must_use]
-    pub fn directory(&self) -> Option<&Path> {
-        let path = self.repository.strip_prefix("local:").unwrap_or(&self.repository);
-        path.starts_with('/').then(|| Path::new(path))
-    }
+/// How the live data is checked for corruption.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Scrub {
+    /// How often.
+    pub every: Duration,
+    /// By which program.
+    pub by: ScrubBy,
+}
+
+/// The programs that check live data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScrubBy {
+    /// `pg_amcheck`, on each copy of this cluster.
+    Postgres(crate::part::Postgres),
+    /// `drbdadm verify` of this resource.
+    Drbd(String),
+    /// The administrator's own program.
+    Program(Vec<String>),
 }
 
 /// How many backups are kept; zero: none for that reason.
@@ -126,19 +214,34 @@ pub(crate) struct RawBackup {
     workload: Option<Text>,
     #[serde(default)]
     cluster: bool,
-    restic: Spanned<RawRestic>,
+    restic: Option<Spanned<RawRestic>>,
+    pgbackrest: Option<Spanned<RawPgBackRest>>,
+    virtnbdbackup: Option<Spanned<RawVirtNbdBackup>>,
+    command: Option<Spanned<RawCommand>>,
+    second: Option<RawRepository>,
     every: Option<Text>,
     timeout: Option<Text>,
     keep: Option<Spanned<RawKeep>>,
+    #[serde(default)]
+    prove: RawProve,
+    verify: Option<bool>,
+    scrub: Option<Spanned<RawScrub>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+struct RawProve {
+    every: Option<Text>,
+    check: Option<Spanned<Vec<Text>>>,
+    space: Option<Text>,
+    folder: Option<Text>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct RawRestic {
-    repository: Text,
-    paths: Option<Spanned<Vec<Text>>>,
-    password: Spanned<RawSecret>,
-    environment: Option<Spanned<RawSecret>>,
+struct RawScrub {
+    every: Option<Text>,
+    program: Option<Spanned<Vec<Text>>>,
 }
 
 #[derive(Deserialize)]
@@ -162,111 +265,110 @@ impl Source<'_> {
             let what = format!("the file has more than {BACKUPS_MAX} backups");
             return Err(self.error(one.span(), what, "save several paths of a workload with one [[backup]]"));
         }
-        let mut names = Occurrences::new();
+        let (mut names, mut chains) = (Occurrences::new(), Occurrences::new());
         raw.iter()
+            .map(Spanned::get_ref)
             .map(|raw| {
-                let name = self.label(&raw.get_ref().name, "backup")?;
-                let (span, what) = (raw.get_ref().name.span(), format!("backup `{name}`"));
-                self.once(&mut names, name.clone(), span, &what, "write another name")?;
-                self.backup(name, raw, workloads)
+                let name = self.label(&raw.name, "backup")?;
+                self.once(&mut names, name.clone(), raw.name.span(), &format!("backup `{name}`"), "write another name")?;
+                let backup = self.backup(name, raw, workloads)?;
+                // PostgreSQL has one archive, and a virtual machine one chain of checkpoints.
+                if matches!(backup.tool, BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. }) {
+                    let tool = backup.tool.name();
+                    let help = "remove one of the two backups. To save the data in two places, add `second` to the other one";
+                    self.once(&mut chains, (backup.workload, tool), raw.name.span(), &format!("`{tool}` for this workload"), help)?;
+                }
+                Ok(backup)
             })
             .collect()
     }
 
-    fn backup(
-        &self,
-        name: String,
-        spanned: &Spanned<RawBackup>,
-        workloads: &[Workload],
-    ) -> Result<Backup, ConfigError> {
-        let raw = spanned.get_ref();
-        let restic = raw.restic.get_ref();
-        let source = match (&raw.workload, raw.cluster, &restic.paths) {
-            (Some(workload), false, Some(paths)) => BackupSource::Workload {
-                workload: self.reference(workload, "workload", workloads, |one| &one.name)?.id,
-                paths: self.saved_paths(paths)?,
-            },
-            (None, true, None) => BackupSource::Cluster,
-            (Some(_), false, None) => {
-                let what = format!("backup `{name}` has no `paths`");
-                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]";
-                return Err(self.error(raw.restic.span(), what, help));
+    fn backup(&self, name: String, raw: &RawBackup, workloads: &[Workload]) -> Result<Backup, ConfigError> {
+        let workload = match (&raw.workload, raw.cluster) {
+            (Some(workload), false) => {
+                Some(self.reference(workload, "workload", workloads, |one| &one.name)?)
             }
-            (None, true, Some(paths)) => {
-                let what = format!("backup `{name}` cannot have both `cluster = true` and `paths`");
-                let help = "remove `paths`: the backup of the cluster saves the configuration, the keys and the journal";
-                return Err(self.error(paths.span(), what, help));
-            }
-            (Some(_), true, _) | (None, false, _) => {
+            (None, true) => None,
+            (Some(_), true) | (None, false) => {
                 let what = format!("backup `{name}` needs exactly one of `workload` and `cluster = true`");
-                let help = "write `workload` with the name of a workload to save its files, or `cluster = true` to save the hosts' configuration";
+                let help = "write `workload` with the name of a workload to save its data, or `cluster = true` to save the hosts' configuration";
                 return Err(self.error(raw.name.span(), what, help));
             }
         };
-        let restic = Restic {
-            repository: self.repository(&restic.repository)?,
-            password: self.secret(&restic.password)?,
-            environment: restic.environment.as_ref().map(|file| self.secret(file)).transpose()?,
+        let (tool, first) = self.backup_tool(&name, raw, workload)?;
+        let repositories = self.repositories(&name, &tool, &first, raw.second.as_ref())?;
+        let (deletes, verifies) = match &tool {
+            BackupTool::Command(command) => (command.delete.is_some(), command.verify.is_some()),
+            BackupTool::Restic { .. } | BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. } => {
+                (true, true)
+            }
         };
-        if let (BackupSource::Workload { paths, .. }, Some(directory)) = (&source, restic.directory())
-            && let Some(path) = paths.iter().find(|path| directory.starts_with(path))
-        {
-            let what = format!(
-                "the repository of backup `{name}` is inside of `{}`, which the backup saves",
-                path.display()
-            );
-            let help = "write a repository on another disk, or better on another machine";
-            return Err(self.error(raw.restic.get_ref().repository.span(), what, help));
+        if let Some(keep) = raw.keep.as_ref().filter(|_| !deletes) {
+            let what = format!("backup `{name}` has `keep`, but no program that deletes a backup");
+            return Err(self.error(keep.span(), what, "add `delete` to `command`, or remove `keep`"));
         }
-        let within = |text: &Option<Text>, usual| text.as_ref().map_or(Ok(usual), |text| self.days(text));
         Ok(Backup {
-            name,
-            source,
-            restic,
-            every: within(&raw.every, Duration::secs(24 * 3600))?,
-            timeout: within(&raw.timeout, TIMEOUT)?,
+            workload: workload.map(|workload| workload.id),
+            repositories,
+            every: self.days_or(raw.every.as_ref(), DAY)?,
+            // A first backup may take days.
+            timeout: self.days_or(raw.timeout.as_ref(), DAY)?,
             keep: raw.keep.as_ref().map(|keep| self.keep(keep)).transpose()?,
+            prove: self.prove(&raw.prove, &tool)?,
+            verify: verifies && raw.verify.unwrap_or(true),
+            scrub: raw.scrub.as_ref().map(|scrub| self.scrub(scrub, workload)).transpose()?,
+            name,
+            tool,
         })
     }
 
-    fn saved_paths(&self, raw: &Spanned<Vec<Text>>) -> Result<Vec<PathBuf>, ConfigError> {
-        if !(1..=PATHS_MAX).contains(&raw.get_ref().len()) {
-            let what = format!("`paths` has {} entries", raw.get_ref().len());
-            return Err(self.error(raw.span(), what, format!("write 1 to {PATHS_MAX} directories or files")));
+    fn prove(&self, raw: &RawProve, tool: &BackupTool) -> Result<Option<Prove>, ConfigError> {
+        if raw.every.as_ref().is_some_and(|every| every.get_ref().eq_ignore_ascii_case("never")) {
+            return Ok(None);
         }
-        let mut seen = Occurrences::new();
-        for text in raw.get_ref() {
-            // Without a slash at the end, as restic notes it.
-            let path: PathBuf = self.absolute(text)?.components().collect();
-            let what = format!("the path `{}`", path.display());
-            self.once(&mut seen, path, text.span(), &what, "write each path once")?;
+        let folder = raw.folder.as_ref().map_or(Ok(SCRATCH.into()), |folder| self.absolute(folder))?;
+        if let Some(written) = &raw.folder
+            && let Some(path) = tool.paths().iter().find(|path| folder.starts_with(path))
+        {
+            let what =
+                format!("the folder for proofs is inside of `{}`, which the backup saves", path.display());
+            return Err(self.error(written.span(), what, "write a folder apart from the live data"));
         }
-        Ok(seen.into_iter().map(|(path, _)| path).collect())
+        Ok(Some(Prove {
+            every: self.days_or(raw.every.as_ref(), WEEK)?,
+            check: raw.check.as_ref().map(|words| self.words(words)).transpose()?,
+            space: raw.space.as_ref().map_or(Ok(20 * GIB), |space| self.size(space, 1 << 20..=GIB << 20))?,
+            folder,
+        }))
     }
 
-    fn repository(&self, text: &Text) -> Result<String, ConfigError> {
-        let written = text.get_ref();
-        // SAFE-6: the configuration is copied to recordings, and the address stands in the arguments of programs.
-        let login = written.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
-        if login.is_some_and(|(login, _)| login.contains(':')) {
-            let what = "the address of the repository contains a password";
-            let help = "write the whole address as RESTIC_REPOSITORY=... into a file that `environment` names, and leave the user and the password out here. Also change the password, because others may have read it";
-            return Err(self.error(text.span(), what, help).without_excerpt());
-        }
-        let is_place = written.starts_with('/') || PLACES.iter().any(|place| written.starts_with(place));
-        if !is_place
-            || written.contains(char::is_control)
-            || written.starts_with("local:") && !written.starts_with("local:/")
-        {
-            let what = format!("`{}` is not a valid repository of restic", shown(written));
-            let help = "write an absolute path, or an address such as \"sftp:backup@10.0.0.9:/shop\", \"rest:https://backup.lan/shop\" or \"s3:https://s3.lan/shop\"";
-            return Err(self.error(text.span(), what, help));
-        }
-        Ok(written.clone())
+    fn scrub(&self, raw: &Spanned<RawScrub>, workload: Option<&Workload>) -> Result<Scrub, ConfigError> {
+        let of_part = workload.into_iter().flat_map(|workload| &workload.parts).find_map(|part| {
+            if let PartKind::Postgres(database) = &part.kind {
+                return Some(ScrubBy::Postgres(database.clone()));
+            }
+            if let PartKind::Drbd(drbd) = &part.kind {
+                Some(ScrubBy::Drbd(drbd.resource.clone()))
+            } else {
+                None
+            }
+        });
+        let own = raw.get_ref().program.as_ref().map(|words| self.words(words)).transpose()?;
+        let by = own.map(ScrubBy::Program).or(of_part).ok_or_else(|| {
+            let what =
+                "`scrub` has no `program`, and the backup has no workload with a part `postgres` or `drbd`";
+            self.error(
+                raw.span(),
+                what,
+                "add a program that checks the data, such as program = [\"/usr/local/sbin/scrub-tank\"]",
+            )
+        })?;
+        Ok(Scrub { every: self.days_or(raw.get_ref().every.as_ref(), WEEK)?, by })
     }
 
     /// A time of up to a month.
-    fn days(&self, text: &Text) -> Result<Duration, ConfigError> {
+    fn days_or(&self, text: Option<&Text>, usual: Duration) -> Result<Duration, ConfigError> {
+        let Some(text) = text else { return Ok(usual) };
         duration(text.get_ref()).filter(|length| (EVERY_MIN..=EVERY_MAX).contains(length)).ok_or_else(|| {
             let what = format!("`{}` is not a valid time here", shown(text.get_ref()));
             self.error(text.span(), what, "write a time from \"1min\" to \"31days\", such as \"1h\"")

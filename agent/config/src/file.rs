@@ -7,7 +7,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer};
 
-use crate::backup::{Backup, RawBackup};
+use crate::backup::{self, RawBackup};
 use crate::cluster::{Cluster, OnQuorumLoss, RawCluster};
 use crate::contradiction::Contradiction;
 use crate::device::{self, RawDevice};
@@ -151,7 +151,7 @@ impl Cluster {
         let workloads = source.workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
         source.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
         let backups = source.backups(&raw.backup, &workloads)?;
-        let jobs: Vec<String> = backups.iter().map(Backup::job).collect();
+        let jobs = backup::jobs(&backups);
         let has = Has {
             jobs: &jobs,
             storages: &storages,

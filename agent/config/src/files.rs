@@ -35,11 +35,15 @@ pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
             secrets.push((format!("{whose} broker's client key"), key, false));
         }
     }
-    for Backup { name, restic, .. } in &cluster.backups {
-        secrets.push((format!("password of backup `{name}`"), &restic.password, false));
-        secrets.extend(
-            restic.environment.iter().map(|file| (format!("environment of backup `{name}`"), file, false)),
-        );
+    for Backup { name, repositories, .. } in &cluster.backups {
+        for repository in repositories {
+            let named = [("password", &repository.password), ("environment", &repository.environment)];
+            for (what, secret) in named {
+                secrets.extend(
+                    secret.iter().map(|secret| (format!("{what} of backup `{name}`"), secret, false)),
+                );
+            }
+        }
     }
     for device in &cluster.devices {
         for (what, secret) in device.kind.secrets() {

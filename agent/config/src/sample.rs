@@ -3,7 +3,6 @@
 use core::fmt;
 use std::collections::BTreeMap;
 
-use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The state of what a probe looks at. The order is by severity, except for `Unknown`, which has none.
@@ -307,16 +306,8 @@ impl Capacity {
 pub struct JobSample {
     /// Whether `palisade-jobs` runs, which starts the jobs.
     pub is_scheduled: bool,
-    /// Whether this host has to run the job.
-    pub is_here: bool,
-    /// How often it should run.
-    pub every: Duration,
-    /// The reason why its last run failed.
-    pub failure: Option<String>,
-    /// What is wrong although the last run succeeded.
-    pub warning: Option<String>,
-    /// How long ago the last successful run began.
-    pub succeeded: Option<Duration>,
+    /// Its last run, and the one that is under way.
+    pub job: Box<crate::job::JobStatus>,
 }
 
 #[cfg(test)]

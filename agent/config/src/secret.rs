@@ -50,7 +50,7 @@ pub(crate) struct RawKey {
     credential: Option<Text>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table that names the file of the secret")]
 pub(crate) struct RawSecret {
     file: Option<Text>,

@@ -4,14 +4,13 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
+use palisade_client::copies::COPY_FILE as FILE;
 use palisade_core::action::CopyReport;
 use palisade_proto::copies::{CopyRegister, CopyState};
 use palisade_proto::{HostId, Incarnation, LifeName};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{at, write_if_changed};
-
-const FILE: &str = "palisade-copy.json";
+use crate::files::{at, sync_folder, write_if_changed};
 
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +54,14 @@ impl CopyFile {
         // A command of root declares the origin, and the keeper reads the file as the owner of the data.
         let owner = fs::metadata(folder).map_err(at(folder))?;
         chown(&path, Some(owner.uid()), Some(owner.gid())).map_err(at(&path))
+    }
+
+    pub(crate) fn remove(folder: &Path) -> Result<(), String> {
+        let path = folder.join(FILE);
+        if path.exists() {
+            fs::remove_file(&path).map_err(at(&path))?;
+        }
+        sync_folder(folder)
     }
 
     pub(crate) fn report(&self) -> CopyReport {

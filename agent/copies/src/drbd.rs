@@ -431,7 +431,10 @@ impl Store for Drbd {
                 self.following = Some(host);
                 self.has_tried = false;
             }
-            CopyOrder::Remake { keeps_old, .. } => self.remake(keeps_old)?,
+            CopyOrder::Remake { keeps_old, .. } => {
+                self.found = None;
+                self.remake(keeps_old)?;
+            }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
             CopyOrder::Rebuild => {

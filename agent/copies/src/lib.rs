@@ -65,19 +65,7 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
             again("supervise")?.process_group(0).spawn().map_err(|error| error.to_string())?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Supervise => loop {
-            // The data goes on meanwhile.
-            let ended = again("keep")?.status().map_err(|error| error.to_string())?;
-            if ended.success() {
-                drop(std::fs::remove_file(socket));
-                // A program that still copies data ends, too, and so does this process.
-                return killpg(getpgrp(), Signal::SIGTERM)
-                    .map(|()| ExitCode::SUCCESS)
-                    .map_err(|error| error.to_string());
-            }
-            eprintln!("the program that keeps the copy has ended and starts again: {ended}");
-            pause(RESTART);
-        },
+        Verb::Supervise => supervise(&mut again("keep")?, socket),
         Verb::Keep => {
             let (events, received) = channel();
             let agent = link::listen(socket, events)?;
@@ -89,6 +77,28 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         }
         Verb::Stop => store.demote().map(|()| ExitCode::SUCCESS),
         Verb::Status => Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(STOPPED) }),
+    }
+}
+
+/// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
+fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
+    let path = socket.with_added_extension("lock");
+    let lock = std::fs::File::create(&path).map_err(files::at(&path))?;
+    // The agent starts another one if it finds no keeper in such a moment.
+    if lock.try_lock().is_err() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    loop {
+        let ended = keeper.status().map_err(|error| error.to_string())?;
+        if ended.success() {
+            drop(std::fs::remove_file(socket));
+            // A program that still copies data ends, too, and so does this process.
+            return killpg(getpgrp(), Signal::SIGTERM)
+                .map(|()| ExitCode::SUCCESS)
+                .map_err(|error| error.to_string());
+        }
+        eprintln!("the program that keeps the copy has ended and starts again: {ended}");
+        pause(RESTART);
     }
 }
 

@@ -325,6 +325,7 @@ impl Store for Own {
                 self.ask_to_remake(agent);
             }
             CopyOrder::Remake { keeps_old, .. } if std::mem::take(&mut self.asks_to_remake) => {
+                self.found = None;
                 // The register stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
                 if self.folder().is_dir() {
@@ -334,7 +335,7 @@ impl Store for Own {
                 self.next_follow = Instant::now();
             }
             // The copy was made anew since it last asked for that.
-            CopyOrder::Remake { .. } => {}
+            CopyOrder::Remake { .. } => self.found = None,
         }
         Ok(())
     }

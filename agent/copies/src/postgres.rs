@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyDetails, CopyMessage, CopySettings};
+use palisade_client::copies::{CORRUPT_FILE, CopyDetails, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyRegister, CopyState};
@@ -120,6 +120,7 @@ impl Postgres {
 
     fn begin_to_remake(&mut self, host: HostId, old: Old) -> Result<(), String> {
         self.following = Some(host);
+        self.reported = None;
         // An order that comes late must not spoil the copy that was just made.
         if self.primary.is_some() || self.remaking.is_some() || !std::mem::take(&mut self.cannot_follow) {
             return Ok(());
@@ -146,6 +147,8 @@ impl Postgres {
         match done {
             Ok(done) => {
                 eprintln!("{}", done.what);
+                // It is there only after a scrub has found the old copy corrupt.
+                drop(std::fs::remove_file(self.server.config.join(CORRUPT_FILE)));
                 self.details.kept_aside.extend(done.kept_aside);
                 self.details.problem = None;
                 self.next_start = Instant::now();
@@ -182,6 +185,11 @@ impl Postgres {
             return Ok(());
         }
         let mut session = session.map_or_else(|| Session::open(&self.server, "palisade"), Ok)?;
+        // A standby restarts for a new backup, so that it archives after a takeover. A primary would interrupt its clients.
+        if settings.archive.is_some() && session.lacks_archiver()? {
+            self.next_start = now;
+            return self.server.stop();
+        }
         self.ask_standby(&mut session, &settings, &file, agent)?;
         self.session = Some(session);
         Ok(())
@@ -248,6 +256,14 @@ impl Postgres {
         }
     }
 
+    /// SAFE-13: after a restart of this program, an order comes before the first look. It must not be taken for one to a standby.
+    fn notice_primary(&mut self) -> Result<(), String> {
+        match self.primary.is_none() && self.server.is_primary() {
+            true => self.find_primary(self.settings()?.clone()),
+            false => Ok(()),
+        }
+    }
+
     /// The server accepts writes, and this program has not promoted it.
     fn find_primary(&mut self, settings: CopySettings) -> Result<(), String> {
         match self.server.configured(&settings) {
@@ -295,10 +311,13 @@ impl Store for Postgres {
     fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
         self.reported = None;
         self.report(settings.me, agent);
-        self.settings = Some(settings.clone());
+        let has_changed = self.settings.replace(settings.clone()).is_some_and(|old| old != settings);
         self.next_look = Instant::now();
         match &mut self.primary {
             Some(primary) => primary.configure_anew(settings),
+            None if has_changed && self.server.pid().is_some() && !self.server.is_primary() => {
+                self.server.configure(&settings, self.following, &WaitsFor::NotPromoted)
+            }
             None => Ok(()),
         }
     }
@@ -314,6 +333,7 @@ impl Store for Postgres {
             CopyOrder::WaitFor { hosts, order } => {
                 self.waits_for = Some(hosts.clone());
                 self.waits_order = Some(order);
+                self.notice_primary()?;
                 match &mut self.primary {
                     Some(primary) => primary.wait_for(hosts, order, agent)?,
                     // Nobody can write before the promotion.
@@ -322,12 +342,13 @@ impl Store for Postgres {
             }
             CopyOrder::CatchUp { host, order } => {
                 self.catch_order = Some((host, order));
+                self.notice_primary()?;
                 if let Some(primary) = &mut self.primary {
                     primary.catch_up(host, order)?;
                 }
             }
             CopyOrder::Follow(host) => {
-                if self.primary.is_none() {
+                if !self.server.is_primary() {
                     self.following = Some(host);
                     self.silent_since = None;
                     self.server.configure(&settings, Some(host), &WaitsFor::NotPromoted)?;
@@ -335,8 +356,9 @@ impl Store for Postgres {
                 }
             }
             CopyOrder::Remake { from, keeps_old } => {
+                let is_corrupt = self.server.config.join(CORRUPT_FILE).exists();
                 let old = match std::mem::take(&mut self.removes_old) {
-                    _ if keeps_old => Old::Keep,
+                    _ if keeps_old || is_corrupt => Old::Keep,
                     true => Old::Remove,
                     false => Old::Rewind,
                 };

@@ -72,6 +72,9 @@ pub struct Status {
     /// For programs: the code and the subject of each of these alarms, in their order.
     #[serde(default)]
     pub alarm_codes: Vec<AlarmStatus>,
+    /// The jobs of this host, such as backups, as their probes last saw them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<crate::config::job::JobStatus>,
 }
 
 impl Status {

@@ -1,129 +1,163 @@
-//! `[[backup]]`: saves files with restic.
+//! `[[backup]]`: its jobs, and restores. Each job has a file in the folder `backup`, and each tool that stores the data one in `backup/tool`.
+
+mod archive;
+mod database;
+pub(crate) mod guest;
+mod keep;
+mod prove;
+pub mod restore;
+mod save;
+mod scrub;
+pub(crate) mod swap;
+mod tool;
+mod verify;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::jobs::{JobFiles, Moment, Progress};
-use palisade_core::config::{Backup, BackupSource, Cluster, Keep, SecretRef, files};
-use serde::Deserialize;
+use palisade_client::jobs::JobFiles;
+use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
 
-use crate::disks;
-use crate::job::{Job, Run, RunsHere, Stopped, Succeeded};
-use crate::restic::{CREDENTIALS, INCOMPLETE, Repository, plain};
+use crate::job::{Job, RunsHere, Stopped, Succeeded, where_it_runs};
+use crate::run::Run;
+use database::Database;
+pub use tool::Snapshot;
+use tool::Tool;
+use tool::secrets::CREDENTIALS;
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";
 const JOURNAL: &str = "/var/lib/palisade/journal";
-/// The inputs of the agent's decisions, a part of the journal: large, and replaced while they are read.
-const RECORDING: &str = "/var/lib/palisade/journal/recording";
-/// Unused data is removed from a repository once a day, since that reads its whole index.
-const DAY_MS: u64 = 24 * 3_600_000;
-/// By this exit status, restic says that it has saved only a part.
-const SOME_UNREAD: i32 = 3;
 
-/// The backups of the cluster, as this host has to make them.
+/// The jobs of all backups of the cluster, as this host has to run them.
 pub(crate) fn jobs(cluster: &Cluster, host: &str) -> Vec<Box<dyn Job>> {
-    let job = |backup| Box::new(BackupJob::new(cluster, backup, host)) as Box<dyn Job>;
-    cluster.backups.iter().map(job).collect()
+    let of_backup = |backup: &Backup| {
+        let here = BackupHere::new(cluster, backup, host);
+        backup.tasks().map(move |task| Box::new(here.job(task)) as Box<dyn Job>)
+    };
+    cluster.backups.iter().flat_map(of_backup).collect()
 }
 
 /// One backup on one host.
 #[derive(Clone, Debug)]
-pub struct BackupJob {
-    name: String,
-    every: Duration,
-    timeout: Duration,
+pub struct BackupHere {
+    /// As the configuration has it.
+    pub settings: Backup,
     /// The workload that it saves. `None`: it saves the host itself.
     pub workload: Option<String>,
-    /// The files that it saves.
-    pub paths: Vec<PathBuf>,
-    /// Where it saves them.
-    pub repository: Repository,
-    directory: Option<PathBuf>,
-    keep: Option<Keep>,
+    /// This host.
+    host: String,
+    /// The name under which its backups stand in a repository. For a workload it is the same on every host: else the backups of a host that
+    /// no longer makes them would never expire.
+    owner: String,
+    /// The files that it saves, unless its tool finds them by itself.
+    paths: Vec<PathBuf>,
 }
 
-impl BackupJob {
+impl BackupHere {
     /// The backup as it is made on the named host.
     #[must_use]
     pub fn new(cluster: &Cluster, backup: &Backup, host: &str) -> Self {
-        let (workload, paths, owner) = match &backup.source {
-            BackupSource::Workload { workload, paths } => {
-                let workload = cluster.workload(*workload).map(|workload| workload.name.clone());
-                (workload, paths.clone(), backup.name.clone())
-            }
+        let workload =
+            backup.workload.and_then(|id| cluster.workload(id)).map(|workload| workload.name.clone());
+        let (owner, paths) = match workload {
+            Some(_) => (backup.name.clone(), backup.tool.paths().to_vec()),
             // No backup of a workload has such a name.
-            BackupSource::Cluster => (None, own_files(cluster), format!("{}@{host}", backup.name)),
+            None => (format!("{}@{host}", backup.name), own_files(cluster)),
         };
-        Self {
-            name: backup.job(),
-            every: Duration::from_millis(backup.every.0),
-            timeout: Duration::from_millis(backup.timeout.0),
-            workload,
-            paths,
-            repository: Repository::new(&backup.restic, owner),
-            directory: backup.restic.directory().map(Path::to_owned),
-            keep: backup.keep,
-        }
+        Self { settings: backup.clone(), workload, host: host.to_owned(), owner, paths }
     }
 
-    /// Why the backup would be worth nothing, or less than it seems.
-    fn check(&self) -> Result<(), String> {
-        for path in &self.paths {
-            let shown = path.display();
-            // restic ends with status 0 if only some of the paths are missing.
-            let file = path.symlink_metadata().map_err(|error| {
-                format!("{shown} is missing: {error}. Correct cluster.toml, or mount the file system")
-            })?;
-            if file.is_symlink() {
-                return Err(format!(
-                    "{shown} is a symbolic link, of which restic saves only the link. Write the path to which the link leads"
-                ));
+    /// One of its jobs.
+    #[must_use]
+    pub fn job(&self, task: BackupTask) -> impl Job + use<> {
+        BackupJob { name: task.job(&self.settings.name), task, backup: self.clone() }
+    }
+
+    /// The backups in each repository, the oldest first, or why a repository does not tell.
+    #[must_use]
+    pub fn snapshots(&self) -> Vec<Result<Vec<Snapshot>, String>> {
+        let run = Run::for_questions();
+        tool::all(self).iter().map(|tool| tool.snapshots(&run).map_err(|why| why.to_string())).collect()
+    }
+
+    /// The command by which a server that lets no host delete a backup applies `keep`.
+    #[must_use]
+    pub fn command_for_server(&self) -> Option<String> {
+        let keep =
+            self.settings.keep.filter(|_| self.settings.repositories.iter().any(|one| one.append_only));
+        keep.map(|keep| tool::restic::command_for_server(&self.owner, &keep))
+    }
+
+    /// Creates the repositories that do not exist yet, and returns their places.
+    ///
+    /// # Errors
+    /// A repository cannot be created.
+    pub fn create_repositories(&self) -> Result<Vec<String>, Stopped> {
+        let (run, mut created) = (Run::for_questions(), Vec::new());
+        for tool in tool::all(self) {
+            if tool.snapshots(&run).is_err() {
+                tool.create(&run)?;
+                created.push(tool.repository().place.clone());
             }
-            if let Some(directory) = &self.directory
-                && let Some(there) = directory.ancestors().find(|folder| folder.exists())
-                && disks::share_one(there, path).map_err(|error| error.to_string())?
-            {
-                return Err(format!(
-                    "the repository {} is on the same disk as {shown}: if the disk breaks, both are lost. Use a repository on another disk, or better on another machine",
-                    directory.display()
-                ));
+        }
+        Ok(created)
+    }
+
+    /// The PostgreSQL cluster that it saves, as `pg_lsclusters` names it.
+    #[must_use]
+    pub fn database_name(&self) -> Option<String> {
+        self.database().map(|database| database.title())
+    }
+
+    fn database(&self) -> Option<Database> {
+        match &self.settings.tool {
+            BackupTool::PgBackRest { database, .. } => Some(Database::of(database)),
+            BackupTool::Restic { .. } | BackupTool::VirtNbdBackup { .. } | BackupTool::Command(_) => None,
+        }
+    }
+
+    fn runs(&self, task: BackupTask) -> bool {
+        JobFiles(&task.job(&self.settings.name)).runs()
+    }
+
+    /// Does something with each repository, also if it fails with the first one. Returns the results in words.
+    fn with_each(
+        &self,
+        mut work: impl FnMut(&dyn Tool) -> Result<Succeeded, Stopped>,
+    ) -> Result<Succeeded, Stopped> {
+        let tools = tool::all(self);
+        let (mut results, mut warnings, mut failures, mut done_ago) =
+            (Vec::new(), Vec::new(), Vec::new(), None);
+        for tool in &tools {
+            let named =
+                |text| if tools.len() > 1 { format!("{}: {text}", tool.repository().place) } else { text };
+            match work(tool.as_ref()) {
+                Ok(succeeded) => {
+                    results.push(named(succeeded.result));
+                    warnings.extend(succeeded.warning.map(named));
+                    done_ago = done_ago.max(succeeded.done_ago);
+                }
+                Err(Stopped::Failed(why)) => failures.push(named(why)),
+                Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
             }
         }
-        Ok(())
-    }
-
-    /// Marks a backup in which files are missing, so that a restore prefers a complete one.
-    fn mark(&self, snapshot: &str, why: &str, run: &Run<'_>) -> Stopped {
-        // A server may not allow it; that the backup failed is told all the same.
-        drop(
-            self.repository
-                .command(&["tag", "--add", INCOMPLETE, snapshot])
-                .map(|mut tag| run.program(&mut tag, &mut |_| {})),
-        );
-        Stopped::Failed(format!("the backup is incomplete: {why}"))
-    }
-
-    /// Deletes the backups that are no longer to be kept.
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<Option<String>, Stopped> {
-        run.tell(&Progress { step: "deleting old backups".to_owned(), ..Progress::default() });
-        // Removes only the locks of dead processes of this host, and those that are older than 30 min.
-        run.program(&mut self.repository.command(&["unlock"])?, &mut |_| {})?;
-        let mut forget = self.repository.command(&["forget", "--host", &self.repository.host])?;
-        // Else, each list of paths would be a group of its own, and the last one of an old list would never expire.
-        forget.args(["--group-by", "host"]);
-        for (name, count) in keep.counts.iter().filter(|(_, count)| *count > 0) {
-            forget.args([format!("--keep-{name}"), count.to_string()]);
+        if !failures.is_empty() {
+            return Err([failures, results].concat().join(". ").into());
         }
-        let last = JobFiles(&self.name).record().ok().and_then(|record| record.succeeded);
-        if last.is_none_or(|last| last.unix_ms / DAY_MS != Moment::now().unix_ms / DAY_MS) {
-            forget.arg("--prune");
-        }
-        let ended = run.program(&mut forget, &mut |_| {})?;
-        Ok((!ended.status.success())
-            .then(|| format!("old backups could not be deleted: {}", self.repository.failed(&ended))))
+        Ok(Succeeded {
+            result: results.join(". "),
+            warning: (!warnings.is_empty()).then(|| warnings.join(". ")),
+            done_ago,
+        })
     }
+}
+
+struct BackupJob {
+    name: String,
+    task: BackupTask,
+    backup: BackupHere,
 }
 
 impl Job for BackupJob {
@@ -132,86 +166,60 @@ impl Job for BackupJob {
     }
 
     fn every(&self) -> Duration {
-        self.every
+        let settings = &self.backup.settings;
+        let configured = match self.task {
+            BackupTask::Save => Some(settings.every),
+            BackupTask::Prove => settings.prove.as_ref().map(|prove| prove.every),
+            BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| scrub.every),
+            BackupTask::Verify => return verify::EVERY,
+            BackupTask::Archive => return archive::EVERY,
+        };
+        configured.map_or(Duration::MAX, |every| Duration::from_millis(every.0))
     }
 
     fn time_limit(&self) -> Duration {
-        self.timeout
+        Duration::from_millis(self.backup.settings.timeout.0)
     }
 
     fn runs_here(&self, status: &Status) -> RunsHere {
-        let Some(name) = &self.workload else { return RunsHere::Yes };
-        // The agent has not taken over the new configuration yet.
-        let Some(workload) = status.workloads.iter().find(|workload| workload.name == *name) else {
-            return RunsHere::Unknown;
+        let Some(workload) = &self.backup.workload else { return RunsHere::Yes };
+        let scrubs_copies =
+            self.backup.settings.scrub.as_ref().is_some_and(|scrub| matches!(scrub.by, ScrubBy::Postgres(_)));
+        match self.task {
+            BackupTask::Scrub if scrubs_copies => scrub::where_a_copy_is(workload, status),
+            BackupTask::Save
+            | BackupTask::Prove
+            | BackupTask::Verify
+            | BackupTask::Archive
+            | BackupTask::Scrub => where_it_runs(workload, status),
+        }
+    }
+
+    fn begins(&self, is_due: bool) -> bool {
+        // Before the first backup, each of these would only repeat the alarm of the backup.
+        let has_backup = || {
+            let record = JobFiles(&BackupTask::Save.job(&self.backup.settings.name)).record();
+            record.is_ok_and(|record| record.succeeded.is_some() || record.memory.saved.is_some())
         };
-        let elsewhere = workload.on.iter().find(|host| **host != status.host);
-        match (workload.here.as_str(), elsewhere) {
-            ("running", _) => RunsHere::Yes,
-            // After a restart of the agent.
-            ("unknown" | "not looked at", None) => RunsHere::Unknown,
-            (_, Some(host)) => RunsHere::No(format!("workload {name} runs on host {host}")),
-            // Also while it stops: its file systems are unmounted soon, which open files would prevent.
-            (_, None) => RunsHere::No(format!("workload {name} is not running")),
+        match self.task {
+            BackupTask::Save | BackupTask::Scrub => is_due,
+            BackupTask::Archive => is_due && has_backup(),
+            // They read without a lock, so they do not begin while old backups may be deleted.
+            BackupTask::Prove | BackupTask::Verify => {
+                is_due && has_backup() && !self.backup.runs(BackupTask::Save)
+            }
         }
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        self.check().map_err(|why| format!("nothing was saved: {why}"))?;
-        let arguments = ["backup", "--json", "--host", &self.repository.host, "--exclude", RECORDING, "--"];
-        let mut command = self.repository.command(&arguments)?;
-        command.args(&self.paths);
-        let mut saved = None;
-        let ended = run.program(&mut command, &mut |line| match serde_json::from_str(line) {
-            Ok(Line::Status { bytes_done: done_bytes, total_bytes }) => {
-                run.tell(&Progress { step: "saving".to_owned(), done_bytes, total_bytes });
-            }
-            Ok(Line::Summary(summary)) => saved = Some(summary),
-            Ok(Line::Other) | Err(_) => {}
-        })?;
-        let saved = match (saved, ended.status.code()) {
-            (Some(saved), Some(0)) => saved,
-            (Some(saved), Some(SOME_UNREAD)) => {
-                let errors: Vec<String> = ended.errors.iter().map(|line| plain(line)).collect();
-                return Err(self.mark(&saved.snapshot_id, &errors.join(" "), run));
-            }
-            _ => return Err(Stopped::Failed(self.repository.failed(&ended))),
-        };
-        // A source may have vanished meanwhile.
-        if let Err(why) = self.check() {
-            return Err(self.mark(&saved.snapshot_id, &why, run));
+        match self.task {
+            BackupTask::Save => save::run(&self.backup, run),
+            BackupTask::Prove => prove::run(&self.backup, run),
+            BackupTask::Verify => verify::run(&self.backup, run),
+            BackupTask::Archive => archive::run(&self.backup, run),
+            BackupTask::Scrub => scrub::run(&self.backup, run),
         }
-        let warning = self.keep.as_ref().map_or(Ok(None), |keep| self.forget(keep, run))?;
-        let Summary { snapshot_id, total_bytes_processed, data_added } = saved;
-        let result = format!(
-            "saved {} in snapshot {snapshot_id}, of which {} are new",
-            size(total_bytes_processed),
-            size(data_added)
-        );
-        Ok(Succeeded { result, warning })
     }
-}
-
-/// A line of `restic backup --json`.
-#[derive(Deserialize)]
-#[serde(tag = "message_type", rename_all = "snake_case")]
-enum Line {
-    Status {
-        #[serde(default)]
-        bytes_done: u64,
-        #[serde(default)]
-        total_bytes: u64,
-    },
-    Summary(Summary),
-    #[serde(other)]
-    Other,
-}
-
-#[derive(Deserialize)]
-struct Summary {
-    snapshot_id: String,
-    total_bytes_processed: u64,
-    data_added: u64,
 }
 
 /// Everything that a host needs to become a member again.
@@ -225,7 +233,17 @@ fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
         // A drop-in may have taken it from elsewhere.
         SecretRef::Credential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(|path| path.exists()),
     });
-    for path in files.chain(own).chain(secrets) {
+    // What a workload needs before its data can be restored, as far as this host has it.
+    let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts).filter_map(|part| {
+        if let PartKind::Postgres(database) = &part.kind {
+            return Some(Database::of(database).config("").components().collect());
+        }
+        if let PartKind::Libvirt(guest) = &part.kind {
+            return Some(guest.xml.clone());
+        }
+        matches!(part.kind, PartKind::Drbd(_)).then(|| PathBuf::from("/etc/drbd.d"))
+    });
+    for path in files.chain(own).chain(secrets).chain(parts.filter(|path| path.exists())) {
         // Certificates are often links. Of a link, restic saves only the link.
         let path = path.canonicalize().unwrap_or(path);
         if !paths.iter().any(|saved| path.starts_with(saved)) {

@@ -1,16 +1,11 @@
-//! The parts of a job that differ from job to job, and what a run can use.
+//! The parts of a job that differ from job to job.
 
-use std::cell::Cell;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::fmt;
+use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::jobs::{JobFiles, Progress};
 
-use crate::program::{self, Ended};
-
-/// A running job asks the agent this often whether it is still to run here. A workload that stops has to wait for open files.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+use crate::run::Run;
 
 /// Something that this host does regularly. When it runs, how it is ended, and who learns of its result is the same for all jobs.
 pub trait Job {
@@ -25,6 +20,11 @@ pub trait Job {
 
     /// Whether this host has to run the job at present.
     fn runs_here(&self, status: &Status) -> RunsHere;
+
+    /// Whether a run should begin now. `is_due`: its time has come.
+    fn begins(&self, is_due: bool) -> bool {
+        is_due
+    }
 
     /// Does the work, once.
     ///
@@ -51,6 +51,14 @@ pub struct Succeeded {
     pub result: String,
     /// What is wrong all the same.
     pub warning: Option<String>,
+    /// Another host has done the work so long ago, so the next run counts from then.
+    pub done_ago: Option<Duration>,
+}
+
+impl From<String> for Succeeded {
+    fn from(result: String) -> Self {
+        Self { result, ..Self::default() }
+    }
 }
 
 /// The end of a run that did not succeed.
@@ -68,88 +76,26 @@ impl From<String> for Stopped {
     }
 }
 
-/// A run that is under way.
-pub struct Run<'a> {
-    files: JobFiles<'a>,
-    job: &'a dyn Job,
-    ends: Instant,
-    looked: Cell<Instant>,
-}
-
-impl<'a> Run<'a> {
-    pub(crate) fn new(job: &'a dyn Job) -> Self {
-        let now = Instant::now();
-        Self { files: JobFiles(job.name()), job, ends: now + job.time_limit(), looked: Cell::new(now) }
-    }
-
-    /// Runs a program to its end, and hands each line of its standard output to `line`. It ends early if the run must end.
-    ///
-    /// # Errors
-    /// The program did not start, or had to end early.
-    pub fn program(&self, command: &mut Command, line: &mut dyn FnMut(&str)) -> Result<Ended, Stopped> {
-        program::run(command, &mut || self.may_go_on(), line)
-    }
-
-    /// Tells operators how far the run is.
-    pub fn tell(&self, progress: &Progress) {
-        // The run goes on without it.
-        drop(self.files.tell(progress));
-    }
-
-    fn may_go_on(&self) -> Result<(), Stopped> {
-        let now = Instant::now();
-        if now >= self.ends {
-            let limit = self.job.time_limit().as_secs() / 60;
-            let why = format!("the run was ended after {limit} min, its `timeout` in cluster.toml");
-            return Err(Stopped::Failed(why));
-        }
-        if now.duration_since(self.looked.get()) < LOOK_AGAIN {
-            return Ok(());
-        }
-        self.looked.set(now);
-        // An agent that restarts does not answer, and changes nothing.
-        match crate::status().map(|status| self.job.runs_here(&status)) {
-            Ok(RunsHere::No(why)) => Err(Stopped::NotHere(why)),
-            Ok(RunsHere::Yes | RunsHere::Unknown) | Err(_) => Ok(()),
-        }
+impl fmt::Display for Stopped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Failed(why) | Self::NotHere(why)) = self;
+        f.write_str(why)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A job without time.
-    struct Late;
-
-    impl Job for Late {
-        fn name(&self) -> &str {
-            "late-job"
-        }
-
-        fn every(&self) -> Duration {
-            Duration::from_secs(60)
-        }
-
-        fn time_limit(&self) -> Duration {
-            Duration::ZERO
-        }
-
-        fn runs_here(&self, _: &Status) -> RunsHere {
-            RunsHere::Yes
-        }
-
-        fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-            run.program(Command::new("/bin/sleep").arg("1000"), &mut |_| {})?;
-            Ok(Succeeded::default())
-        }
-    }
-
-    #[test]
-    fn a_run_ends_at_its_time_limit() {
-        let ended = Late.run(&Run::new(&Late));
-        assert!(
-            matches!(ended, Err(Stopped::Failed(why)) if why.starts_with("the run was ended after 0 min"))
-        );
+/// For a job that runs where this workload runs.
+pub(crate) fn where_it_runs(name: &str, status: &Status) -> RunsHere {
+    // The agent has not taken over the new configuration yet.
+    let Some(workload) = status.workloads.iter().find(|workload| workload.name == *name) else {
+        return RunsHere::Unknown;
+    };
+    let elsewhere = workload.on.iter().find(|host| **host != status.host);
+    match (workload.here.as_str(), elsewhere) {
+        ("running", _) => RunsHere::Yes,
+        // After a restart of the agent.
+        ("unknown" | "not looked at", None) => RunsHere::Unknown,
+        (_, Some(host)) => RunsHere::No(format!("workload {name} runs on host {host}")),
+        // Also while it stops: its file systems are unmounted soon, which open files would prevent.
+        (_, None) => RunsHere::No(format!("workload {name} is not running")),
     }
 }

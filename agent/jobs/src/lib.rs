@@ -2,11 +2,13 @@
 //! other program waits for it. The agent learns of a job only by the files that each run leaves (`palisade_client::jobs`).
 
 pub mod backup;
+mod cause;
+mod clean_up;
 mod disks;
 mod job;
+mod leftovers;
 mod program;
-pub mod restic;
-pub mod restore;
+mod recorded;
 mod run;
 mod scheduler;
 pub mod start;
@@ -18,13 +20,14 @@ use std::process::ExitCode;
 use palisade_client::{CONFIG, SOCKET, Status};
 use palisade_core::config::Cluster;
 
-pub use job::{Job, Run, RunsHere, Stopped, Succeeded};
+pub use job::{Job, RunsHere, Stopped, Succeeded};
+pub use run::Run;
 
 /// The jobs of one kind that a cluster has on the named host.
 type JobsOfKind = fn(&Cluster, &str) -> Vec<Box<dyn Job>>;
 
 /// Every kind of job.
-const KINDS: &[JobsOfKind] = &[backup::jobs];
+const KINDS: &[JobsOfKind] = &[backup::jobs, clean_up::jobs];
 
 /// Every job of this cluster on the named host.
 fn jobs(cluster: &Cluster, host: &str) -> Vec<Box<dyn Job>> {
@@ -38,7 +41,7 @@ pub fn main() -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let ended = match arguments.as_slice() {
         [] => scheduler::run(),
-        ["run", name] => run::run(name),
+        ["run", name] => recorded::run(name),
         _ => {
             eprintln!("usage: palisade-jobs [run JOB]");
             return ExitCode::from(2);
@@ -61,9 +64,17 @@ fn configuration() -> Result<Cluster, String> {
 
 /// The state of the cluster, as this host's agent sees it.
 fn status() -> Result<Status, String> {
-    let answer =
-        palisade_client::ask(Path::new(SOCKET), "/v1/status", None).map_err(|error| error.to_string())?;
+    status_by("/v1/status")
+}
+
+fn status_by(route: &str) -> Result<Status, String> {
+    let answer = palisade_client::ask(Path::new(SOCKET), route, None).map_err(|error| error.to_string())?;
     serde_json::from_slice(&answer.body).map_err(|error| {
         format!("the agent's answer cannot be read: {error}. If Palisade was upgraded, run `systemctl restart palisade`")
     })
+}
+
+/// An error about a file, with its name.
+fn at(path: &Path) -> impl Fn(std::io::Error) -> String {
+    move |error| format!("{}: {error}", path.display())
 }

@@ -6,6 +6,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
+use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
@@ -13,20 +14,60 @@ use crate::job::Stopped;
 
 /// How often is asked whether the program may go on.
 const LOOK: Duration = Duration::from_millis(500);
-/// The time for a program to remove its locks after SIGTERM.
+/// The time for a program to remove its locks after SIGINT.
 const CLEAN_UP: Duration = Duration::from_secs(5);
 /// The most lines that wait for this program (SAFE-12).
 const LINES_MAX: usize = 64;
 /// The most lines of an error that are kept.
 const ERRORS_MAX: usize = 8;
 
+/// The most letters of such a line.
+const ERROR_MAX: usize = 400;
+/// A longer line is handed on in pieces (SAFE-12). Some tools write a whole list in one line.
+const LINE_MAX: u64 = 64 << 20;
+
 /// How a program ended.
 #[derive(Debug)]
-pub struct Ended {
+pub(crate) struct Ended {
     /// Its exit status.
-    pub status: ExitStatus,
+    pub(crate) status: ExitStatus,
     /// The last lines of its standard error.
-    pub errors: Vec<String>,
+    pub(crate) errors: Vec<String>,
+    /// The first line that calls itself an error, from a program that also logs there.
+    pub(crate) first_error: Option<String>,
+    name: String,
+}
+
+impl Ended {
+    /// Why the program has failed, in its own words.
+    pub(crate) fn succeeded(&self) -> Result<(), String> {
+        match self.errors.as_slice() {
+            _ if self.status.success() => Ok(()),
+            [] => Err(format!("{}: {}", self.name, self.status)),
+            errors => Err(format!("{}: {}", self.name, errors.join(" "))),
+        }
+    }
+}
+
+/// A program with its arguments, as the configuration has it.
+pub(crate) fn of_words(words: &[String]) -> Command {
+    let mut command = Command::new(words.first().map_or("", String::as_str));
+    command.args(words.iter().skip(1));
+    command
+}
+
+pub(crate) fn name(command: &Command) -> String {
+    command.get_program().to_string_lossy().into_owned()
+}
+
+/// Starts a program in a process group of its own, so that its children can be ended with it. It dies with this process.
+pub(crate) fn spawn(command: &mut Command) -> Result<Child, String> {
+    // SAFETY: `prctl` is a single system call, which may be made between `fork` and `exec`.
+    unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+    let name = name(command);
+    command.process_group(0).stdin(Stdio::null()).spawn().map_err(|error| {
+        format!("cannot run {name}: {error}. Install it on every host that can run this job")
+    })
 }
 
 enum Line {
@@ -40,28 +81,27 @@ pub(crate) fn run(
     may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
     line: &mut dyn FnMut(&str),
 ) -> Result<Ended, Stopped> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    // A group of its own, so that its children can be ended with it.
-    let command = command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| {
-        format!(
-            "cannot run {name}: {error}. Install the package `{name}`, on every host that can run this job"
-        )
-    })?;
+    let name = name(command);
+    let mut child = spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
     let (sender, lines) = mpsc::sync_channel(LINES_MAX);
     if let (Some(output), Some(errors)) = (child.stdout.take(), child.stderr.take()) {
         let other = sender.clone();
         std::thread::spawn(move || pass_on(output, Line::Output, &other));
         std::thread::spawn(move || pass_on(errors, Line::Error, &sender));
     }
-    let mut errors = Vec::new();
-    let mut looked = Instant::now();
+    let (mut errors, mut first_error) = (Vec::new(), None);
+    let (mut looked, mut exited) = (Instant::now(), None);
     let status = loop {
         match lines.recv_timeout(LOOK) {
             Ok(Line::Output(text)) => line(&text),
             Ok(Line::Error(text)) if !text.trim().is_empty() => {
                 if errors.len() == ERRORS_MAX {
                     errors.remove(0);
+                }
+                let text: String =
+                    text.trim().chars().filter(|letter| !letter.is_control()).take(ERROR_MAX).collect();
+                if first_error.is_none() && [" ERROR ", " CRITICAL "].iter().any(|word| text.contains(word)) {
+                    first_error = Some(text.clone());
                 }
                 errors.push(text);
             }
@@ -70,7 +110,11 @@ pub(crate) fn run(
             // One of its children may hold the pipes open for ever.
             Err(RecvTimeoutError::Timeout) => {
                 if let Some(status) = child.try_wait().transpose() {
-                    break status;
+                    signal(&child, Signal::SIGKILL);
+                    // Its last lines may still be on their way.
+                    if exited.get_or_insert_with(Instant::now).elapsed() > CLEAN_UP {
+                        break status;
+                    }
                 }
             }
         }
@@ -84,11 +128,17 @@ pub(crate) fn run(
     };
     signal(&child, Signal::SIGKILL);
     let status = status.map_err(|error| format!("{name}: {error}"))?;
-    Ok(Ended { status, errors })
+    Ok(Ended { status, errors, first_error, name })
 }
 
 fn pass_on(from: impl Read, kind: fn(String) -> Line, to: &SyncSender<Line>) {
-    for line in BufReader::new(from).split(b'\n').map_while(Result::ok) {
+    let mut from = BufReader::new(from);
+    loop {
+        let mut line = Vec::new();
+        if !from.by_ref().take(LINE_MAX).read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
+            return;
+        }
+        line.pop_if(|last| *last == b'\n');
         // The reader is gone if the run was ended.
         if to.send(kind(String::from_utf8_lossy(&line).into_owned())).is_err() {
             return;
@@ -96,9 +146,9 @@ fn pass_on(from: impl Read, kind: fn(String) -> Line, to: &SyncSender<Line>) {
     }
 }
 
-/// Ends the program and its children: first so that they can clean up.
+/// Ends the program and its children: first so that they can clean up. restic 0.14 and virtnbdbackup do that only at SIGINT.
 fn end(child: &mut Child, lines: &Receiver<Line>) {
-    signal(child, Signal::SIGTERM);
+    signal(child, Signal::SIGINT);
     let latest = Instant::now() + CLEAN_UP;
     // Their output closes when all of them have ended.
     while lines.recv_timeout(latest.saturating_duration_since(Instant::now())).is_ok() {}
@@ -107,7 +157,7 @@ fn end(child: &mut Child, lines: &Receiver<Line>) {
     drop(child.wait());
 }
 
-fn signal(child: &Child, signal: Signal) {
+pub(crate) fn signal(child: &Child, signal: Signal) {
     if let Ok(group) = i32::try_from(child.id()) {
         // A group without processes is what is wanted.
         let _ = killpg(Pid::from_raw(group), signal);

@@ -1,59 +1,252 @@
-//! One run of a job: it alone, with its record.
+//! A run that is under way: its programs, its progress, its limits, and what it has to remove at its end.
 
-use std::time::Instant;
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, Moment, RunEnd};
+use palisade_client::jobs::{JobFiles, JobMemory, Progress};
+use palisade_client::span;
 
-use crate::job::{Run, RunsHere, Stopped};
-use crate::{configuration, jobs, status};
+use crate::disks::Room;
+use crate::job::{Job, RunsHere, Stopped};
+use crate::leftovers::{self, Leftover};
+use crate::program::{self, Ended};
 
-/// Runs the job of this name to its end.
-pub(crate) fn run(name: &str) -> Result<(), String> {
-    let (cluster, status) = (configuration()?, status()?);
-    let jobs = jobs(&cluster, &status.host);
-    let Some(job) = jobs.iter().find(|job| job.name() == name) else {
-        let known: Vec<&str> = jobs.iter().map(|job| job.name()).collect();
-        return Err(format!("there is no job `{name}`. The jobs of this cluster: {}", known.join(", ")));
-    };
-    match job.runs_here(&status) {
-        RunsHere::Yes => {}
-        RunsHere::No(why) => return Err(format!("{name} does not run on this host: {why}")),
-        RunsHere::Unknown => {
-            return Err(format!("{name} cannot run before the agent has checked all workloads"));
+/// A running job asks the agent this often whether it is still to run here. A workload that stops has to wait for open files.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// A repository that needs longer for a question counts as unreachable. Some tools would try for ever.
+const QUESTION: Duration = Duration::from_secs(90);
+/// The most bytes of an answer (SAFE-12).
+const ANSWER_MAX: usize = 64 << 20;
+
+/// A run of a job, or of a command such as `palisade restore`. Only one run has the same name at a time.
+pub struct Run<'a> {
+    pub(crate) files: JobFiles<'a>,
+    /// An operator wants this run, so it does its work even if that is not due.
+    pub(crate) is_asked: bool,
+    /// What earlier runs have noted, and this one notes for later ones.
+    pub(crate) memory: RefCell<JobMemory>,
+    /// The disk that the run fills at present.
+    pub(crate) room: RefCell<Option<Room>>,
+    job: Option<&'a dyn Job>,
+    begun: Instant,
+    looked: Cell<Instant>,
+    told: RefCell<Progress>,
+    _lock: Option<File>,
+}
+
+impl<'a> Run<'a> {
+    /// Begins a run without a time limit. `None`: another one with this name is under way.
+    ///
+    /// # Errors
+    /// /run/palisade cannot be written to.
+    pub fn begin(name: &'a str) -> Result<Option<Self>, String> {
+        let lock = JobFiles(name).begin().map_err(|error| error.to_string())?;
+        let run = lock.map(|lock| Self { _lock: Some(lock), ..Self::unlocked(name) });
+        // Instead of the progress of the run before.
+        run.iter().for_each(|run| run.step("beginning"));
+        Ok(run)
+    }
+
+    /// For questions that change nothing, of which several may be under way.
+    #[must_use]
+    pub fn for_questions() -> Self {
+        Self::unlocked("question")
+    }
+
+    fn unlocked(name: &'a str) -> Self {
+        let now = Instant::now();
+        Self {
+            files: JobFiles(name),
+            is_asked: false,
+            memory: RefCell::default(),
+            room: RefCell::default(),
+            job: None,
+            begun: now,
+            looked: Cell::new(now),
+            told: RefCell::default(),
+            _lock: None,
         }
     }
-    let files = JobFiles(name);
-    let lock = files.begin().map_err(|error| error.to_string())?;
-    let Some(_until_the_end) = lock else { return Err(format!("{name} is already running")) };
-    let before = files.record().unwrap_or_else(|error| {
-        eprintln!("palisade-jobs: starting a new record: {error}");
-        Default::default()
-    });
-    let (begun, begin) = (Moment::now(), Instant::now());
-    let mut record = before.clone();
-    (record.begun, record.ended) = (Some(begun.clone()), None);
-    files.keep(&record).map_err(|error| error.to_string())?;
 
-    let ended = job.run(&Run::new(job.as_ref()));
-    let took_ms = u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let ended = match ended {
-        Ok(succeeded) => {
-            record.succeeded = Some(begun);
-            println!("{name}: {}", succeeded.result);
-            record.ended =
-                Some(RunEnd { took_ms, failure: None, warning: succeeded.warning, result: succeeded.result });
-            Ok(())
+    /// The run ends at the time limit of this job, or when this host no longer has to run it.
+    pub(crate) fn of(self, job: &'a dyn Job, memory: JobMemory) -> Self {
+        Self { job: Some(job), is_asked: self.files.take_asked(), memory: memory.into(), ..self }
+    }
+
+    /// Runs a program to its end, and hands each line of its standard output to `line`. It ends early if the run must end.
+    pub(crate) fn program(
+        &self,
+        command: &mut Command,
+        line: &mut dyn FnMut(&str),
+    ) -> Result<Ended, Stopped> {
+        self.watched(command, line, &mut || Ok(()))
+    }
+
+    /// The same, with `look` called twice a second.
+    pub(crate) fn watched(
+        &self,
+        command: &mut Command,
+        line: &mut dyn FnMut(&str),
+        look: &mut dyn FnMut() -> Result<(), Stopped>,
+    ) -> Result<Ended, Stopped> {
+        program::run(self.marked(command), &mut || self.may_go_on().and_then(|()| look()), line)
+    }
+
+    /// Runs a program that has to succeed.
+    pub(crate) fn does(&self, command: &mut Command) -> Result<(), Stopped> {
+        Ok(self.program(command, &mut |_| {})?.succeeded()?)
+    }
+
+    /// The standard output of a program that has to succeed, and that has only to answer a question.
+    pub(crate) fn ask(&self, command: &mut Command) -> Result<String, Stopped> {
+        let (asked, name) = (Instant::now(), program::name(command));
+        let mut answer = String::new();
+        let mut line = |line: &str| {
+            if answer.len() <= ANSWER_MAX {
+                answer.extend([line, "\n"]);
+            }
+        };
+        let mut in_time = || match asked.elapsed() < QUESTION {
+            true => Ok(()),
+            false => Err(format!("{name}: no answer within {} s", QUESTION.as_secs()).into()),
+        };
+        self.watched(command, &mut line, &mut in_time)?.succeeded()?;
+        if answer.len() > ANSWER_MAX {
+            return Err(format!("{name}: the answer is larger than {} MiB", ANSWER_MAX >> 20).into());
         }
-        Err(Stopped::Failed(why)) => {
-            record.ended = Some(RunEnd { took_ms, failure: Some(why.clone()), ..RunEnd::default() });
-            Err(format!("{name}: {why}"))
+        Ok(answer)
+    }
+
+    /// By this mark, the processes of an interrupted run are found.
+    pub(crate) fn marked<'c>(&self, command: &'c mut Command) -> &'c mut Command {
+        command.env(leftovers::MARK, self.files.0)
+    }
+
+    /// Waits for something that tells nobody when it happens.
+    pub(crate) fn pause(&self, time: Duration) -> Result<(), Stopped> {
+        std::thread::park_timeout(time);
+        self.may_go_on()
+    }
+
+    /// Tells operators what the run does now.
+    pub(crate) fn step(&self, step: &str) {
+        self.tell(Progress { step: step.to_owned(), ..Progress::default() }, false);
+    }
+
+    /// The same in a step that hangs if its bytes stay the same for long.
+    pub(crate) fn count(&self, step: &str, done_bytes: u64, total_bytes: u64) {
+        self.tell(Progress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None }, true);
+    }
+
+    fn tell(&self, progress: Progress, counts: bool) {
+        if *self.told.borrow() != progress {
+            // The run goes on without it.
+            drop(self.files.tell(&progress, counts));
+            self.told.replace(progress);
         }
-        // The next host runs the job, and this one is as it was before.
-        Err(Stopped::NotHere(why)) => {
-            record = before;
-            Err(format!("{name} was ended, because this host no longer runs it: {why}"))
+    }
+
+    /// Notes on the disk what has to be removed at the end of the run, also if the run is killed. Call this before the thing is made.
+    pub(crate) fn will_remove(&self, leftover: Leftover) -> Result<(), String> {
+        self.change_leftovers(|all| all.push(leftover))
+    }
+
+    /// The thing is to stay, or is gone.
+    pub(crate) fn leave(&self, leftover: &Leftover) -> Result<(), String> {
+        self.change_leftovers(|all| all.retain(|one| one != leftover))
+    }
+
+    fn change_leftovers(&self, change: impl FnOnce(&mut Vec<Leftover>)) -> Result<(), String> {
+        let mut all = self.files.leftovers().map_err(|error| error.to_string())?;
+        change(&mut all);
+        self.files.keep_leftovers(&all).map_err(|error| error.to_string())
+    }
+
+    /// Removes what this run, or an interrupted one with the same name, has left. Returns what an operator has to know about it.
+    ///
+    /// # Errors
+    /// Something could not be removed. The job `clean-up` tries again.
+    pub fn clean_up(&self) -> Result<Vec<String>, String> {
+        self.room.take();
+        let all: Vec<Leftover> = self.files.leftovers().map_err(|error| error.to_string())?;
+        if !all.is_empty() {
+            self.step("cleaning up");
+            leftovers::kill_marked(self.files.0);
         }
-    };
-    files.keep(&record).map_err(|error| error.to_string())?;
-    ended
+        let mut notes = Vec::new();
+        // The last one first: a folder is removed after the guest that uses it.
+        for leftover in all.iter().rev() {
+            notes.extend(leftover.remove()?);
+            self.leave(leftover)?;
+        }
+        Ok(notes)
+    }
+
+    fn may_go_on(&self) -> Result<(), Stopped> {
+        if let Some(room) = &*self.room.borrow() {
+            let (done_bytes, step) = (room.check()?, self.told.borrow().step.clone());
+            self.tell(Progress { step, done_bytes, total_bytes: room.needed, unchanged_ms: None }, false);
+        }
+        let Some(job) = self.job else { return Ok(()) };
+        if self.begun.elapsed() >= job.time_limit() {
+            let limit = span(palisade_client::jobs::ms(job.time_limit()));
+            return Err(format!(
+                "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
+            )
+            .into());
+        }
+        if self.looked.get().elapsed() < LOOK_AGAIN {
+            return Ok(());
+        }
+        self.looked.set(Instant::now());
+        // An agent that restarts does not answer, and changes nothing.
+        match crate::status().map(|status| job.runs_here(&status)) {
+            Ok(RunsHere::No(why)) => Err(Stopped::NotHere(why)),
+            Ok(RunsHere::Yes | RunsHere::Unknown) | Err(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::Status;
+
+    use super::*;
+    use crate::job::Succeeded;
+
+    /// A job without time.
+    struct Late;
+
+    impl Job for Late {
+        fn name(&self) -> &str {
+            "late-job"
+        }
+
+        fn every(&self) -> Duration {
+            Duration::from_secs(60)
+        }
+
+        fn time_limit(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn runs_here(&self, _: &Status) -> RunsHere {
+            RunsHere::Yes
+        }
+
+        fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+            run.program(Command::new("/bin/sleep").arg("1000"), &mut |_| {})?;
+            Ok(Succeeded::default())
+        }
+    }
+
+    #[test]
+    fn a_run_ends_at_its_time_limit() {
+        let ended = Late.run(&Run::unlocked("late-job").of(&Late, JobMemory::default()));
+        assert!(
+            matches!(ended, Err(Stopped::Failed(why)) if why.starts_with("the run was ended after 0 ms"))
+        );
+    }
 }

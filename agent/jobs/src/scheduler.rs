@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use palisade_client::CONFIG;
-use palisade_client::jobs::{JobFiles, JobPlan, JobRecord, Moment, become_scheduler};
+use palisade_client::jobs::{JobFiles, JobPlan, JobRecord, Moment, become_scheduler, interrupted, ms};
 use palisade_core::config::Cluster;
 
 use crate::start::start;
@@ -15,7 +15,7 @@ use crate::{Job, RunsHere, configuration, jobs, status};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
 const LOOK: Duration = Duration::from_secs(5);
-/// No job starts twice within this time, for example if its program ends before it can leave a result.
+/// A job that has not succeeded does not start twice within this time, for example if its program ends before it can leave a result.
 const PAUSE: Duration = Duration::from_secs(50);
 /// A job that failed runs again after this time, if its next run is not sooner.
 const AGAIN: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ pub(crate) fn run() -> Result<(), String> {
     let (ended, ends) = mpsc::channel();
     loop {
         if let Some(cluster) = file.cluster()
-            && !jobs(cluster, "").is_empty()
+            && (!cluster.backups.is_empty() || !interrupted().is_empty())
             // Without its agent, a host cannot know what it has to run.
             && let Ok(status) = status()
         {
@@ -58,26 +58,31 @@ pub(crate) fn run() -> Result<(), String> {
 /// Whether a job has to start now. Its plan tells other programs whether this host runs it.
 fn is_wanted(job: &dyn Job, not_here: Option<String>, started: &BTreeMap<String, Instant>) -> bool {
     let files = JobFiles(job.name());
-    let every_ms = u64::try_from(job.every().as_millis()).unwrap_or(u64::MAX);
-    let plan = JobPlan { every_ms, not_here };
+    let plan = JobPlan { every_ms: ms(job.every()), not_here };
     if files.plan().ok().flatten().as_ref() != Some(&plan)
         && let Err(error) = files.keep_plan(&plan)
     {
         eprintln!("palisade-jobs: {error}");
     }
-    let is_new = started.get(job.name()).is_some_and(|at| at.elapsed() < PAUSE);
+    // A run that has succeeded may be needed again at once.
+    let has_succeeded = |at: &Instant| {
+        let succeeded = files.record().ok().and_then(|record| Moment::now().since(&record.succeeded?));
+        succeeded.is_some_and(|ago| ago <= at.elapsed())
+    };
+    let is_new = started.get(job.name()).is_some_and(|at| at.elapsed() < PAUSE && !has_succeeded(at));
     // The lock before the record: a run that ends in between has a result there. A record that cannot be read is replaced by the next run.
     plan.not_here.is_none()
         && !is_new
         && !files.runs()
-        && is_due(&files.record().unwrap_or_default(), job.every(), &Moment::now())
+        && (files.is_asked()
+            || job.begins(is_due(&files.record().unwrap_or_default(), job.every(), &Moment::now())))
 }
 
 /// Whether a job that does not run at present should. It counts the time since its last run: neither a clock that jumps nor daylight saving
 /// changes that, and a host that was off runs the job once.
 fn is_due(record: &JobRecord, every: Duration, now: &Moment) -> bool {
     let Some(begun) = &record.begun else { return true };
-    let wait = if record.failure(false).is_some() {
+    let wait = if record.last_end(false).is_some_and(|end| end.failure.is_some()) {
         let took = record.ended.as_ref().map_or(0, |end| end.took_ms);
         every.min(AGAIN + Duration::from_millis(took))
     } else {
@@ -123,7 +128,7 @@ mod tests {
         let ended = |failure: Option<&str>| {
             let failure = failure.map(str::to_owned);
             let end = RunEnd { took_ms: 60_000, failure, ..RunEnd::default() };
-            JobRecord { begun: Some(begun.clone()), ended: Some(end), succeeded: None }
+            JobRecord { begun: Some(begun.clone()), ended: Some(end), ..JobRecord::default() }
         };
         let interrupted = JobRecord { begun: Some(begun.clone()), ..JobRecord::default() };
         let after = |minutes: u64| moment("one", 7, HOUR + minutes * 60_000);

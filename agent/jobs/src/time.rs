@@ -26,6 +26,17 @@ pub fn parse(text: &str) -> Option<SystemTime> {
     if ahead_min < 0 { time.checked_add(offset) } else { time.checked_sub(offset) }
 }
 
+/// A moment for people, in UTC and without fractions of a second.
+#[must_use]
+pub fn shown(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time.max(SystemTime::UNIX_EPOCH)).to_string()
+}
+
+/// The seconds from 1970 to a moment.
+pub(crate) fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,9 @@ use clap::{Parser, Subcommand};
 use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
 use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, workload};
-use palisade_tests::measure::{bench, clients, databases, demo, hangs, pacemaker, quiet, scsi, throughput};
+use palisade_tests::measure::{
+    backups, bench, clients, databases, demo, hangs, pacemaker, quiet, scsi, throughput,
+};
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::{guests, machines};
 
@@ -47,6 +49,18 @@ enum Command {
         /// Only Pacemaker with sbd: the recovery from a host whose watchdog is all that proves it off.
         #[arg(long, conflicts_with_all = ["devices", "witness"])]
         pacemaker: bool,
+    },
+    /// Restores and proofs of real backups that are broken off at random moments.
+    Backups {
+        /// How many.
+        #[arg(long, default_value_t = 4)]
+        broken: usize,
+        /// Repeats the moments of a run.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Compares backups and restores with the tools alone instead, in so many turns.
+        #[arg(long)]
+        speed: Option<usize>,
     },
     /// Two copies of a real PostgreSQL database, while hosts die, hang, part and return.
     Databases {
@@ -170,6 +184,8 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Demo => demo::run()?,
+        Command::Backups { speed: Some(turns), .. } => backups::speed(turns)?,
+        Command::Backups { broken, seed, .. } => backups::broken(broken, seed)?,
         Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,

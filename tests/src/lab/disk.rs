@@ -14,6 +14,8 @@ use super::trouble::{Context, Result};
 const SMALL: &str = "size=4m,mode=755";
 /// Size of an ext4 disk; the file is sparse.
 const OWN_BYTES: u64 = 1 << 30;
+/// The same for measurements with much data.
+const LARGE_BYTES: u64 = 16 << 30;
 /// The file that fills a small disk.
 const BALLAST: &str = "ballast";
 
@@ -26,9 +28,10 @@ pub fn mount(host_dir: &Path, kind: Disk) -> Result<()> {
     match kind {
         Disk::Small => nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL))
             .during("a small disk"),
-        Disk::Own => {
+        Disk::Own | Disk::Large => {
+            let bytes = if matches!(kind, Disk::Large) { LARGE_BYTES } else { OWN_BYTES };
             let image = host_dir.join("disk.img");
-            File::create(&image).and_then(|file| file.set_len(OWN_BYTES)).during(image.display())?;
+            File::create(&image).and_then(|file| file.set_len(bytes)).during(image.display())?;
             let (image, var) = (image.display().to_string(), var.display().to_string());
             shell::run("mkfs.ext4", &["-q", "-F", &image])?;
             shell::run("mount", &["-o", "loop", &image, &var]).map(drop)

@@ -159,6 +159,8 @@ pub enum Disk {
     Small,
     /// ext4 in a file: it can be made to hang (`disk a hangs`).
     Own,
+    /// As `Own`, with room for a database and its restored copies.
+    Large,
 }
 
 /// One workload: a process that writes a line every 20 ms.

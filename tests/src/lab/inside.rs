@@ -30,6 +30,9 @@ pub(super) const SWITCH: &str = "/mnt/switch";
 /// Where workloads find the directory that all hosts share.
 pub const SHARED: &str = "/srv";
 
+/// Exists when the host has its own folders. Before that, a command would change the folders of this machine.
+pub(super) const LAID_OUT: &str = "/run/lab-laid-out";
+
 /// Runs as process 1 of a host, until the power goes.
 ///
 /// # Errors
@@ -80,7 +83,8 @@ fn lay_out(machine: &Machine) -> Result<()> {
         // As at each boot, the folders of Debian's packages.
         shell::run("systemd-tmpfiles", &["--create", "--prefix=/run/postgresql"])?;
     }
-    sethostname(&machine.name).during("host name")
+    sethostname(&machine.name).during("host name")?;
+    shell::write(Path::new(LAID_OUT), "", 0o444)
 }
 
 fn fresh(kind: &str, place: &str, data: Option<&str>) -> Result<()> {

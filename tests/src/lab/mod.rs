@@ -204,7 +204,7 @@ impl Lab {
         let palisade = if machine.image.is_some() { installed } else { machine.dir.join("palisade") };
         let palisade = palisade.display().to_string();
         let all = [&INSIDE[..], &["--target", &pid, "--", &palisade], arguments].concat();
-        shell::call("nsenter", &all)
+        shell::call_within(COMMAND_LIMIT, "nsenter", &all)
     }
 
     /// Where the configuration of a host, or of the witness, lies.

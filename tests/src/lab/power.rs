@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::cleanup;
+use super::inside::LAID_OUT;
 use super::shell;
 use super::trouble::{Context, Result, Trouble};
 use super::wait;
@@ -95,8 +96,16 @@ impl Machine {
     /// # Errors
     /// The link or the cgroup did not obey.
     pub fn switch_off(&self) -> Result<()> {
+        let _button = self.press_button()?;
         self.plug("down")?;
         self.kill()
+    }
+
+    /// The BMC and the lab may switch a host at the same moment. The second one waits until the first one has dropped this.
+    fn press_button(&self) -> Result<fs::File> {
+        let button = fs::File::open(&self.dir).during(self.dir.display())?;
+        button.lock().during("the power button")?;
+        Ok(button)
     }
 
     /// Gives power: a new boot, with a new boot id and an empty /run. Does nothing to a host that is on.
@@ -104,9 +113,7 @@ impl Machine {
     /// # Errors
     /// The host's first process did not appear.
     pub fn switch_on(&self) -> Result<()> {
-        // The BMC and the lab may press the button at the same moment, and the host must boot only once.
-        let button = fs::File::open(&self.dir).during(self.dir.display())?;
-        button.lock().during("the power button")?;
+        let _button = self.press_button()?;
         if self.is_on() {
             return Ok(());
         }
@@ -203,6 +210,7 @@ impl Machine {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             let inner = status.lines().find(|line| line.starts_with("NSpid:"));
             inner.is_some_and(|line| line.split_whitespace().skip(2).eq(["1"]))
+                && (self.image.is_some() || Path::new(&format!("/proc/{pid}/root{LAID_OUT}")).exists())
         })
     }
 

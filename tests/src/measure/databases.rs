@@ -74,10 +74,14 @@ const FAULTS: [Fault; 17] = [
 ];
 
 /// A small generator of random numbers (xorshift), so that a seed repeats a run.
-struct Random(u64);
+pub(super) struct Random(u64);
 
 impl Random {
-    fn below(&mut self, end: u64) -> u64 {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(super) fn below(&mut self, end: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -91,7 +95,7 @@ impl Random {
 /// An acknowledged row is missing, the database ran twice, or it did not come back.
 pub fn rounds(count: usize, seed: u64) -> Result<()> {
     let (mut lab, writers) = begin()?;
-    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut random = Random::new(seed);
     for round in 1..=count {
         let begun = clock_ms();
         let played = play(&mut lab, &writers, &mut random);

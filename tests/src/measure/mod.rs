@@ -1,5 +1,6 @@
 //! What a person looks at rather than passes or fails: the demonstration, the benchmarks, the quiet run.
 
+pub mod backups;
 pub mod bench;
 pub mod clients;
 pub mod databases;

@@ -58,7 +58,11 @@ pub fn play(name: &str) -> Result<()> {
     let played = play_steps(&mut lab, &dir, &steps);
     // Also after a step that did not hold: a broken invariant is the graver news.
     let held = check::invariants(&lab);
-    held.and(played)
+    let outcome = match (held, played) {
+        (Err(broken), Err(failed)) => Err(Trouble::new(format!("{broken}\nA step has failed too: {failed}"))),
+        (held, played) => held.and(played),
+    };
+    outcome
         .and_then(|()| replays::check(&lab, name))
         .map_err(|trouble| Trouble::new(format!("{trouble}\n{}", lab.dump())))
 }

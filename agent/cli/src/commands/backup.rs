@@ -7,9 +7,11 @@ use crate::command::Ended;
 commands! {
     List(list),
     Run(run),
+    Prove(prove),
+    Verify(verify),
 }
 
-/// List the backups, and make one now.
+/// List the backups, make one now, and test them.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

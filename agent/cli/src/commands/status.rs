@@ -135,6 +135,7 @@ fn render(status: &Status, now: SystemTime) -> String {
     text.push_str(&copy::lines(status));
     text.push_str(&paths(status));
     text.push_str(&witness(status));
+    text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
     let unconfirmed = status.ills.iter().filter(|ill| ill.verdict == Grade::Healthy);
     unconfirmed.for_each(|ill| text.push_str(&format!("{}\n", ill_in_words(ill))));

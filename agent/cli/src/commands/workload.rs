@@ -54,7 +54,8 @@ enum Command {
     /// Move a workload to another host.
     ///
     /// The workload is stopped only if another host can take it now. Another host must start the workload within the sum of its stop
-    /// time-out, its start time-out and 10 s. After that time, the workload may run on this host again.
+    /// time-out, its start time-out and 10 s. After that time, the workload may run on this host again. The command first waits for
+    /// the end of a running backup, unless you add --no-wait.
     Move {
         #[command(flatten)]
         on: Order,
@@ -91,6 +92,9 @@ pub(crate) fn run(options: &Options) -> Ended {
             waiting.until(Effect::Runs(&on.workload))
         }
         Command::Move { on, to, waiting } => {
+            if waiting.waits() {
+                crate::backups::wait_for_backups(&on.workload);
+            }
             let moved = Effect::moved(&on.workload);
             orders::give_to(Verb::Move, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)?;
             waiting.until(moved)

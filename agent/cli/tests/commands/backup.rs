@@ -111,7 +111,7 @@ impl Drop for Host {
 
 fn backup(name: &str, saves: &str, repository: &str, paths: &str) -> String {
     format!(
-        "[[backup]]\nname = \"{name}\"\n{saves}\nevery = \"1h\"\nkeep = {{ last = 2 }}\n\
+        "[[backup]]\nname = \"{name}\"\n{saves}\nevery = \"1h\"\nkeep = {{ last = 2 }}\nverify = false\nprove = {{ every = \"never\" }}\n\
          restic = {{ repository = \"{repository}\", {paths}password = {{ file = \"/etc/palisade/b.pass\" }} }}\n"
     )
 }
@@ -155,8 +155,9 @@ fn a_restore_overwrites_nothing() {
     let read = |path: &str| std::fs::read_to_string(host.path(path)).unwrap_or_default();
     std::fs::write(host.path("/run/shop/orders"), "second").unwrap();
 
+    host.runs_workload("b");
     let said = host.refused("restore shop --replace --yes");
-    assert!(said.contains("workload db is running on a"), "{said}");
+    assert!(said.contains("workload db is running on b. Run this command there"), "{said}");
     host.palisade("restore shop --as /run/other --yes");
     assert_eq!([read("/run/other/run/shop/orders"), read("/run/shop/orders")], ["first\n", "second"]);
     let said = host.refused("restore shop --as /run/other --yes");
@@ -190,4 +191,88 @@ fn a_restore_overwrites_nothing() {
     assert_eq!([read("/run/shop/orders"), read(&format!("{kept}/orders"))], ["first\n", "third"]);
     let left = std::fs::read_dir(host.path("/run/shop")).unwrap().count();
     assert_eq!(left, 3, "orders, empty, and what was there before");
+}
+
+#[test]
+fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    host.palisade("backup run shop --init");
+    let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
+    write("/etc/palisade/b.pass", "other");
+    assert!(host.refused("backup run shop").contains("Check the password in file /etc/palisade/b.pass"));
+    host.waits("shop", |row| row["cause"] == "password");
+    // As an editor of Windows saves it.
+    write("/etc/palisade/b.pass", "\u{feff}secret\r\n");
+
+    // A backup of host b, which never ends, holds a lock.
+    let repository = host.dir.path().join("shop");
+    let script = format!(
+        "hostname b && exec restic --no-cache --password-file /etc/palisade/b.pass --repo {} backup --stdin",
+        repository.display()
+    );
+    let mut other = host.command("unshare", "--uts sh -c");
+    let mut other = other.arg(script).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    host.waits("shop", |_| std::fs::read_dir(repository.join("locks")).unwrap().count() > 0);
+    let said = host.palisade("backup run shop");
+    assert!(said.contains("old backups were not deleted: the repository is locked by process"), "{said}");
+    host.waits("shop", |row| row["cause"] == "locked");
+    other.kill().unwrap();
+    other.wait().unwrap();
+    host.agent.says("dead", json!(["b"]));
+    let said = host.palisade("backup run shop");
+    assert!(!said.contains("warning"), "{said}");
+    let kept: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
+    assert_eq!(kept.len(), 2);
+}
+
+/// The example of the manual.
+#[test]
+fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
+    let manual = include_str!("../../../BACKUPS.md");
+    let example = manual.split("```sh\n#!/bin/sh\n").nth(1).unwrap().split("```").next().unwrap();
+    let programs = ["save", "list", "restore", "delete", "verify"]
+        .map(|verb| format!("{verb} = [\"/bin/sh\", \"/run/tar\", \"{verb}\"]"));
+    let host = Host::start(&format!(
+        "[[backup]]\nname = \"shop\"\nworkload = \"db\"\nkeep = {{ last = 1 }}\n\
+         prove = {{ check = [\"/bin/sh\", \"/run/check\"], space = \"1MiB\", folder = \"/run/scratch\" }}\n\
+         command = {{ repository = \"DIR\", paths = [\"/run/shop\"], {} }}\n",
+        programs.join(", ")
+    ));
+    let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
+    write("/run/tar", "exit 0");
+    assert!(
+        host.refused("backup run shop")
+            .contains("has ended without an error, but `/bin/sh /run/tar list` shows no new backup")
+    );
+    write("/run/tar", &example.replace("srv/shop", "run/shop"));
+    host.palisade("backup run shop");
+    // The check has the restored files, and no network but its own loopback.
+    write(
+        "/run/check",
+        "grep first $PALISADE_FOLDER/run/shop/orders && test $(ip -o link | wc -l) = $(ip -o link | grep -c 'lo:\\|state DOWN')",
+    );
+    assert!(host.palisade("backup prove shop").starts_with("restored snapshot "));
+    assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
+    host.palisade("backup verify shop");
+
+    write("/run/check", "setsid sleep 1000 & echo $! >/run/child; kill -KILL $PPID");
+    assert!(host.refused("backup prove shop").contains("the last run was interrupted"));
+    assert!(host.path("/run/scratch/prove-shop/run/shop/orders").exists());
+    let child = format!("/proc/{}/environ", std::fs::read_to_string(host.path("/run/child")).unwrap().trim());
+    let mut jobs = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "").spawn().unwrap();
+    host.waits("shop", |_| {
+        !host.path("/run/scratch/prove-shop").exists() && std::fs::read(&child).unwrap_or_default().is_empty()
+    });
+    jobs.kill().unwrap();
+    jobs.wait().unwrap();
+
+    write("/run/shop/large", &"x".repeat(2 << 20));
+    host.palisade("backup run shop");
+    assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 1);
+    let said = host.refused("backup prove shop");
+    assert!(
+        said.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
+        "{said}"
+    );
+    assert!(!host.path("/run/scratch/prove-shop").exists());
 }

@@ -1,7 +1,5 @@
 //! `job`: the last run of a job of `palisade-jobs`.
 
-use palisade_proto::Duration;
-
 use super::{At, ConfigError, Finding, Has, Kind, Sample, Setting};
 use crate::sample::JobSample;
 use crate::source::{Text, shown};
@@ -19,7 +17,7 @@ pub struct Job {
 impl Kind for Job {
     const NAME: &'static str = "job";
     const SETTINGS: &'static [Setting] = &[Setting::needed("job", "name", "\"backup-shop\"").means(
-        "the name of a job, such as `backup-` with the name of a [[backup]]. Every host has this probe for each backup",
+        "the name of a job, such as `backup-` with the name of a [[backup]]. Every host has this probe for each job",
     )];
 
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
@@ -49,27 +47,33 @@ impl Kind for Job {
     }
 
     fn grade(&self, sample: &Sample) -> Finding {
-        let Sample::Job(JobSample { is_scheduled, is_here, every, failure, warning, succeeded }) = sample
-        else {
-            return sample.grade();
-        };
+        let Sample::Job(JobSample { is_scheduled, job }) = sample else { return sample.grade() };
         if !is_scheduled {
             let what = "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`";
             return Finding::failed(what);
         }
-        if !is_here {
+        if job.not_here.is_some() {
             return Finding::healthy();
         }
-        if let Some(failure) = failure {
+        if let Some(failure) = &job.failure {
             return Finding::failed(failure);
         }
-        let most = Duration(every.0.saturating_mul(INTERVALS_MAX));
-        match (succeeded, warning) {
-            (Some(succeeded), _) if *succeeded > most => Finding::failed(format!(
-                "the last successful run began {} ago, but the job should run every {}",
-                in_words(*succeeded),
-                in_words(*every)
-            )),
+        if let Some(ms) = job.stalled_ms() {
+            return Finding::failed(format!(
+                "the run has made no progress for {}. Check the repository and the network to it. `systemctl stop palisade-job@{}` ends the run",
+                in_words(ms),
+                job.name
+            ));
+        }
+        match (job.succeeded_ms, &job.warning) {
+            // A host that has taken over a workload still has the result from the last time that it ran the workload.
+            (Some(ms), _) if ms > job.every_ms.saturating_mul(INTERVALS_MAX) && job.progress.is_none() => {
+                Finding::failed(format!(
+                    "the last successful run began {} ago, but the job should run every {}",
+                    in_words(ms),
+                    in_words(job.every_ms)
+                ))
+            }
             (_, Some(warning)) => Finding::degraded(warning),
             // Without any result, the first run is under way or about to begin.
             (Some(_) | None, None) => Finding::healthy(),
@@ -78,7 +82,7 @@ impl Kind for Job {
 }
 
 /// Minutes, or hours from two hours on.
-fn in_words(time: Duration) -> String {
-    let minutes = time.0 / 60_000;
+fn in_words(ms: u64) -> String {
+    let minutes = ms / 60_000;
     if minutes < 120 { format!("{minutes} min") } else { format!("{} h", minutes / 60) }
 }

@@ -1,6 +1,7 @@
 //! `[[backup]]`: what a file gives, and every mistake with its message.
 
 use super::*;
+use crate::job::{JobStatus, Progress};
 use crate::sample::JobSample;
 use crate::sample::{Sample, Verdict};
 
@@ -25,7 +26,14 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     let cluster = with("", "").unwrap();
     let [backup] = cluster.backups.as_slice() else { panic!("{:?}", cluster.backups) };
     let paths = vec!["/srv/shop".into()];
-    assert_eq!(backup.source, BackupSource::Workload { workload: WorkloadId(1), paths });
+    assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
+    let jobs = |cluster: &Cluster| crate::backup::jobs(&cluster.backups).join(" ");
+    assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop clean-up");
+    let plain = with("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
+    assert_eq!(jobs(&plain), "backup-shop clean-up");
+    let two = with("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();
+    let [first, second] = two.backups[0].repositories.as_slice() else { panic!("{:?}", two.backups) };
+    assert_eq!(second.password, first.password);
     assert_eq!((backup.every, backup.timeout), (Duration::secs(3600), Duration::secs(24 * 3600)));
     let kept: Vec<_> = backup.keep.unwrap().counts.into_iter().filter(|(_, count)| *count > 0).collect();
     assert_eq!(kept, [("last", 3), ("daily", 30)]);
@@ -37,6 +45,11 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
 
 #[test]
 fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
+    const RESTIC: &str = r#"restic = { repository = "rest:https://backup.lan/shop", paths = ["/srv/shop/"], password = { file = "/etc/palisade/shop.pass" } }"#;
+    const COMMAND: &str = r#"command = { repository = "tape", paths = ["/srv"], save = ["/x"], list = ["/x"], restore = ["/x"] }"#;
+    const DATABASE: &str = "[[workload]]\nid = 9\nname = \"pg\"\nhosts = [\"a\"]\npostgres = \"15/main\"\n";
+    let of_database =
+        |place: &str, more: &str| format!("\"pg\"\npgbackrest = {{ repository = \"{place}\" }}\n{more}");
     for (from, to, said) in [
         ("workload = \"db\"", "workload = \"dbb\"", "there is no workload `dbb`"),
         ("workload = \"db\"", "", "needs exactly one of `workload` and `cluster = true`"),
@@ -67,6 +80,53 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         ("every = \"1h\"", "every = \"90days\"", "`90days` is not a valid time here"),
         ("last = 3, daily = 30", "last = 0", "`keep` would delete every backup"),
         ("last = 3", "last = -3", "last -3 is out of range"),
+        (RESTIC, "", "needs exactly one of `restic`, `pgbackrest`, `virtnbdbackup` and `command`"),
+        (
+            RESTIC,
+            "pgbackrest = { repository = \"/mnt\" }",
+            "needs a workload with exactly one part `postgres`",
+        ),
+        (
+            RESTIC,
+            "virtnbdbackup = { repository = \"/mnt\" }",
+            "needs a workload with exactly one part `libvirt`",
+        ),
+        (RESTIC, COMMAND, "has `keep`, but no program that deletes a backup"),
+        (
+            &format!("workload = \"db\"\n{RESTIC}"),
+            &format!("cluster = true\n{COMMAND}"),
+            "so it needs `restic`, which encrypts them",
+        ),
+        (
+            &format!("\"db\"\n{RESTIC}"),
+            &of_database("backup.lan:/shop", ""),
+            "only that host could make the backups",
+        ),
+        (
+            &format!("\"db\"\n{RESTIC}"),
+            &of_database("/mnt", "second = { repository = \"/other\", append_only = true }"),
+            "a repository of `pgbackrest` cannot have `append_only`",
+        ),
+        (
+            &format!("\"db\"\n{RESTIC}"),
+            &of_database(
+                "/mnt",
+                "[[backup]]\nname = \"again\"\nworkload = \"pg\"\npgbackrest = { repository = \"/other\" }",
+            ),
+            "`pgbackrest` for this workload is already used",
+        ),
+        (
+            "every = \"1h\"",
+            "second = { repository = \"rest:https://backup.lan/shop\" }",
+            "both repositories of backup `shop` are the same",
+        ),
+        (
+            "every = \"1h\"",
+            "prove = { folder = \"/srv/shop/tmp\" }",
+            "the folder for proofs is inside of `/srv/shop`",
+        ),
+        ("every = \"1h\"", "prove = { space = \"20GB\" }", "write \"20GiB\""),
+        ("every = \"1h\"", "scrub = { every = \"7d\" }", "`scrub` has no `program`"),
         ("\n[[backup]]", "\n[backup]", "`[backup]` needs two pairs of brackets"),
         (
             "\n[[backup]]",
@@ -74,7 +134,8 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
             "there is no job `shop`",
         ),
     ] {
-        let told = with(from, to).err().unwrap_or_default();
+        let text = format!("{SOUND}{DATABASE}{}", BACKUP.replacen(from, to, 1));
+        let told = Cluster::parse(&text, "x").err().map(|error| error.to_string()).unwrap_or_default();
         assert!(told.contains(said) && told.contains("fix: ") && !told.contains("hunter2"), "{to}: {told}");
     }
 }
@@ -83,33 +144,43 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
 fn a_job_is_as_good_as_its_last_run() {
     let cluster = with("", "").unwrap();
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
-    let sound = JobSample {
-        is_scheduled: true,
-        is_here: true,
-        every: Duration::secs(3600),
-        failure: None,
-        warning: None,
-        succeeded: Some(Duration::secs(3600)),
+    const HOUR: u64 = 3_600_000;
+    let sound = JobStatus {
+        name: "backup-shop".to_owned(),
+        every_ms: HOUR,
+        succeeded_ms: Some(HOUR),
+        ..JobStatus::default()
     };
     let no = || Some("no".to_owned());
-    for (sample, verdict, why) in [
-        (sound.clone(), Verdict::Healthy, ""),
-        (JobSample { succeeded: None, ..sound.clone() }, Verdict::Healthy, ""),
-        (JobSample { failure: no(), ..sound.clone() }, Verdict::Failed, "no"),
-        (JobSample { warning: no(), ..sound.clone() }, Verdict::Degraded, "no"),
-        (JobSample { is_here: false, failure: no(), ..sound.clone() }, Verdict::Healthy, ""),
+    let still = |minutes: u64| Some(Progress { unchanged_ms: Some(minutes * 60_000), ..Progress::default() });
+    let old = JobStatus { succeeded_ms: Some(4 * HOUR), ..sound.clone() };
+    for (job, is_scheduled, verdict, why) in [
+        (sound.clone(), true, Verdict::Healthy, ""),
+        (JobStatus { succeeded_ms: None, ..sound.clone() }, true, Verdict::Healthy, ""),
+        (JobStatus { failure: no(), ..sound.clone() }, true, Verdict::Failed, "no"),
+        (JobStatus { warning: no(), ..sound.clone() }, true, Verdict::Degraded, "no"),
+        (JobStatus { not_here: no(), failure: no(), ..sound.clone() }, true, Verdict::Healthy, ""),
         (
-            JobSample { succeeded: Some(Duration::secs(4 * 3600)), ..sound.clone() },
+            old.clone(),
+            true,
             Verdict::Failed,
             "the last successful run began 4 h ago, but the job should run every 60 min",
         ),
+        (JobStatus { progress: still(14), ..old }, true, Verdict::Healthy, ""),
         (
-            JobSample { is_scheduled: false, is_here: false, ..sound },
+            JobStatus { progress: still(15), ..sound.clone() },
+            true,
             Verdict::Failed,
-            "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`",
+            "the run has made no progress for 15 min",
+        ),
+        (
+            JobStatus { not_here: no(), ..sound },
+            false,
+            Verdict::Failed,
+            "no jobs run on this host, because palisade-jobs is not running",
         ),
     ] {
-        let found = probe.judge(&Sample::Job(sample));
-        assert_eq!((found.grade, found.why.as_str()), (verdict, why));
+        let found = probe.judge(&Sample::Job(JobSample { is_scheduled, job: Box::new(job) }));
+        assert_eq!((found.grade, found.why.split(". ").next()), (verdict, Some(why)));
     }
 }

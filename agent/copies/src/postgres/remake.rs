@@ -46,7 +46,8 @@ pub(super) fn remake(
     let has_data = server.data.join("global/pg_control").exists();
     if has_data {
         // A power failure from now on leaves a copy that nobody starts.
-        file.write(&server.data)?;
+        // On a full disk, only the other way is possible: data without the file is partial, too.
+        file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
     }
     server.stop()?;
     let host = settings.hosts.get(&primary).ok_or("the configuration no longer has the primary")?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::copies::CopySettings;
+use palisade_client::copies::{CopySettings, PGBACKREST_FILE, RESTORING_FILE, postgres_setting as setting};
 use palisade_proto::HostId;
 
 use crate::files::{at, output, sync_folder, write_if_changed};
@@ -26,6 +26,8 @@ const HBA_BEGIN: &str =
     "# Palisade: logins of the other copies. The agent writes the lines up to \"Palisade: end\".";
 const HBA_END: &str = "# Palisade: end";
 
+/// The log goes to the repository at least so often. Each time takes 16 MiB of the 1 GB that is kept for a standby that returns.
+const ARCHIVE_TIMEOUT_S: u32 = 240;
 /// How often the process of a server that starts is looked for.
 const START_LOOK: Duration = Duration::from_millis(10);
 /// The name of a standby that does not exist. The commits of a server that the agent has not promoted wait for it.
@@ -143,6 +145,9 @@ impl Server {
 
     /// Starts the server as a standby, and returns when its process exists.
     pub(crate) fn start(&self) -> Result<(), String> {
+        // `palisade restore` locks this folder while it exchanges the data.
+        let folder = File::open(&self.config).map_err(at(&self.config))?;
+        folder.lock_shared().map_err(at(&self.config))?;
         File::create(self.standby_signal())
             .and_then(|file| file.sync_all())
             .map_err(at(&self.standby_signal()))?;
@@ -186,7 +191,8 @@ impl Server {
         let host = primary.and_then(|host| settings.hosts.get(&host));
         let login = host.map(|host| self.login(&host.address.to_string(), &standby_name(settings.me)));
         self.write_password(settings)?;
-        write_if_changed(&self.config.join(SETTINGS_FILE), &text(login.as_deref(), waits_for), 0o600)?;
+        let text = text(login.as_deref(), waits_for) + &self.archiving(settings);
+        write_if_changed(&self.config.join(SETTINGS_FILE), &text, 0o600)?;
         self.allow_logins(settings)?;
         match self.pid() {
             Some(pid) => {
@@ -194,6 +200,24 @@ impl Server {
             }
             None => Ok(()),
         }
+    }
+
+    /// The settings by which PostgreSQL sends its log to the repository of a backup.
+    fn archiving(&self, settings: &CopySettings) -> String {
+        let Some(backup) = &settings.archive else {
+            // `archive_mode` stays on until the next start, and without a command the log would fill the disk.
+            let old = fs::read_to_string(self.config.join(SETTINGS_FILE)).unwrap_or_default();
+            let still_archives = setting(&old, "archive_command").is_some() && self.pid().is_some();
+            return if still_archives { "archive_command = 'true'\n".to_owned() } else { String::new() };
+        };
+        let [restoring, config] = [RESTORING_FILE, PGBACKREST_FILE].map(|name| self.config.join(name));
+        format!(
+            "archive_mode = on\n\
+             archive_timeout = {ARCHIVE_TIMEOUT_S}\n\
+             archive_command = 'test ! -e {} && pgbackrest --config={} --stanza={backup} archive-push %p'\n",
+            restoring.display(),
+            config.display()
+        )
     }
 
     /// What the settings say that PostgreSQL waits for.
@@ -263,18 +287,6 @@ impl Server {
         let kept: String = old.lines().filter(is_own).map(|line| format!("{line}\n")).collect();
         write_if_changed(&path, &kept, 0o600)
     }
-}
-
-/// The value of a setting in `postgresql.conf`. The last line about it counts.
-fn setting(text: &str, name: &str) -> Option<String> {
-    let value = |line: &str| {
-        let rest = line.trim_start().strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
-        Some(match rest.strip_prefix('\'') {
-            Some(quoted) => quoted.split('\'').next()?.to_owned(),
-            None => rest.split(|end: char| end == '#' || end.is_whitespace()).next()?.to_owned(),
-        })
-    };
-    text.lines().filter_map(value).next_back()
 }
 
 fn has_word(text: &str, word: &str) -> bool {

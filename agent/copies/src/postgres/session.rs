@@ -170,6 +170,12 @@ impl Session {
         Ok(self.value(time)?.parse().ok())
     }
 
+    /// Whether this server has to start again before it archives its log.
+    pub(crate) fn lacks_archiver(&mut self) -> Result<bool, String> {
+        Ok(self.value("show archive_mode")? == "off"
+            && self.value("select pending_restart from pg_settings where name = 'archive_mode'")? == "t")
+    }
+
     /// Whether this standby receives writes.
     pub(crate) fn is_receiving(&mut self) -> Result<bool, String> {
         Ok(!self.rows("select 1 from pg_stat_wal_receiver where status = 'streaming'")?.is_empty())

@@ -265,6 +265,7 @@ impl Engine {
                 .collect(),
             alarms,
             alarm_codes,
+            jobs: Vec::new(),
         }
     }
 

@@ -14,6 +14,9 @@ pub struct CopiesStatus {
     /// Why no host may start the workload now, with the way out. Absent while it runs, or can start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<String>,
+    /// The host that is or last was the primary. A stopped workload starts there again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_primary: Option<String>,
 }
 
 /// The copy on one host.

@@ -159,6 +159,7 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
         }),
     );
     copies(&mut text, status);
+    jobs(&mut text, status);
     let witness = status.witness.proven_ms.map(|age| ("", seconds(age)));
     text.gauge("witness_proven_seconds", "Time since the witness last answered.", witness);
     let paths = status.fence_paths.iter();
@@ -285,6 +286,54 @@ fn copies(text: &mut Text, status: &Status) {
         copied().filter(|(_, copies)| copies.has_second() || copies.single_for_ms.is_some()).map(
             |(name, copies)| (labels(&[("workload", name)]), seconds(copies.single_for_ms.unwrap_or(0))),
         ),
+    );
+}
+
+/// The jobs that this host has to run. Prometheus itself uses the label `job`, so theirs is `name`.
+fn jobs(text: &mut Text, status: &Status) {
+    let here = || {
+        let here = status.jobs.iter().filter(|job| job.not_here.is_none());
+        here.map(|job| (labels(&[("name", &job.name)]), job))
+    };
+    text.gauge(
+        "job_interval_seconds",
+        "How often a job should run. Only the hosts that have to run the job report its metrics.",
+        here().map(|(labels, job)| (labels, seconds(job.every_ms))),
+    );
+    text.gauge(
+        "job_succeeded_seconds",
+        "Time since the begin of the last successful run of a job on this host.",
+        here().filter_map(|(labels, job)| Some((labels, seconds(job.succeeded_ms?)))),
+    );
+    text.gauge(
+        "job_trouble",
+        "A job has failed, hangs or warns: the label `cause` names the kind, and the value is always 1.",
+        here().filter_map(|(_, job)| {
+            let cause = serde_json::to_value(job.cause?).ok()?;
+            Some((labels(&[("name", &job.name), ("cause", cause.as_str()?)]), 1))
+        }),
+    );
+    let running = || here().filter_map(|(labels, job)| Some((labels, job.progress.as_ref()?)));
+    text.gauge(
+        "job_done_bytes",
+        "The bytes that the present step of a running job has done.",
+        running().map(|(labels, progress)| (labels, progress.done_bytes)),
+    );
+    text.gauge(
+        "job_total_bytes",
+        "The bytes that the present step of a running job has to do. 0: not known.",
+        running().map(|(labels, progress)| (labels, progress.total_bytes)),
+    );
+    let proofs = || here().filter_map(|(labels, job)| Some((labels, job.proof.as_ref()?)));
+    text.gauge(
+        "proven_loss_seconds",
+        "How old the data of a backup was at its last proof by restoring.",
+        proofs().map(|(labels, proof)| (labels, seconds(proof.loss_ms))),
+    );
+    text.gauge(
+        "proven_recovery_seconds",
+        "How long the last proof by restoring took, until the restored copy answered.",
+        proofs().map(|(labels, proof)| (labels, seconds(proof.recovery_ms))),
     );
 }
 

@@ -1,6 +1,6 @@
 //! A job of `palisade-jobs`, by the files that its runs leave.
 
-use palisade_client::jobs::{JobFiles, Moment, has_scheduler};
+use palisade_client::jobs::{JobFiles, has_scheduler};
 use palisade_core::config::sample::JobSample;
 
 use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
@@ -13,29 +13,13 @@ impl Look for probe::Job {
 }
 
 fn look(job: &str) -> Sample {
-    let files = JobFiles(job);
-    // Before the record is read: a run that ends in between has a result there.
-    let runs = files.runs();
-    let (plan, record) = match (files.plan(), files.record()) {
-        (Ok(plan), Ok(record)) => (plan, record),
-        (Err(error), _) | (_, Err(error)) => return Sample::Untaken(error.to_string()),
-    };
     let is_scheduled = has_scheduler();
-    let Some(plan) = plan.or_else(|| (!is_scheduled).then(Default::default)) else {
-        return Sample::Untaken("palisade-jobs has just started".to_owned());
-    };
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let now = Moment::now();
-    Sample::Job(JobSample {
-        is_scheduled,
-        is_here: plan.not_here.is_none(),
-        every: palisade_proto::Duration(plan.every_ms),
-        failure: record.failure(runs).map(str::to_owned),
-        succeeded: record
-            .succeeded
-            .as_ref()
-            .and_then(|begun| now.since(begun))
-            .map(|ago| palisade_proto::Duration(ms(ago))),
-        warning: record.ended.and_then(|end| end.warning),
-    })
+    match JobFiles(job).status() {
+        Err(error) => Sample::Untaken(error.to_string()),
+        // The scheduler has not written the plan yet.
+        Ok(job) if is_scheduled && job.every_ms == 0 => {
+            Sample::Untaken("palisade-jobs has just started".to_owned())
+        }
+        Ok(job) => Sample::Job(JobSample { is_scheduled, job: Box::new(job) }),
+    }
 }

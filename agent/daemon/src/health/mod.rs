@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use palisade_core::Input;
 use palisade_core::action::StorageHealth;
+use palisade_core::config::job::JobStatus;
 use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
 use palisade_core::health::{Board, Sample, Verdict};
 use palisade_proto::message::HealthClass;
@@ -50,6 +51,9 @@ const SOON: Duration = Duration::from_secs(1);
 /// After a reload the other hosts take the new configuration within moments. Until then, the cluster is not what it will be.
 const FOLLOW: Duration = Duration::from_secs(5);
 
+/// The jobs of this host, as their probes last saw them.
+pub(crate) type Jobs = BTreeMap<String, JobStatus>;
+
 /// The states of all probes of this host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health(Arc<Mutex<Board>>);
@@ -74,11 +78,13 @@ pub(crate) async fn run(
     requests: mpsc::Sender<ApiRequest>,
     mut reloads: mpsc::Receiver<Arc<Cluster>>,
     findings: mpsc::Sender<Input>,
+    jobs: tokio::sync::watch::Sender<Jobs>,
 ) {
     let mut guards: BTreeMap<ProbeId, Guard> = BTreeMap::new();
     let mut follow = Duration::ZERO;
     loop {
         guards.retain(|id, _| cluster.probe(*id).is_some());
+        jobs.send_replace(Jobs::new());
         let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
         let arranged = std::mem::take(&mut *health.board()).arranged(&cluster, me);
         *health.board() = arranged;
@@ -115,6 +121,10 @@ pub(crate) async fn run(
             let mut news = Vec::new();
             if health.board().take(id, &sample, Health::now()) {
                 news.push(Input::Ills(health.board().ills()));
+            }
+            if let Sample::Job(sample) = &sample {
+                let (name, job) = (sample.job.name.clone(), (*sample.job).clone());
+                jobs.send_modify(|jobs| drop(jobs.insert(name, job)));
             }
             if let Sample::Capacity(capacity) = &sample {
                 // The other probes report what is not healthy.
@@ -232,7 +242,15 @@ mod tests {
             let (findings, mut found) = mpsc::channel(SAMPLES_MAX);
             let (requests, _) = mpsc::channel(1);
             let me = HostId::new(0).unwrap();
-            let probing = run(cluster.clone(), me, Health::default(), requests, reloads, findings);
+            let probing = run(
+                cluster.clone(),
+                me,
+                Health::default(),
+                requests,
+                reloads,
+                findings,
+                tokio::sync::watch::channel(Jobs::new()).0,
+            );
             let test = async move {
                 for _ in 0..3 {
                     while !matches!(found.recv().await.unwrap(), Input::Storage(0, StorageHealth::Healthy)) {}

@@ -198,6 +198,7 @@ impl Agent {
         let mut status = self.engine.status(now);
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
         self.add_copy_details(&mut status);
+        status.jobs = self.events.jobs.borrow().values().cloned().collect();
         self.since.complete(&mut status, now);
         status
     }

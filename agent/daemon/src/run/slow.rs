@@ -62,6 +62,7 @@ pub(crate) struct Events {
     pub(crate) workloads: mpsc::Receiver<workload::Report>,
     /// The results of the health probes.
     pub(crate) health: mpsc::Receiver<Input>,
+    pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
     pub(crate) answers: mpsc::Receiver<WitnessAnswer>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
@@ -139,6 +140,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let (reports, workload_reports) = mpsc::channel(workload::REPORTS_MAX);
     let (reload_probes, reloaded_probes) = mpsc::channel(health::RELOADS_MAX);
     let (findings, health_findings) = mpsc::channel(health::FINDINGS_MAX);
+    let (seen_jobs, jobs) = tokio::sync::watch::channel(health::Jobs::new());
     let (answers, heard_answers) = mpsc::channel(witness::ANSWERS_MAX);
     let (requests, asked_requests) = mpsc::channel(api::REQUESTS);
     let (control, controlled) = mpsc::channel(CONTROL_MAX);
@@ -177,6 +179,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
             requests.clone(),
             reloaded_probes,
             findings,
+            seen_jobs,
         );
         tokio::task::spawn_local(probing);
         tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports));
@@ -228,6 +231,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         devices: device_replies,
         workloads: workload_reports,
         health: health_findings,
+        jobs,
         answers: heard_answers,
         requests: asked_requests,
         control: control_replies,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use palisade_client::Outcome;
 use palisade_core::config::Verb;
+use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
 use palisade_core::status::{
     AddressStatus, CheckStatus, CopiesStatus, CopyStatus, HostStatus, JournalStatus, Status, WitnessStatus,
     WorkloadStatus,
@@ -71,11 +72,42 @@ pub fn status() -> Status {
                 ],
                 single_for_ms: Some(12_000),
                 waits: None,
+                last_primary: Some("a".into()),
             }),
             ..WorkloadStatus::default()
         }],
         witness: WitnessStatus { configured: true, proven_ms: Some(350), granting: true, awaited_ms: None },
         journal: JournalStatus { ok: true, error: None },
+        jobs: vec![
+            JobStatus {
+                name: "backup-db".into(),
+                every_ms: 3_600_000,
+                progress: Some(Progress {
+                    step: "saving".into(),
+                    done_bytes: 3 << 20,
+                    total_bytes: 5 << 20,
+                    unchanged_ms: Some(400),
+                }),
+                succeeded_ms: Some(3_610_000),
+                warning: Some(
+                    "old backups were not deleted: the repository is locked by process 812 on c".into(),
+                ),
+                cause: Some(Cause::Locked),
+                ..JobStatus::default()
+            },
+            JobStatus {
+                name: "prove-db".into(),
+                every_ms: 604_800_000,
+                succeeded_ms: Some(86_400_000),
+                proof: Some(Proof {
+                    time_ms: 1_795_913_600_000,
+                    snapshot: "4f2a9c1e".into(),
+                    loss_ms: 1_250_000,
+                    recovery_ms: 48_300,
+                }),
+                ..JobStatus::default()
+            },
+        ],
         ..Status::default()
     }
 }

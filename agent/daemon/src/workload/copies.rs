@@ -197,7 +197,17 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
     let part = workload.parts.iter().find(|part| part.kind.copies_data());
     let data = part.map(|part| data(&part.kind)).unwrap_or_default();
     let reports_age = workload.max_loss != palisade_proto::Duration::default();
-    Ok(CopySettings { me, hosts, data, password: password(key.expose(), &cluster.name), reports_age })
+    let backup =
+        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives());
+    let archive = backup.map(|backup| backup.name.clone());
+    Ok(CopySettings {
+        me,
+        hosts,
+        data,
+        password: password(key.expose(), &cluster.name),
+        reports_age,
+        archive,
+    })
 }
 
 /// All hosts make the same password of the cluster's key, so nobody has to copy one.

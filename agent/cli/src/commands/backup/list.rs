@@ -1,21 +1,22 @@
 //! `palisade backup list`: the last backups of this host, and those in a repository.
 
 use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use palisade_client::jobs::{JobFiles, Moment, Progress, has_scheduler};
-use palisade_core::config::{Backup, BackupSource, Cluster};
-use palisade_jobs::backup::size;
-use palisade_jobs::restic::Snapshot;
+use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
+use palisade_core::config::{Backup, BackupTask};
+use palisade_jobs::backup::{BackupHere, Snapshot, size};
+use palisade_jobs::time;
 use serde::Serialize;
 
-use crate::backups::Backups;
+use crate::backups::{Backups, bar};
 use crate::command::{Ended, Failure, ago, failed, print, span, table};
 
-/// Show each backup with its last result and its progress. With NAME, show the backups in the repository.
+/// Show each backup with its last result, its last proof and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A backup. The command then lists what `palisade restore` can restore.
+    /// A backup. The command then lists what `palisade restore` can restore, and what the proofs on this host have measured.
     name: Option<String>,
     /// Print JSON.
     #[arg(long)]
@@ -24,45 +25,27 @@ pub(crate) struct Options {
 
 /// A backup on this host, as `--json` prints it.
 #[derive(Debug, Serialize)]
-struct Row<'a> {
-    name: &'a str,
+struct Row {
     /// Absent if each host saves itself.
-    workload: Option<&'a str>,
-    every_ms: u64,
-    /// Why this host does not make the backup at present.
-    not_here: Option<String>,
-    /// Absent while no run is under way.
-    progress: Option<Progress>,
-    /// How long ago the last successful run began.
-    succeeded_ms: Option<u64>,
-    failure: Option<String>,
-    warning: Option<String>,
-    result: Option<String>,
+    workload: Option<String>,
+    /// The job that makes it, under the backup's own name.
+    #[serde(flatten)]
+    save: JobStatus,
+    /// Its other jobs.
+    jobs: Vec<JobStatus>,
 }
 
 pub(crate) fn run(Options { name, json }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
     let text = match name {
-        Some(name) => {
-            let snapshots = backups.named(name)?.repository.snapshots().map_err(Failure::failed)?;
-            let row = |time: &str, id: &str, note: &str| {
-                vec![time, id, note].into_iter().map(str::to_owned).collect()
-            };
-            let of = |one: &Snapshot| {
-                let note = if one.is_complete() { "" } else { "incomplete" };
-                row(&one.time(), one.id.get(..8).unwrap_or(&one.id), note)
-            };
-            let rows: Vec<Vec<String>> = snapshots.iter().map(of).collect();
-            match rows.as_slice() {
-                _ if *json => serde_json::to_string(&snapshots).map_err(Failure::unreadable)? + "\n",
-                [] => format!("the repository has no backup `{name}` yet\n"),
-                rows => table(&[&[row("TIME", "SNAPSHOT", "")], rows].concat()),
-            }
-        }
+        Some(name) => stored(&backups.named(name)?, *json)?,
         None => {
-            let cluster = &backups.cluster;
-            let rows: Result<Vec<_>, _> = cluster.backups.iter().map(|backup| row(cluster, backup)).collect();
-            let rows = rows?;
+            let rows = backups
+                .cluster
+                .backups
+                .iter()
+                .map(|backup| row(&backups, backup))
+                .collect::<Result<Vec<_>, _>>()?;
             match rows.as_slice() {
                 _ if *json => serde_json::to_string(&rows).map_err(Failure::unreadable)? + "\n",
                 [] => "no backup is configured\n".to_owned(),
@@ -79,75 +62,91 @@ pub(crate) fn run(Options { name, json }: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn row<'a>(cluster: &'a Cluster, backup: &'a Backup) -> Result<Row<'a>, Failure> {
-    let job = backup.job();
-    let files = JobFiles(&job);
-    // Before the record is read: a run that ends in between has a result there.
-    let runs = files.runs();
-    let progress = runs.then(|| files.progress().unwrap_or_default());
-    let read = files.record().and_then(|record| Ok((record, files.plan()?)));
-    let (record, plan) = read.map_err(|error| failed("the result of the last run", &error))?;
-    let ago = record.succeeded.as_ref().and_then(|begun| Moment::now().since(begun));
-    let workload = match &backup.source {
-        BackupSource::Workload { workload, .. } => cluster.workload(*workload).map(|one| one.name.as_str()),
-        BackupSource::Cluster => None,
+/// The backups in the repositories that answer.
+fn stored(backup: &BackupHere, json: bool) -> Result<String, Failure> {
+    let (listed, silent): (Vec<_>, Vec<_>) = backup.snapshots().into_iter().partition(Result::is_ok);
+    let silent: Vec<String> = silent.into_iter().filter_map(Result::err).collect();
+    if listed.is_empty() {
+        return Err(Failure::failed(silent.join(". ")));
+    }
+    silent.iter().for_each(|why| eprintln!("warning: {why}"));
+    let snapshots: Vec<Snapshot> = listed.into_iter().flatten().flatten().collect();
+    if json {
+        return Ok(serde_json::to_string(&snapshots).map_err(Failure::unreadable)? + "\n");
+    }
+    let name = &backup.settings.name;
+    if snapshots.is_empty() {
+        return Ok(format!("the repository has no backup `{name}` yet\n"));
+    }
+    let with_heads = |heads: &[&str], rows: Vec<Vec<String>>| {
+        table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
     };
-    Ok(Row {
-        name: &backup.name,
-        workload,
-        every_ms: backup.every.0,
-        not_here: plan.and_then(|plan| plan.not_here),
-        progress,
-        succeeded_ms: ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-        failure: record.failure(runs).map(str::to_owned),
-        warning: record.ended.as_ref().and_then(|end| end.warning.clone()),
-        result: record.ended.map(|end| end.result).filter(|result| !result.is_empty()),
-    })
+    let cells = |one: &Snapshot| {
+        let (bytes, note) =
+            (one.bytes.map_or_else(|| "-".to_owned(), size), if one.complete { "" } else { "incomplete" });
+        vec![time::shown(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), note.to_owned()]
+    };
+    let mut text =
+        with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
+    let proofs = JobFiles(&BackupTask::Prove.job(name)).record().unwrap_or_default().memory.proofs;
+    if !proofs.is_empty() {
+        let time = |ms| time::shown(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+        let rows = proofs
+            .into_iter()
+            .map(|one| vec![time(one.time_ms), one.snapshot, span(one.recovery_ms), span(one.loss_ms)]);
+        text += &with_heads(&["PROVEN", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
+    }
+    if let Some(command) = backup.command_for_server() {
+        text += &format!("The server deletes old backups with:\n  {command}\n");
+    }
+    Ok(text)
 }
 
-fn render(rows: &[Row<'_>]) -> String {
-    let heads = ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "STATE"].map(str::to_owned).to_vec();
-    let cells = |row: &Row<'_>| {
-        let saves = row.workload.map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
-        vec![row.name.to_owned(), saves, span(row.every_ms), ago(row.succeeded_ms), state(row)]
+fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
+    let status = |task: BackupTask| {
+        JobFiles(&task.job(&backup.name))
+            .status()
+            .map_err(|error| failed("the result of the last run", &error))
+    };
+    let save = JobStatus { name: backup.name.clone(), every_ms: backup.every.0, ..status(BackupTask::Save)? };
+    let jobs =
+        backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
+    Ok(Row { workload: backups.here(backup).workload, save, jobs })
+}
+
+fn render(rows: &[Row]) -> String {
+    let heads =
+        ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST PROOF", "STATE"].map(str::to_owned).to_vec();
+    let cells = |Row { workload, save, jobs }: &Row| {
+        let saves =
+            workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
+        let proven_ms = jobs.iter().find(|job| job.proof.is_some()).and_then(|job| job.succeeded_ms);
+        vec![
+            save.name.clone(),
+            saves,
+            span(save.every_ms),
+            ago(save.succeeded_ms),
+            ago(proven_ms),
+            state(save),
+        ]
     };
     let lines: Vec<_> = std::iter::once(heads).chain(rows.iter().map(cells)).collect();
-    table(&lines)
+    let others = rows.iter().flat_map(|row| &row.jobs).filter(|job| job.not_here.is_none());
+    let others: Vec<_> =
+        others.map(|job| vec![job.name.clone(), ago(job.succeeded_ms), state(job)]).collect();
+    let heads = ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec();
+    table(&lines) + &if others.is_empty() { String::new() } else { table(&[vec![heads], others].concat()) }
 }
 
-fn state(row: &Row<'_>) -> String {
-    if let Some(progress) = &row.progress {
-        return bar(progress);
-    }
-    let Row { not_here, failure, warning, result, .. } = row;
+fn state(job: &JobStatus) -> String {
+    let JobStatus { progress, not_here, failure, warning, result, .. } = job;
     let failure = failure.as_ref().map(|why| format!("FAILED: {why}"));
-    let told = not_here.clone().or(failure).or_else(|| warning.clone()).or_else(|| result.clone());
+    let told = progress
+        .as_ref()
+        .map(bar)
+        .or_else(|| not_here.clone())
+        .or(failure)
+        .or_else(|| warning.clone())
+        .or_else(|| result.clone());
     told.unwrap_or_else(|| "has not run yet".to_owned())
-}
-
-/// How far a run is: `saving [######----] 60 % of 1.2 GiB`.
-pub(super) fn bar(Progress { step, done_bytes, total_bytes }: &Progress) -> String {
-    const CELLS: u64 = 20;
-    let step = if step.is_empty() { "beginning" } else { step };
-    // restic still counts the files while it saves the first ones.
-    let Some(percent) = done_bytes.saturating_mul(100).checked_div(*total_bytes) else {
-        return step.to_owned();
-    };
-    let percent = percent.min(100);
-    let done = "#".repeat(usize::try_from(percent * CELLS / 100).unwrap_or_default());
-    format!("{step} [{done:-<20}] {percent} % of {}", size(*total_bytes))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_bar_shows_how_far_a_run_is() {
-        let bar =
-            |done_bytes, total_bytes| bar(&Progress { step: "saving".to_owned(), done_bytes, total_bytes });
-        assert_eq!(bar(0, 0), "saving");
-        assert_eq!(bar(3 << 29, 3 << 30), "saving [##########----------] 50 % of 3.0 GiB");
-        assert_eq!(bar(2048, 1024), "saving [####################] 100 % of 1.0 KiB");
-    }
 }

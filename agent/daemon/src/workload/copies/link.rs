@@ -60,7 +60,10 @@ struct State {
 impl State {
     fn begin(&mut self, order: &CopyOrder) {
         let kind = std::mem::discriminant(order);
-        self.open.retain(|open| std::mem::discriminant(open) != kind);
+        // A host that waits for other copies follows none any more.
+        let is_over =
+            |open: &CopyOrder| matches!((open, order), (CopyOrder::Follow(_), CopyOrder::WaitFor { .. }));
+        self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
         self.open.push(order.clone());
     }
 

@@ -123,7 +123,12 @@ impl Engine {
         };
         let unaware: Vec<Incarnation> = self.other_copies(id).filter(unaware).map(|(who, _)| who).collect();
         let why = unaware.first().map_or_else(
-            || format!("{} cannot note it on its disk: check the disk", self.name(self.me.host)),
+            || {
+                format!(
+                    "{} must record this on its disk. If that takes long, check the disk",
+                    self.name(self.me.host)
+                )
+            },
             |who| {
                 let name = self.name(who.host);
                 match self.hears(*who) {

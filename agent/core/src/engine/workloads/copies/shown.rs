@@ -20,7 +20,13 @@ impl Engine {
         let hosts: BTreeSet<HostId> =
             workload.hosts.iter().copied().chain(newest.complete.iter().map(|who| who.host)).collect();
         let hosts = hosts.into_iter().map(|host| self.copy_status(workload.id, host, &newest)).collect();
-        Some(CopiesStatus { hosts, single_for_ms: None, waits: self.why_no_copy_starts(workload) })
+        let last_primary = newest.by.map(|by| self.name(by.host).to_owned());
+        Some(CopiesStatus {
+            hosts,
+            single_for_ms: None,
+            last_primary,
+            waits: self.why_no_copy_starts(workload),
+        })
     }
 
     fn copy_status(&self, id: WorkloadId, host: HostId, newest: &CopyRegister) -> CopyStatus {

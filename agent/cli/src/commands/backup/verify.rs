@@ -1,0 +1,22 @@
+//! `palisade backup verify`.
+
+use clap::Args;
+use palisade_core::config::BackupTask;
+
+use crate::backups::Backups;
+use crate::command::Ended;
+
+/// Read all data in the repository of a backup, and look for damage. Run this command on the host that runs the workload.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The backup's name in the configuration.
+    name: String,
+    /// Check the live data on this host instead, as `scrub` in the configuration does.
+    #[arg(long)]
+    live: bool,
+}
+
+pub(crate) fn run(Options { name, live }: &Options) -> Ended {
+    let backups = Backups::of_this_host()?;
+    backups.run_now(&backups.named(name)?, if *live { BackupTask::Scrub } else { BackupTask::Verify })
+}

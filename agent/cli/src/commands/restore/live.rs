@@ -1,0 +1,287 @@
+//! The workload whose data a restore replaces: it is stopped, started with the restored data, and asked. If it does not answer, it gets its
+//! previous data back. All of that takes the same orders as an operator gives.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use palisade_client::jobs::JobFiles;
+use palisade_client::status::WorkloadStatus;
+use palisade_client::{OrderBody, SOCKET};
+use palisade_core::config::{BackupTask, PartKind, Verb, Workload};
+use palisade_jobs::Run;
+use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::restore::Restore;
+
+use crate::backups::Backups;
+use crate::command::{Failure, print};
+use crate::effect::{Effect, Waiting};
+use crate::{orders, socket};
+
+const LOOK: Duration = Duration::from_millis(100);
+/// A service has answered by then, or the agent has given up on it.
+const ANSWERS: Duration = Duration::from_secs(600);
+/// The program that keeps a copy looks at its data every second.
+const NOTICED: Duration = Duration::from_secs(30);
+/// Without a `check`, a service that cannot read its data has to end within this time to be noticed.
+const STAYS: Duration = Duration::from_secs(3);
+
+pub(super) struct LiveWorkload<'a> {
+    backups: &'a Backups,
+    backup: &'a BackupHere,
+    workload: &'a Workload,
+    was_running: bool,
+    /// No host has a usable copy of the database, so the restored one becomes the origin of all copies.
+    is_origin: bool,
+}
+
+impl<'a> LiveWorkload<'a> {
+    /// `None` if the backup has no workload, or no agent runs here.
+    pub(super) fn of(backups: &'a Backups, backup: &'a BackupHere) -> Result<Option<Self>, Failure> {
+        let Some(workload) = backup.settings.workload.and_then(|id| backups.cluster.workload(id)) else {
+            return Ok(None);
+        };
+        let name = &workload.name;
+        let Some(state) =
+            backups.status.iter().flat_map(|status| &status.workloads).find(|one| one.name == *name)
+        else {
+            if backup.database_name().is_some() {
+                return Err(Failure::failed(format!(
+                    "the agent on this host does not know the copies of {name}. Start the cluster first, or restore to another place with --as DIR"
+                )));
+            }
+            eprintln!("warning: no agent runs here. Check that workload {name} is not running on any host");
+            return Ok(None);
+        };
+        let is_origin = check_host(backups, backup, state)?;
+        Ok(Some(Self { backups, backup, workload, was_running: state.desired == "running", is_origin }))
+    }
+
+    /// Data on a file system that the stop unmounts cannot be exchanged afterwards.
+    pub(super) fn check_mounts(&self, restore: &Restore<'_>) -> Result<(), Failure> {
+        let mounts = self.workload.parts.iter().filter_map(|part| {
+            let PartKind::Ocf(agent) = &part.kind else { return None };
+            agent.options.get("directory").filter(|_| agent.agent.ends_with("Filesystem"))
+        });
+        for mount in mounts {
+            if let Some(place) = restore.paths.iter().find(|place| place.target.starts_with(mount)) {
+                return Err(Failure::failed(format!(
+                    "{} is on the file system {mount}, which is mounted only while workload {} runs. Restore with --as {mount}/restored, and move the files that you need",
+                    place.target.display(),
+                    self.workload.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn in_words(&self, starts: bool) -> String {
+        let name = &self.workload.name;
+        let stop = if self.was_running {
+            format!("Workload {name} is stopped when the data is ready. ")
+        } else {
+            String::new()
+        };
+        match starts {
+            true => format!(
+                "{stop}Workload {name} is then started with the restored data. If it does not answer, the present data comes back.\n"
+            ),
+            false => format!(
+                "{stop}To start it afterwards, run `palisade workload start {name} --reason restored`\n"
+            ),
+        }
+    }
+
+    /// Puts the fetched data in the place of the present data.
+    pub(super) fn replace(&self, restore: &Restore<'_>, starts: bool, run: &Run<'_>) -> Result<(), Failure> {
+        // Hours may have passed.
+        if check_host(self.backups, self.backup, &self.state()?)? != self.is_origin {
+            return Err(Failure::failed(
+                "the copies of the database have changed during the restore. Run the command again",
+            ));
+        }
+        restore.note_stopped(true, run).map_err(Failure::failed)?;
+        let replaced = self
+            .stop()
+            .and_then(|()| restore.put_in_place(run, || self.declare_origin()).map_err(Failure::failed));
+        let answered = match &replaced {
+            Ok(_) if starts => self.start_and_ask(),
+            Ok(_) | Err(_) => Ok(()),
+        };
+        let failure = match (replaced, answered) {
+            (Ok(_), Ok(())) => {
+                restore.note_stopped(false, run).map_err(Failure::failed)?;
+                return self.save_anew(starts, run);
+            }
+            (Ok(in_place), Err(failure)) => {
+                eprintln!("{}. Bringing the previous data back", failure.message);
+                self.stop()?;
+                in_place.take_back(run).map_err(Failure::failed)?;
+                failure
+            }
+            (Err(failure), _) => failure,
+        };
+        run.clean_up().map_err(Failure::failed)?;
+        if self.was_running {
+            self.order(Verb::Start)?;
+            if !self.is_origin {
+                Waiting::default().until(Effect::Runs(&self.workload.name))?;
+            }
+        }
+        Err(Failure::failed(format!(
+            "nothing was restored, and the previous data is in its place: {}",
+            failure.message
+        )))
+    }
+
+    fn state(&self) -> Result<WorkloadStatus, Failure> {
+        let state = socket::status(Path::new(SOCKET))?
+            .workloads
+            .into_iter()
+            .find(|one| one.name == self.workload.name);
+        state.ok_or_else(|| {
+            Failure::failed(format!("the agent no longer knows workload {}", self.workload.name))
+        })
+    }
+
+    fn order(&self, verb: Verb) -> Result<(), Failure> {
+        let body =
+            OrderBody::new(&self.workload.name, &format!("palisade restore {}", self.backup.settings.name));
+        socket::give(Path::new(SOCKET), verb.path, &body, |name, known| {
+            orders::unknown_name("workload", name, known)
+        })
+        .map(drop)
+    }
+
+    fn stop(&self) -> Result<(), Failure> {
+        if self.state()?.desired == "running" {
+            self.order(Verb::Stop)?;
+        }
+        Waiting::default().until(Effect::Stopped(&self.workload.name)).map(drop)
+    }
+
+    fn declare_origin(&self) -> Result<(), String> {
+        let me = self.backups.cluster.host_named(&self.backups.host);
+        match (self.backup.database_name().filter(|_| self.is_origin), me) {
+            (Some(database), Some(me)) => palisade_copies::declare_origin("postgres", &database, me.id),
+            (None, _) | (_, None) => Ok(()),
+        }
+    }
+
+    /// Starts the workload, and waits until its `check` has passed.
+    fn start_and_ask(&self) -> Result<(), Failure> {
+        let (name, here) = (&self.workload.name, &self.backups.host);
+        let begun = Instant::now();
+        if self.is_origin {
+            let is_noticed = |state: WorkloadStatus| {
+                state.copies.is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == "standby"))
+            };
+            while !is_noticed(self.state()?) && begun.elapsed() < NOTICED {
+                std::thread::park_timeout(LOOK);
+            }
+            // The agents may remember copies that are gone. If they do not, they reject this order.
+            drop(self.order(Verb::AcceptLoss));
+        }
+        let failed_before = self.state()?.last_failure;
+        self.order(Verb::Start)?;
+        Waiting::default().until(Effect::Runs(name))?;
+        let started = Instant::now();
+        loop {
+            let state = self.state()?;
+            let Some(host) = state
+                .on
+                .first()
+                .filter(|_| state.last_failure.is_none() || state.last_failure == failed_before)
+            else {
+                return Err(Failure::failed(format!(
+                    "workload {name} has failed with the restored data: {}",
+                    state.last_failure.unwrap_or_default()
+                )));
+            };
+            if host != here && self.backup.database_name().is_some() {
+                return Err(Failure::failed(format!(
+                    "workload {name} has started on {host}, which does not have the restored data"
+                )));
+            }
+            let there = if host == here {
+                Some(state.clone())
+            } else {
+                socket::status_at(Path::new(SOCKET), host)?
+                    .workloads
+                    .into_iter()
+                    .find(|one| one.name == *name)
+            };
+            let check = there.and_then(|there| there.check);
+            match check
+                .as_ref()
+                .map(|check| (check.state.as_str(), check.why.as_deref().unwrap_or("no answer")))
+            {
+                Some(("answers", _)) => break print(&format!("workload {name} answers\n")),
+                None if self.workload.checks().next().is_none() && started.elapsed() > STAYS => break,
+                Some((state, why)) if state == "hangs" || started.elapsed() > ANSWERS => {
+                    return Err(Failure::failed(format!(
+                        "workload {name} does not answer with the restored data: {why}"
+                    )));
+                }
+                None if started.elapsed() > ANSWERS => {
+                    return Err(Failure::failed(format!(
+                        "workload {name} does not answer with the restored data"
+                    )));
+                }
+                Some(_) | None => std::thread::park_timeout(LOOK),
+            }
+        }
+        Ok(())
+    }
+
+    /// The earlier backups of a database may be of a history that has just been given up.
+    fn save_anew(&self, runs: bool, run: &Run<'_>) -> Result<(), Failure> {
+        if runs && self.backup.settings.archives() {
+            // From now on, PostgreSQL archives its log again.
+            run.clean_up().map_err(Failure::failed)?;
+            let job = BackupTask::Save.job(&self.backup.settings.name);
+            match JobFiles(&job).ask() {
+                Ok(()) => print("a new backup begins now. `palisade backup list` shows its result\n"),
+                Err(error) => eprintln!(
+                    "warning: {job} cannot start: {error}. Run `palisade backup run {}`",
+                    self.backup.settings.name
+                ),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the data may be replaced on this host. Returns whether it becomes the origin of all copies of a database.
+fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
+    let (name, here) = (&state.name, &backups.host);
+    let refused = |why: String| {
+        Err(Failure::failed(format!(
+            "{why}. To leave the present data alone, restore to another place with --as DIR"
+        )))
+    };
+    if let Some(host) = state.on.iter().chain(&state.waits_for).find(|host| *host != here) {
+        return refused(format!("workload {name} is running on {host}. Run this command there"));
+    }
+    let Some(copies) = state.copies.as_ref().filter(|_| backup.database_name().is_some()) else {
+        return Ok(false);
+    };
+    let is_usable = |host: &str| {
+        copies.of(host).is_some_and(|copy| ["primary", "standby"].contains(&copy.state.as_str()))
+    };
+    // SAFE-13: the workload starts where it last ran, and a copy that nobody knows of could take over later with the previous data.
+    if copies.last_primary.as_ref() == Some(here) && is_usable(here) {
+        return Ok(false);
+    }
+    let others = || copies.hosts.iter().filter(|copy| copy.host != *here);
+    match (others().find(|copy| is_usable(&copy.host)), others().find(|copy| copy.state == "unknown")) {
+        (Some(other), _) => refused(format!(
+            "{0} has a usable copy of {name}. Start the workload, and run this command on the host that runs it",
+            other.host
+        )),
+        (_, Some(other)) => refused(format!(
+            "{0} does not tell whether it has a copy of {name}. Start {0}, or take it out of the workload's `hosts`",
+            other.host
+        )),
+        (None, None) => Ok(true),
+    }
+}

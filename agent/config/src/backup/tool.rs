@@ -1,0 +1,241 @@
+//! The programs that save the data of a `[[backup]]`.
+
+use std::path::PathBuf;
+
+use palisade_proto::Duration;
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::repository::RawRepository;
+use super::{RawBackup, WEEK};
+use crate::error::ConfigError;
+use crate::part::{PartKind, Postgres};
+use crate::secret::RawSecret;
+use crate::source::{Occurrences, Source, Text};
+use crate::workload::Workload;
+
+/// The most paths of one backup: each is an argument of a program.
+const PATHS_MAX: usize = 64;
+
+/// The program that saves the data, with what it saves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupTool {
+    /// Files.
+    Restic {
+        /// Absolute. Empty if each host saves itself.
+        paths: Vec<PathBuf>,
+    },
+    /// A PostgreSQL cluster with its log.
+    PgBackRest {
+        /// The cluster.
+        database: Postgres,
+        /// The other backups save only what has changed.
+        full_every: Duration,
+    },
+    /// The disks of a running virtual machine.
+    VirtNbdBackup {
+        /// Its name in libvirt.
+        domain: String,
+        /// The other backups save only what has changed.
+        full_every: Duration,
+    },
+    /// The administrator's own programs.
+    Command(BackupCommand),
+}
+
+/// The administrator's own programs for a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupCommand {
+    /// What they save. Absolute, never empty.
+    pub paths: Vec<PathBuf>,
+    /// Makes a backup.
+    pub save: Vec<String>,
+    /// Prints the backups.
+    pub list: Vec<String>,
+    /// Restores one path of a backup into a folder.
+    pub restore: Vec<String>,
+    /// Deletes a backup.
+    pub delete: Option<Vec<String>>,
+    /// Reads a part of the repository.
+    pub verify: Option<Vec<String>>,
+}
+
+impl BackupTool {
+    /// The name of its setting.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Restic { .. } => "restic",
+            Self::PgBackRest { .. } => "pgbackrest",
+            Self::VirtNbdBackup { .. } => "virtnbdbackup",
+            Self::Command(_) => "command",
+        }
+    }
+
+    /// The saved paths, as far as the configuration names them.
+    #[must_use]
+    pub fn paths(&self) -> &[PathBuf] {
+        match self {
+            Self::Restic { paths } | Self::Command(BackupCommand { paths, .. }) => paths,
+            Self::PgBackRest { .. } | Self::VirtNbdBackup { .. } => &[],
+        }
+    }
+}
+
+type Words = Spanned<Vec<Text>>;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawRestic {
+    repository: Text,
+    paths: Option<Words>,
+    password: Spanned<RawSecret>,
+    environment: Option<Spanned<RawSecret>>,
+    #[serde(default)]
+    append_only: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawPgBackRest {
+    repository: Text,
+    password: Option<Spanned<RawSecret>>,
+    environment: Option<Spanned<RawSecret>>,
+    full_every: Option<Text>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawVirtNbdBackup {
+    repository: Text,
+    full_every: Option<Text>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(super) struct RawCommand {
+    repository: Text,
+    paths: Words,
+    save: Words,
+    list: Words,
+    restore: Words,
+    delete: Option<Words>,
+    verify: Option<Words>,
+    environment: Option<Spanned<RawSecret>>,
+}
+
+impl Source<'_> {
+    /// The tool of a backup, and the repository that its table names.
+    pub(super) fn backup_tool(
+        &self,
+        name: &str,
+        raw: &RawBackup,
+        workload: Option<&Workload>,
+    ) -> Result<(BackupTool, RawRepository), ConfigError> {
+        let parts = || workload.into_iter().flat_map(|workload| &workload.parts).map(|part| &part.kind);
+        let lacks = |span, part: &str, help: &str| {
+            self.error(span, format!("backup `{name}` needs a workload with exactly one part `{part}`"), help)
+        };
+        match (&raw.restic, &raw.pgbackrest, &raw.virtnbdbackup, &raw.command) {
+            (Some(restic), None, None, None) => self.restic(name, restic, workload.is_some()),
+            _ if workload.is_none() => {
+                let what = format!(
+                    "backup `{name}` saves the keys of the cluster, so it needs `restic`, which encrypts them"
+                );
+                Err(self.error(raw.name.span(), what, "write `restic` as its only tool"))
+            }
+            (None, Some(table), None, None) => {
+                let RawPgBackRest { repository, password, environment, full_every } = table.get_ref();
+                let database = parts().find_map(|kind| {
+                    if let PartKind::Postgres(one) = kind { Some(one.clone()) } else { None }
+                });
+                let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade copy setup` does that";
+                let database = database.ok_or_else(|| lacks(table.span(), "postgres", help))?;
+                let tool =
+                    BackupTool::PgBackRest { database, full_every: self.days_or(full_every.as_ref(), WEEK)? };
+                Ok((tool, RawRepository::new(repository, password.as_ref(), environment.as_ref(), false)))
+            }
+            (None, None, Some(table), None) => {
+                let RawVirtNbdBackup { repository, full_every } = table.get_ref();
+                let mut guests = parts()
+                    .filter_map(|kind| if let PartKind::Libvirt(one) = kind { Some(one) } else { None });
+                let (Some(guest), None) = (guests.next(), guests.next()) else {
+                    return Err(lacks(
+                        table.span(),
+                        "libvirt",
+                        "give each virtual machine a workload of its own, and name it in `workload`",
+                    ));
+                };
+                let full_every = self.days_or(full_every.as_ref(), WEEK)?;
+                let tool = BackupTool::VirtNbdBackup { domain: guest.domain.clone(), full_every };
+                Ok((tool, RawRepository::new(repository, None, None, false)))
+            }
+            (None, None, None, Some(table)) => {
+                let raw = table.get_ref();
+                let optional =
+                    |words: &Option<Words>| words.as_ref().map(|words| self.words(words)).transpose();
+                let command = BackupCommand {
+                    paths: self.saved_paths(&raw.paths)?,
+                    save: self.words(&raw.save)?,
+                    list: self.words(&raw.list)?,
+                    restore: self.words(&raw.restore)?,
+                    delete: optional(&raw.delete)?,
+                    verify: optional(&raw.verify)?,
+                };
+                Ok((
+                    BackupTool::Command(command),
+                    RawRepository::new(&raw.repository, None, raw.environment.as_ref(), false),
+                ))
+            }
+            _ => {
+                let what = format!(
+                    "backup `{name}` needs exactly one of `restic`, `pgbackrest`, `virtnbdbackup` and `command`"
+                );
+                Err(self.error(raw.name.span(), what, "write one [[backup]] for each tool"))
+            }
+        }
+    }
+
+    fn restic(
+        &self,
+        name: &str,
+        table: &Spanned<RawRestic>,
+        has_workload: bool,
+    ) -> Result<(BackupTool, RawRepository), ConfigError> {
+        let RawRestic { repository, paths, password, environment, append_only } = table.get_ref();
+        let paths = match (paths, has_workload) {
+            (Some(paths), true) => self.saved_paths(paths)?,
+            (None, false) => Vec::new(),
+            (None, true) => {
+                let what = format!("backup `{name}` has no `paths`");
+                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]";
+                return Err(self.error(table.span(), what, help));
+            }
+            (Some(paths), false) => {
+                let what = format!("backup `{name}` cannot have both `cluster = true` and `paths`");
+                let help = "remove `paths`: the backup of the cluster saves the configuration, the keys and the journal";
+                return Err(self.error(paths.span(), what, help));
+            }
+        };
+        Ok((
+            BackupTool::Restic { paths },
+            RawRepository::new(repository, Some(password), environment.as_ref(), *append_only),
+        ))
+    }
+
+    fn saved_paths(&self, raw: &Words) -> Result<Vec<PathBuf>, ConfigError> {
+        if !(1..=PATHS_MAX).contains(&raw.get_ref().len()) {
+            let what = format!("`paths` has {} entries", raw.get_ref().len());
+            return Err(self.error(raw.span(), what, format!("write 1 to {PATHS_MAX} directories or files")));
+        }
+        let mut seen = Occurrences::new();
+        for text in raw.get_ref() {
+            // Without a slash at the end, as restic notes it.
+            let path: PathBuf = self.absolute(text)?.components().collect();
+            let what = format!("the path `{}`", path.display());
+            self.once(&mut seen, path, text.span(), &what, "write each path once")?;
+        }
+        Ok(seen.into_iter().map(|(path, _)| path).collect())
+    }
+}

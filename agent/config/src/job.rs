@@ -1,0 +1,91 @@
+//! The state of a job of `palisade-jobs` on one host, as its probe grades it, and as `palisade status --json` and telemetry show it.
+
+use serde::{Deserialize, Serialize};
+
+/// A run hangs if its progress has not changed for so many ms. A server that restarts is back sooner.
+const STALLED_MS: u64 = 15 * 60_000;
+
+/// A job on one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobStatus {
+    /// Its name, such as `backup-shop`.
+    pub name: String,
+    /// How often it should run.
+    pub every_ms: u64,
+    /// Why this host does not run it at present.
+    pub not_here: Option<String>,
+    /// Absent while no run is under way.
+    pub progress: Option<Progress>,
+    /// How long ago the last successful run began.
+    pub succeeded_ms: Option<u64>,
+    /// Why the last run failed.
+    pub failure: Option<String>,
+    /// What is wrong although the last run succeeded.
+    pub warning: Option<String>,
+    /// The kind of the failure or warning.
+    pub cause: Option<Cause>,
+    /// The result of the last run in words.
+    pub result: Option<String>,
+    /// What the last successful proof by restoring has measured.
+    pub proof: Option<Proof>,
+}
+
+/// How far a run is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// What it does now.
+    pub step: String,
+    /// So many bytes are done.
+    pub done_bytes: u64,
+    /// Of so many; zero: not known.
+    pub total_bytes: u64,
+    /// For how long `done_bytes` has not changed. Absent in a step that counts no bytes.
+    pub unchanged_ms: Option<u64>,
+}
+
+/// A backup that was restored and has answered.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Proof {
+    /// When the proof began, in ms since 1970.
+    pub time_ms: u64,
+    /// The backup, as the tool names it.
+    pub snapshot: String,
+    /// How old the restored data was: so much would have been lost.
+    pub loss_ms: u64,
+    /// From the begin of the restore to the answer of the copy.
+    pub recovery_ms: u64,
+}
+
+/// The kinds of trouble that monitoring tells apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The repository does not answer.
+    Unreachable,
+    /// A disk has no room.
+    Full,
+    /// The password does not open the repository.
+    Password,
+    /// Another program has locked the repository.
+    Locked,
+    /// A backup is less than half as large as the one before.
+    Shrank,
+    /// Stored or live data is damaged.
+    Corrupt,
+    /// The run makes no progress.
+    Stalled,
+    /// Anything else.
+    #[serde(other)]
+    Other,
+}
+
+impl JobStatus {
+    /// For how many ms the run has made no progress, if that is too long.
+    #[must_use]
+    pub fn stalled_ms(&self) -> Option<u64> {
+        self.progress.as_ref()?.unchanged_ms.filter(|ms| *ms >= STALLED_MS)
+    }
+}

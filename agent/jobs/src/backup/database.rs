@@ -1,0 +1,191 @@
+//! The live PostgreSQL cluster of a workload, as Debian installs it.
+
+pub(super) mod scratch;
+
+use std::fs::{self, File};
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use nix::unistd::User;
+use palisade_client::copies::{COPY_FILE, RESTORING_FILE, postgres_setting};
+use palisade_core::config::part::Postgres;
+use serde::{Deserialize, Serialize};
+
+use crate::at;
+use crate::job::Stopped;
+use crate::leftovers::Leftover;
+use crate::run::Run;
+
+/// The folder of PostgreSQL's sockets.
+pub(super) const SOCKETS: &str = "/run/postgresql";
+
+/// A cluster such as `15/main`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Database {
+    pub(super) version: u32,
+    name: String,
+}
+
+impl Database {
+    pub(super) fn of(part: &Postgres) -> Self {
+        Self { version: part.version, name: part.name.clone() }
+    }
+
+    pub(super) fn title(&self) -> String {
+        format!("{}/{}", self.version, self.name)
+    }
+
+    /// A file beside `postgresql.conf`.
+    pub(super) fn config(&self, name: &str) -> PathBuf {
+        Path::new("/etc/postgresql").join(self.title()).join(name)
+    }
+
+    /// Its port and its data directory.
+    pub(super) fn place(&self) -> Result<(String, PathBuf), String> {
+        let text = fs::read_to_string(self.config("postgresql.conf")).unwrap_or_default();
+        let setting = |name: &str| postgres_setting(&text, name);
+        let data = setting("data_directory").ok_or_else(|| {
+            format!("PostgreSQL cluster {} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {} {}`", self.title(), self.version, self.name)
+        })?;
+        Ok((setting("port").unwrap_or_else(|| "5432".to_owned()), data.into()))
+    }
+
+    /// One of the programs of this version, run as PostgreSQL's user.
+    pub(super) fn program(&self, name: &str) -> Result<Command, String> {
+        as_postgres(format!("/usr/lib/postgresql/{}/bin/{name}", self.version))
+    }
+
+    /// The answer of a server to a query. Its columns are separated by `|`.
+    pub(super) fn ask_at(
+        &self,
+        sockets: &Path,
+        port: &str,
+        query: &str,
+        run: &Run<'_>,
+    ) -> Result<String, Stopped> {
+        let mut psql = self.program("psql")?;
+        psql.args([
+            "--no-psqlrc",
+            "--tuples-only",
+            "--no-align",
+            "--port",
+            port,
+            "--command",
+            query,
+            "--host",
+        ])
+        .arg(sockets);
+        Ok(run.ask(&mut psql)?.trim().to_owned())
+    }
+
+    /// The same of the live server.
+    pub(super) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
+        self.ask_at(Path::new(SOCKETS), &self.place()?.0, query, run)
+    }
+
+    /// Stops the standby on this host. It does not start again until the file is closed.
+    pub(super) fn hold(&self) -> Result<File, String> {
+        let folder = self.config("");
+        let held = File::open(&folder).map_err(at(&folder))?;
+        held.lock().map_err(at(&folder))?;
+        let (_, data) = self.place()?;
+        let control = |words: &[&str]| -> Result<bool, String> {
+            let told =
+                self.program("pg_ctl")?.args(words).arg("--pgdata").arg(&data).stdin(Stdio::null()).output();
+            Ok(told.map_err(|error| format!("pg_ctl: {error}"))?.status.success())
+        };
+        if !control(&["status"])? {
+            return Ok(held);
+        }
+        // SAFE-1: only the agent stops a workload.
+        if !data.join("standby.signal").exists() {
+            return Err(format!(
+                "PostgreSQL {} accepts writes on this host. Stop its workload first",
+                self.title()
+            ));
+        }
+        match control(&["stop", "--mode", "fast"])? {
+            true => Ok(held),
+            false => Err(format!(
+                "the standby of PostgreSQL {} does not stop. See its log in /var/log/postgresql",
+                self.title()
+            )),
+        }
+    }
+
+    /// Prepares restored data for the place of the live data.
+    pub(super) fn take_over(&self, staged: &Path, run: &Run<'_>) -> Result<(), String> {
+        let (_, live) = self.place()?;
+        // A takeover during the restore has used the number that the restored data has for its timeline.
+        if let Some(newest) =
+            timelines(staged).max().filter(|newest| timelines(&live).any(|used| used == *newest))
+        {
+            return Err(format!(
+                "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
+            ));
+        }
+        // SAFE-13: the file says which hosts have taken over when, and that has not changed. The other copies cannot follow the restored data,
+        // so they are left out before a write is acknowledged.
+        let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
+        if from.exists() {
+            write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;
+        }
+        let restoring = self.config(RESTORING_FILE);
+        run.will_remove(Leftover::Path(restoring.clone()))?;
+        write_as_postgres(&restoring, "")
+    }
+}
+
+/// The timelines of which a data directory has the history.
+fn timelines(data: &Path) -> impl Iterator<Item = u32> {
+    let names =
+        fs::read_dir(data.join("pg_wal")).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    names.filter_map(|name| u32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok())
+}
+
+fn user() -> Result<User, String> {
+    User::from_name("postgres")
+        .ok()
+        .flatten()
+        .ok_or_else(|| "the user postgres does not exist. Install the package `postgresql`".to_owned())
+}
+
+/// A program that runs as PostgreSQL's user, and speaks English.
+pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Command, String> {
+    let (user, mut command) = (user()?, Command::new(program));
+    command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).current_dir("/").env_clear();
+    command
+        .env("PATH", "/usr/local/bin:/usr/bin:/bin")
+        .env("HOME", user.dir)
+        .env("PGUSER", "postgres")
+        .env("TZ", "UTC");
+    Ok(command)
+}
+
+/// Gives a file or folder to PostgreSQL's user.
+pub(super) fn give(path: &Path) -> Result<(), String> {
+    let user = user()?;
+    chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(at(path))
+}
+
+/// Replaces a file that only PostgreSQL's user can read.
+pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
+    use std::io::Write as _;
+    use std::os::unix::fs::OpenOptionsExt as _;
+
+    if fs::read_to_string(path).is_ok_and(|old| old == text) {
+        return Ok(());
+    }
+    let (new, user) = (path.with_added_extension(format!("{}.new", std::process::id())), user()?);
+    let write = || {
+        // The folder belongs to that user, who could have put a link there.
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
+        std::os::unix::fs::fchown(&file, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    };
+    write().map_err(at(path)).inspect_err(|_| drop(fs::remove_file(&new)))
+}

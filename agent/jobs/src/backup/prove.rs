@@ -1,0 +1,126 @@
+//! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures both. It changes neither the live
+//! data nor a repository.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Instant, SystemTime};
+
+use palisade_client::jobs::{Proof, ms};
+use palisade_client::{CONFIG, span};
+use palisade_core::config::{Cluster, Prove};
+
+use super::tool::{Fetch, Tool, below};
+use super::{BackupHere, restore};
+use crate::disks::Room;
+use crate::job::{Stopped, Succeeded};
+use crate::run::Run;
+use crate::{at, time};
+
+/// A year of weekly proofs stays on the record.
+const PROOFS_MAX: usize = 53;
+
+pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    let settings = backup.settings.prove.as_ref().ok_or_else(|| "this backup has no proof".to_owned())?;
+    let mut worst: Option<Proof> = None;
+    let proven = backup.with_each(|tool| {
+        let proof = prove(backup, settings, tool, run);
+        run.clean_up()?;
+        let proof = proof.map_err(|stopped| match stopped {
+            Stopped::Failed(why) => Stopped::Failed(format!("the backup is not proven: {why}")),
+            elsewhere @ Stopped::NotHere(_) => elsewhere,
+        })?;
+        let result = format!(
+            "restored snapshot {} in {}. Its data was {} old",
+            proof.snapshot,
+            span(proof.recovery_ms),
+            span(proof.loss_ms)
+        );
+        // A restore may need the slower repository.
+        worst = worst.take().into_iter().chain([proof]).max_by_key(|proof| proof.recovery_ms);
+        Ok(result.into())
+    })?;
+    let proofs = &mut run.memory.borrow_mut().proofs;
+    proofs.extend(worst);
+    proofs.drain(..proofs.len().saturating_sub(PROOFS_MAX));
+    Ok(proven)
+}
+
+fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) -> Result<Proof, Stopped> {
+    let now = SystemTime::now();
+    let snapshot = restore::newest(tool.snapshots(run)?, None)?;
+    let bytes = tool.bytes(&snapshot, run).unwrap_or(0);
+    let scratch = settings.folder.join(run.files.0);
+    if !settings.folder.exists() {
+        fs::create_dir_all(&settings.folder).map_err(at(&settings.folder))?;
+        let_pass(&settings.folder)?;
+    }
+    restore::make_stage(&scratch, run)?;
+    run.room.replace(Some(Room::new(&scratch, bytes, settings.space)?));
+
+    let begun = Instant::now();
+    run.step(restore::RESTORING);
+    let mut reached = now;
+    for path in &snapshot.paths {
+        let fetched =
+            restore::fetch(tool, &Fetch { snapshot: &snapshot, at: None, path, stage: &scratch }, run)?;
+        fetched.gap.map_or(Ok(()), Err)?;
+        reached = reached.min(fetched.reached);
+    }
+    run.step("asking the restored copy");
+    if backup.workload.is_none() {
+        let file = below(&scratch, Path::new(CONFIG));
+        let text = fs::read_to_string(&file).map_err(at(&file))?;
+        Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG)
+            .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
+    }
+    let mut check = settings.check.as_deref().map(without_network);
+    for check in check.iter_mut() {
+        check
+            .env("PALISADE_FOLDER", &scratch)
+            .env("PALISADE_TIME", time::shown(reached))
+            .current_dir(&scratch);
+    }
+    tool.try_out(&snapshot, &scratch, check.as_mut(), run)?;
+    Ok(Proof {
+        time_ms: time::seconds(now) * 1000,
+        snapshot: snapshot.short_id().to_owned(),
+        loss_ms: ms(now.duration_since(reached).unwrap_or_default()),
+        recovery_ms: ms(begun.elapsed()),
+    })
+}
+
+/// Runs the administrator's check, if there is one.
+pub(super) fn ask(check: Option<&mut Command>, run: &Run<'_>) -> Result<(), Stopped> {
+    let Some(check) = check else { return Ok(()) };
+    let mut last = String::new();
+    let ended = run.program(check, &mut |line| {
+        last = line.chars().filter(|letter| !letter.is_control()).take(200).collect()
+    })?;
+    let said = if ended.errors.is_empty() { last } else { ended.errors.join(" ") };
+    match ended.status.success() {
+        true => Ok(()),
+        false => {
+            Err(format!("the `check` of the restored copy has failed ({}): {said}", ended.status).into())
+        }
+    }
+}
+
+/// A check may start the restored service, which must reach neither clients nor other services. It has a loopback of its own.
+fn without_network(words: &[String]) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--", "/bin/sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]).args(words);
+    command
+}
+
+/// Other users may reach what they know below this folder, such as PostgreSQL its restored data.
+pub(super) fn let_pass(folder: &Path) -> Result<(), String> {
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o711)).map_err(at(folder))
+}
+
+/// Makes the folders from a stage down to `folder`, so that other users can pass them.
+pub(super) fn make_way(stage: &Path, folder: &Path) -> Result<(), String> {
+    fs::create_dir_all(folder).map_err(at(folder))?;
+    folder.ancestors().take_while(|folder| folder.starts_with(stage)).try_for_each(let_pass)
+}

@@ -1,0 +1,147 @@
+//! The job `scrub-NAME`: looks for corruption in the live data. A corrupt standby of PostgreSQL is kept aside and made anew, if the primary has
+//! passed the same check. A primary is never touched: an operator moves the workload first.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use palisade_client::copies::CORRUPT_FILE;
+use palisade_client::{OrderBody, Outcome, SOCKET, Status};
+use palisade_core::config::{ScrubBy, Verb};
+
+use super::database::{Database, SOCKETS, write_as_postgres};
+use super::{BackupHere, size};
+use crate::job::{RunsHere, Stopped, Succeeded};
+use crate::program;
+use crate::run::Run;
+
+/// By this exit status, `pg_amcheck` says that it has found corruption.
+const CORRUPT: i32 = 2;
+/// How often DRBD is asked how far it is.
+const LOOK: Duration = Duration::from_millis(500);
+
+pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    let scrub = backup.settings.scrub.as_ref().ok_or_else(|| "this backup has no `scrub`".to_owned())?;
+    let workload = backup.workload.as_deref().unwrap_or_default();
+    run.step("checking the live data");
+    match &scrub.by {
+        ScrubBy::Postgres(part) => postgres(&Database::of(part), workload, &backup.host, run)?,
+        ScrubBy::Drbd(resource) => drbd(resource, workload, run)?,
+        ScrubBy::Program(words) => run.does(&mut program::of_words(words))?,
+    }
+    Ok("found no corruption in the live data".to_owned().into())
+}
+
+/// For a job that runs on each host with a usable copy of this workload's data.
+pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
+    let workload = status.workloads.iter().find(|workload| workload.name == name);
+    match workload.and_then(|workload| workload.copies.as_ref()).map(|copies| copies.of(&status.host)) {
+        None => RunsHere::Unknown,
+        Some(Some(own)) if own.complete && ["primary", "standby"].contains(&own.state.as_str()) => {
+            RunsHere::Yes
+        }
+        Some(_) => RunsHere::No(format!("this host has no complete copy of the data of {name}")),
+    }
+}
+
+fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> Result<(), Stopped> {
+    let is_standby = database.ask("select pg_is_in_recovery()", run)? == "t";
+    let mut check = database.program("pg_amcheck")?;
+    check
+        .args(["--all", "--host", SOCKETS, "--port", &database.place()?.0])
+        .args((!is_standby).then_some("--install-missing"));
+    let mut found = Vec::new();
+    let ended =
+        run.program(&mut check, &mut |line| found.extend((found.len() < 2).then(|| line.trim().to_owned())))?;
+    let found = found.join(" ");
+    if is_standby && ended.errors.iter().any(|line| line.contains("no relations to check")) {
+        return Err(Stopped::NotHere("the primary has not installed the extension amcheck yet".to_owned()));
+    }
+    // A standby ends a query that is in the way of the primary's writes, and so does a server that stops.
+    let was_ended = ["conflict with recovery", "terminating connection", "server closed the connection"]
+        .iter()
+        .any(|words| found.contains(words));
+    if ended.status.code() != Some(CORRUPT) || was_ended {
+        return Ok(ended.succeeded()?);
+    }
+    let corrupt = format!("the copy of {workload} on {host} is corrupt: {found}");
+    if !is_standby {
+        return Err(format!(
+            "{corrupt}. If `palisade backup list` shows that the other copy has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this copy is then made anew. Otherwise restore a backup"
+        ).into());
+    }
+    let primary = proven_primary(workload, run.files.0)
+        .map_err(|why| format!("{corrupt}. It is not made anew, because {why}"))?;
+    write_as_postgres(&database.config(CORRUPT_FILE), &found)?;
+    rebuild(workload, host, &corrupt)?;
+    // It fails until the new copy has passed.
+    Err(format!("{corrupt}. It is kept aside, and made anew from {primary}").into())
+}
+
+/// The host of the primary, if its last scrub has passed.
+fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
+    let status = crate::status()?;
+    let primary = status
+        .workloads
+        .into_iter()
+        .find(|one| one.name == workload)
+        .and_then(|one| one.on.into_iter().next());
+    let primary = primary.ok_or("no host runs the workload")?;
+    let there = crate::status_by(&format!("/v1/status?at={primary}"))?;
+    match there.jobs.iter().any(|one| one.name == job && one.succeeded_ms.is_some() && one.failure.is_none())
+    {
+        true => Ok(primary),
+        false => Err(format!("the primary on {primary} has not passed its own scrub")),
+    }
+}
+
+/// The same order as `palisade copy rebuild`.
+fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
+    let reason: String = reason.chars().take(200).collect();
+    let body = serde_json::to_vec(&OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) })
+        .map_err(|error| error.to_string())?;
+    let answer = palisade_client::ask(Path::new(SOCKET), Verb::RebuildCopy.path, Some(&body))
+        .map_err(|error| error.to_string())?;
+    match serde_json::from_slice(&answer.body) {
+        Ok(Outcome::Accepted { .. }) => Ok(()),
+        Ok(Outcome::Refused { message, .. }) => Err(format!("{reason}. It cannot be made anew: {message}")),
+        Ok(Outcome::UnknownHost { .. }) | Err(_) => {
+            Err(format!("{reason}. The agent has not taken the order to make it anew"))
+        }
+    }
+}
+
+fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
+    let drbdadm = |verb: &str| run.ask(Command::new("drbdadm").args([verb, resource]));
+    drbdadm("verify").map_err(|why| format!("{why}. Both hosts must be connected, and the resource needs a setting such as `net {{ verify-alg crc32c; }}`"))?;
+    let minors = drbdadm("sh-minor")?;
+    loop {
+        let text = fs::read_to_string("/proc/drbd").map_err(|error| format!("/proc/drbd: {error}"))?;
+        let volumes: Vec<(&str, u64)> =
+            minors.lines().map(|minor| volume(&text, minor.trim()).unwrap_or(("Unconfigured", 0))).collect();
+        if volumes.iter().any(|(connection, _)| connection.starts_with("Verify")) {
+            run.pause(LOOK)?;
+            continue;
+        }
+        if volumes.iter().any(|(connection, _)| *connection != "Connected") {
+            return Err("the hosts lost their connection before DRBD had compared their disks"
+                .to_owned()
+                .into());
+        }
+        return match volumes.iter().map(|(_, kib)| kib).sum::<u64>() {
+            0 => Ok(()),
+            kib => Err(format!(
+                "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade copy rebuild {workload} HOST --reason corrupt` for the standby's host",
+                size(kib * 1024)
+            ).into()),
+        };
+    }
+}
+
+/// The state of a volume's connection, and the KiB in which its disks differ.
+fn volume<'a>(text: &'a str, minor: &str) -> Option<(&'a str, u64)> {
+    let (_, rest) = text.split_once(&format!("\n{minor:>2}: cs:"))?;
+    let differs = rest.split_once(" oos:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some((rest.split(' ').next()?, differs))
+}

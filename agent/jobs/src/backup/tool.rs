@@ -1,0 +1,195 @@
+//! The programs that store backups. Each implements [`Tool`] for one repository, and only translates: when to save, what to keep and whether a
+//! backup is proven is the same for all of them.
+
+mod command;
+pub(super) mod pgbackrest;
+pub(super) mod restic;
+pub(super) mod secrets;
+mod virtnbdbackup;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use palisade_core::config::{BackupTool, Keep, Repository};
+use serde::Serialize;
+
+use super::BackupHere;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// A repository is read in so many parts, one each day.
+pub(super) const PARTS: u64 = 28;
+
+/// One backup in a repository.
+#[derive(Clone, Debug, Serialize)]
+pub struct Snapshot {
+    /// By which the tool knows it.
+    pub id: String,
+    /// The moment whose data it has.
+    #[serde(serialize_with = "as_text")]
+    pub time: SystemTime,
+    /// The saved paths.
+    pub paths: Vec<PathBuf>,
+    /// restic's tags.
+    pub tags: Option<Vec<String>>,
+    /// Whether all files could be read.
+    pub complete: bool,
+    /// The size of the saved data, if the tool tells it without work.
+    pub bytes: Option<u64>,
+    /// The full backup that it needs, or is. Both are deleted together.
+    pub chain: Option<String>,
+    /// Where it is stored.
+    pub repository: String,
+}
+
+fn as_text<S: serde::Serializer>(time: &SystemTime, out: S) -> Result<S::Ok, S::Error> {
+    out.collect_str(&humantime::format_rfc3339((*time).max(SystemTime::UNIX_EPOCH)))
+}
+
+impl Snapshot {
+    pub(super) fn new(id: String, time: SystemTime, paths: Vec<PathBuf>, repository: &Repository) -> Self {
+        Self {
+            id,
+            time,
+            paths,
+            tags: None,
+            complete: true,
+            bytes: None,
+            chain: None,
+            repository: repository.place.clone(),
+        }
+    }
+
+    /// How old it is. `None`: by this host's clock, it is from the future.
+    pub(super) fn age(&self) -> Option<Duration> {
+        // The clocks of the hosts differ a little.
+        const SLACK: Duration = Duration::from_secs(300);
+        let now = SystemTime::now();
+        (self.time <= now + SLACK).then(|| now.duration_since(self.time).unwrap_or_default())
+    }
+
+    /// The name that people see and type.
+    #[must_use]
+    pub fn short_id(&self) -> &str {
+        let is_hash = self.id.len() == 64 && self.id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        self.id.get(..8).filter(|_| is_hash).unwrap_or(&self.id)
+    }
+}
+
+/// A backup that was just made.
+pub(super) struct Saved {
+    pub(super) id: String,
+    /// The size of the saved data. Zero: not known.
+    pub(super) bytes: u64,
+    /// How much the repository has grown, if the tool tells it.
+    pub(super) new_bytes: Option<u64>,
+}
+
+/// A path of a backup that is to be restored.
+pub(super) struct Fetch<'a> {
+    pub(super) snapshot: &'a Snapshot,
+    /// A tool with a log goes on from the backup to this moment. `None`: to the end of the log.
+    pub(super) at: Option<SystemTime>,
+    pub(super) path: &'a Path,
+    /// The path comes to lie below this folder, which exists.
+    pub(super) stage: &'a Path,
+}
+
+/// The result of a [`Fetch`].
+pub(super) struct Fetched {
+    /// The moment whose data was restored.
+    pub(super) reached: SystemTime,
+    /// Why that is earlier than it should be.
+    pub(super) gap: Option<String>,
+}
+
+impl Fetch<'_> {
+    pub(super) fn target(&self) -> PathBuf {
+        below(self.stage, self.path)
+    }
+
+    fn done(&self) -> Fetched {
+        Fetched { reached: self.snapshot.time, gap: None }
+    }
+}
+
+/// An absolute path, moved below a folder.
+pub(super) fn below(folder: &Path, path: &Path) -> PathBuf {
+    folder.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// A program that stores backups, with one repository.
+pub(super) trait Tool {
+    fn repository(&self) -> &Repository;
+
+    /// The live files that it saves.
+    fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped>;
+
+    /// Creates the repository.
+    fn create(&self, run: &Run<'_>) -> Result<(), Stopped>;
+
+    /// The backups in the repository, the oldest first.
+    fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped>;
+
+    /// The size of a backup's data, if the tool can find it out.
+    fn bytes(&self, snapshot: &Snapshot, _: &Run<'_>) -> Option<u64> {
+        snapshot.bytes
+    }
+
+    /// Makes a backup. The repository has the `earlier` ones.
+    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped>;
+
+    /// Deletes the backups that are no longer to be kept.
+    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped>;
+
+    /// Restores one path. It changes nothing in the repository.
+    fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped>;
+
+    /// Starts the copy that was restored below `scratch`, apart from everything, and lets `check` ask it.
+    fn try_out(
+        &self,
+        _snapshot: &Snapshot,
+        _scratch: &Path,
+        check: Option<&mut Command>,
+        run: &Run<'_>,
+    ) -> Result<(), Stopped> {
+        super::prove::ask(check, run)
+    }
+
+    /// Reads one of the [`PARTS`] of the repository, counted from 1, or all of it. Returns whether it has read anything.
+    fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped>;
+}
+
+/// The tool of a backup, once for each of its repositories.
+pub(super) fn all(backup: &BackupHere) -> Vec<Box<dyn Tool + '_>> {
+    fn boxed<'a>(tools: impl Iterator<Item = impl Tool + 'a>) -> Vec<Box<dyn Tool + 'a>> {
+        tools.map(|tool| Box::new(tool) as Box<dyn Tool>).collect()
+    }
+    let repositories = backup.settings.repositories.iter();
+    match &backup.settings.tool {
+        BackupTool::Restic { .. } => {
+            boxed(repositories.map(|repository| restic::Restic { backup, repository }))
+        }
+        BackupTool::PgBackRest { .. } => boxed(pgbackrest::PgBackRest::all(backup)),
+        BackupTool::VirtNbdBackup { domain, full_every } => {
+            let full_every = Duration::from_millis(full_every.0);
+            boxed(repositories.map(|repository| virtnbdbackup::VirtNbdBackup {
+                backup,
+                repository,
+                domain,
+                full_every,
+            }))
+        }
+        BackupTool::Command(programs) => {
+            boxed(repositories.map(|repository| command::OwnPrograms { backup, repository, programs }))
+        }
+    }
+}
+
+/// Whether the next backup has to be a full one, because the last full one is too old.
+fn needs_full(earlier: &[Snapshot], full_every: Duration) -> bool {
+    let chain = earlier.last().map(|last| &last.chain);
+    let full = earlier.iter().find(|one| Some(&one.chain) == chain);
+    full.and_then(Snapshot::age).is_none_or(|age| age >= full_every)
+}

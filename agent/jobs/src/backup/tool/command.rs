@@ -1,0 +1,102 @@
+//! Backups by the administrator's own programs. BACKUPS.md says what each of them has to do.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use palisade_core::config::{BackupCommand, Keep, Repository};
+
+use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool, secrets};
+use crate::backup::{BackupHere, keep, save};
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::{program, time};
+
+pub(super) struct OwnPrograms<'a> {
+    pub(super) backup: &'a BackupHere,
+    pub(super) repository: &'a Repository,
+    pub(super) programs: &'a BackupCommand,
+}
+
+impl OwnPrograms<'_> {
+    fn command(&self, words: &[String]) -> Result<Command, String> {
+        let mut command = program::of_words(words);
+        command.envs(secrets::variables(self.repository)?);
+        command
+            .env("PALISADE_BACKUP", &self.backup.settings.name)
+            .env("PALISADE_REPOSITORY", &self.repository.place);
+        Ok(command)
+    }
+
+    /// `ID TIME`, and maybe the bytes.
+    fn read(&self, line: &str) -> Option<Snapshot> {
+        let mut words = line.split_whitespace();
+        let (id, time) = (words.next()?.to_owned(), time::parse(words.next()?)?);
+        let bytes = words.next().map(str::parse).transpose().ok()?;
+        Some(Snapshot { bytes, ..Snapshot::new(id, time, self.programs.paths.clone(), self.repository) })
+    }
+}
+
+impl Tool for OwnPrograms<'_> {
+    fn repository(&self) -> &Repository {
+        self.repository
+    }
+
+    fn sources(&self, _: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
+        Ok(self.programs.paths.clone())
+    }
+
+    fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        self.snapshots(run)
+            .map(drop)
+            .map_err(|why| format!("{why}. Create the repository of your own programs by hand").into())
+    }
+
+    fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
+        let listed = run.ask(&mut self.command(&self.programs.list)?)?;
+        let lines = (1..).zip(listed.lines()).filter(|(_, line)| !line.trim().is_empty());
+        let read = |(number, line): (usize, &str)| {
+            self.read(line).ok_or_else(|| {
+                format!("line {number} of `{}` cannot be read. Let it print lines such as `monday 2026-12-24T15:30:00Z 1048576`", self.programs.list.join(" "))
+            })
+        };
+        let mut snapshots = lines.map(read).collect::<Result<Vec<_>, _>>()?;
+        snapshots.sort_by_key(|snapshot| snapshot.time);
+        Ok(snapshots)
+    }
+
+    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        run.step(save::SAVING);
+        run.does(&mut self.command(&self.programs.save)?)?;
+        save::are_there(&self.programs.paths)?;
+        // An exit status proves nothing.
+        let known: std::collections::BTreeSet<_> = earlier.iter().map(|old| (&old.id, old.time)).collect();
+        let new = self.snapshots(run)?.into_iter().rfind(|one| !known.contains(&(&one.id, one.time)));
+        let new = new.ok_or_else(|| {
+            format!(
+                "`{}` has ended without an error, but `{}` shows no new backup",
+                self.programs.save.join(" "),
+                self.programs.list.join(" ")
+            )
+        })?;
+        Ok(Saved { id: new.id, bytes: new.bytes.unwrap_or(0), new_bytes: None })
+    }
+
+    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped> {
+        let Some(delete) = &self.programs.delete else { return Ok(()) };
+        let outdated = keep::outdated(&self.snapshots(run)?, keep);
+        outdated.iter().try_for_each(|id| run.does(self.command(delete)?.env("PALISADE_SNAPSHOT", id)))
+    }
+
+    fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
+        let mut restore = self.command(&self.programs.restore)?;
+        restore.env("PALISADE_SNAPSHOT", &fetch.snapshot.id).env("PALISADE_PATH", fetch.path);
+        run.does(restore.env("PALISADE_FOLDER", fetch.stage))?;
+        Ok(fetch.done())
+    }
+
+    fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
+        let Some(verify) = &self.programs.verify else { return Ok(false) };
+        let part = part.map_or_else(|| "1/1".to_owned(), |part| format!("{part}/{PARTS}"));
+        run.does(self.command(verify)?.env("PALISADE_PART", part)).map(|()| true)
+    }
+}

@@ -1,0 +1,74 @@
+//! The locks of a restic repository. A lock is removed only if restic itself calls it stale, or if its host is proven dead.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+
+use super::Restic;
+use crate::job::Stopped;
+use crate::program::Ended;
+use crate::run::Run;
+
+/// Hosts that share a repository often begin at the same time, and need it for seconds.
+const PATIENCE: Duration = Duration::from_secs(10);
+const AGAIN: Duration = Duration::from_secs(2);
+/// The most locks that are read (SAFE-12).
+const LOCKS_MAX: usize = 16;
+
+/// The answer of `restic cat lock`.
+#[derive(Deserialize)]
+struct Lock {
+    time: String,
+    /// The real name of the machine, not `--host`.
+    hostname: String,
+    pid: u32,
+}
+
+impl Restic<'_> {
+    /// Runs a command of restic that needs a lock.
+    pub(super) fn when_unlocked(
+        &self,
+        run: &Run<'_>,
+        command: &mut Command,
+        line: &mut dyn FnMut(&str),
+    ) -> Result<Ended, Stopped> {
+        let begun = Instant::now();
+        let mut last_attempt = false;
+        loop {
+            let ended = run.program(command, line)?;
+            if ended.status.success() || !ended.errors.iter().any(|line| line.contains("already locked")) {
+                return Ok(ended);
+            }
+            // Removes the locks of dead processes of this host, and those that are older than 30 min.
+            self.ask(&["unlock"], run)?;
+            let locks = self.locks(run)?;
+            let dead = crate::status().map(|status| status.dead).unwrap_or_default();
+            let is_dead = |lock: &&Lock| dead.contains(&lock.hostname);
+            match locks.iter().find(|lock| !is_dead(lock)) {
+                Some(Lock { time, hostname, pid }) if last_attempt => {
+                    let time = crate::time::parse(time).map_or_else(|| time.clone(), crate::time::shown);
+                    return Err(format!(
+                        "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
+                    ).into());
+                }
+                None if last_attempt => return Ok(ended),
+                Some(_) => run.pause(AGAIN)?,
+                None if locks.is_empty() => {}
+                None => drop(self.ask(&["unlock", "--remove-all"], run)?),
+            }
+            last_attempt = begun.elapsed() > PATIENCE;
+        }
+    }
+
+    fn locks(&self, run: &Run<'_>) -> Result<Vec<Lock>, Stopped> {
+        let ids = self.ask(&["list", "locks", "--quiet"], run)?;
+        if ids.lines().count() > LOCKS_MAX {
+            return Err(
+                format!("the repository is locked by more than {LOCKS_MAX} programs. Let them end").into()
+            );
+        }
+        // A lock that has ended since it was listed cannot be read.
+        Ok(ids.lines().filter_map(|id| self.ask_json(&["cat", "lock", id], run).ok()).collect())
+    }
+}

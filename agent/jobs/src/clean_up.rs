@@ -1,0 +1,61 @@
+//! The job `clean-up`: removes what a job or a restore has left that was killed, or whose host lost its power.
+
+use std::time::Duration;
+
+use palisade_client::Status;
+use palisade_client::jobs::interrupted;
+use palisade_core::config::{CLEAN_UP, Cluster};
+
+use crate::job::{Job, RunsHere, Stopped, Succeeded};
+use crate::run::Run;
+
+/// It runs whenever there is something to remove. So this is only for how long its warning stands.
+const HOUR: Duration = Duration::from_secs(3600);
+
+struct CleanUp;
+
+pub(crate) fn jobs(_: &Cluster, _: &str) -> Vec<Box<dyn Job>> {
+    vec![Box::new(CleanUp)]
+}
+
+impl Job for CleanUp {
+    fn name(&self) -> &str {
+        CLEAN_UP
+    }
+
+    fn every(&self) -> Duration {
+        HOUR
+    }
+
+    fn time_limit(&self) -> Duration {
+        HOUR
+    }
+
+    fn runs_here(&self, _: &Status) -> RunsHere {
+        RunsHere::Yes
+    }
+
+    fn begins(&self, is_due: bool) -> bool {
+        is_due || !interrupted().is_empty()
+    }
+
+    fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let (jobs, mut notes, mut failures) = (interrupted(), Vec::new(), Vec::new());
+        for job in &jobs {
+            // A new run of the job cleans up by itself.
+            match Run::begin(job)?.map(|run| run.clean_up()) {
+                Some(Ok(said)) => notes.extend(said),
+                Some(Err(why)) => failures.push(format!("the leftovers of {job} cannot be removed: {why}")),
+                None => {}
+            }
+        }
+        if !failures.is_empty() {
+            return Err(failures.join(". ").into());
+        }
+        let result = match jobs.as_slice() {
+            [] => "nothing was left".to_owned(),
+            jobs => format!("cleaned up after {}", jobs.join(", ")),
+        };
+        Ok(Succeeded { warning: (!notes.is_empty()).then(|| notes.join(". ")), ..result.into() })
+    }
+}

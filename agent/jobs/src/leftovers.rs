@@ -1,0 +1,71 @@
+//! The things that a run makes for a while. The run notes each on the disk beforehand, so that it is removed also after a kill or a power failure.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+use crate::at;
+use crate::backup::guest;
+use crate::backup::swap::Swap;
+
+/// The variable with the name of the run, which all its processes have.
+pub(crate) const MARK: &str = "PALISADE_JOB";
+
+/// Something that must not outlast its run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Leftover {
+    /// A file, or a folder with all its content.
+    Path(PathBuf),
+    /// The virtual machine of a proof.
+    Guest(String),
+    /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration.
+    GuestBackup(String),
+    /// Restored files that are taking the place of the present ones.
+    Swap(Swap),
+    /// A restore has stopped this workload.
+    Stopped(String),
+}
+
+impl Leftover {
+    /// Removes it, if it is there. Returns what an operator has to know.
+    pub(crate) fn remove(&self) -> Result<Option<String>, String> {
+        match self {
+            Self::Path(path) => remove(path)?,
+            Self::Guest(name) => guest::destroy(name)?,
+            Self::GuestBackup(name) => guest::end_backup(name)?,
+            Self::Swap(swap) => swap.undo()?,
+            Self::Stopped(name) => {
+                return Ok(Some(format!(
+                    "a restore was interrupted after it had stopped workload {name}. If the workload is still stopped, run `palisade restore` again, or `palisade workload start {name} --reason TEXT`"
+                )));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Removes a file or a whole folder, if it is there.
+pub(crate) fn remove(path: &Path) -> Result<(), String> {
+    let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
+        true => fs::remove_dir_all(path),
+        false => fs::remove_file(path),
+    });
+    removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(at(path)(error)) })
+}
+
+/// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
+pub(crate) fn kill_marked(run: &str) {
+    let mark = format!("{MARK}={run}");
+    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else { continue };
+        let variables = fs::read(process.path().join("environ")).unwrap_or_default();
+        if variables.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {
+            // It may have ended by itself.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}

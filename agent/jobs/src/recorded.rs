@@ -1,0 +1,72 @@
+//! One run of a job, from its lock to its record.
+
+use std::time::Instant;
+
+use palisade_client::jobs::{Moment, RunEnd, ms};
+
+use crate::job::{RunsHere, Stopped};
+use crate::run::Run;
+use crate::{cause, configuration, jobs, status};
+
+/// Runs the job of this name to its end.
+pub(crate) fn run(name: &str) -> Result<(), String> {
+    let (cluster, status) = (configuration()?, status()?);
+    let jobs = jobs(&cluster, &status.host);
+    let Some(job) = jobs.iter().find(|job| job.name() == name) else {
+        let known: Vec<&str> = jobs.iter().map(|job| job.name()).collect();
+        return Err(format!("there is no job `{name}`. The jobs of this cluster: {}", known.join(", ")));
+    };
+    match job.runs_here(&status) {
+        RunsHere::Yes => {}
+        RunsHere::No(why) => return Err(format!("{name} does not run on this host: {why}")),
+        RunsHere::Unknown => {
+            return Err(format!("{name} cannot run before the agent has checked all workloads"));
+        }
+    }
+    let run = Run::begin(name)?.ok_or_else(|| format!("{name} is already running"))?;
+    let before = run.files.record().unwrap_or_else(|error| {
+        eprintln!("palisade-jobs: starting a new record: {error}");
+        Default::default()
+    });
+    let run = run.of(job.as_ref(), before.memory.clone());
+    let (begun, begin) = (Moment::now(), Instant::now());
+    let mut record = before.clone();
+    (record.begun, record.ended, record.before) = (Some(begun.clone()), None, before.last_end(false));
+    run.files.keep(&record).map_err(|error| error.to_string())?;
+
+    let ended = run.clean_up().map_err(Stopped::Failed).and_then(|_| job.run(&run));
+    // The job `clean-up` tries again, and raises the alarm.
+    if let Err(why) = run.clean_up() {
+        eprintln!("palisade-jobs: {why}");
+    }
+    let took_ms = ms(begin.elapsed());
+    (record.memory, record.before) = (run.memory.take(), None);
+    let ended = match ended {
+        Ok(succeeded) => {
+            let begun = begun.earlier(succeeded.done_ago.unwrap_or_default());
+            (record.begun, record.succeeded) = (Some(begun.clone()), Some(begun));
+            println!("{name}: {}", succeeded.result);
+            let cause = succeeded.warning.as_deref().map(cause::of);
+            record.ended = Some(RunEnd {
+                took_ms,
+                failure: None,
+                warning: succeeded.warning,
+                cause,
+                result: succeeded.result,
+            });
+            Ok(())
+        }
+        Err(Stopped::Failed(why)) => {
+            let cause = Some(cause::of(&why));
+            record.ended = Some(RunEnd { took_ms, failure: Some(why.clone()), cause, ..RunEnd::default() });
+            Err(format!("{name}: {why}"))
+        }
+        // The next host runs the job, and this one is as it was before.
+        Err(Stopped::NotHere(why)) => {
+            record = before;
+            Err(format!("{name} was ended, because this host no longer runs it: {why}"))
+        }
+    };
+    run.files.keep(&record).map_err(|error| error.to_string())?;
+    ended
+}

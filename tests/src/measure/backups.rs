@@ -1,0 +1,137 @@
+//! Backups with real restic and pgBackRest: restores and proofs that are broken off at random moments, and their speed beside the tools alone.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::bench::median;
+use super::databases::{Random, WELL};
+use crate::lab::hardware::Hardware;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::{Lab, shell, wait};
+use crate::scenario::check;
+
+/// The words for the script `host` that begin a run.
+const RUNS: [&str; 4] = ["prove-files", "replace-files", "prove-db", "restore-db"];
+/// The signals that end a run. Without one, the host loses its power.
+const ENDS: [Option<&str>; 5] = [Some("TERM"), Some("INT"), Some("KILL"), Some("KILL"), None];
+const SCHEDULER: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
+
+/// Breaks off so many restores and proofs.
+///
+/// # Errors
+/// The live data or a repository has changed, or something was left behind.
+pub fn broken(count: usize, seed: u64) -> Result<()> {
+    let lab = begin("8 1")?;
+    let mut lengths = Vec::new();
+    for run in RUNS {
+        does(&lab, "note")?;
+        lengths.push(timed(&lab, run)?);
+    }
+    lab.shell("a", SCHEDULER)?;
+    let (mut random, mut done) = (Random::new(seed), 0);
+    // A run that has ended before its moment does not count.
+    for (run, length) in RUNS.iter().zip(&lengths).cycle().take(count * 4) {
+        does(&lab, "note")?;
+        let moment = length.mul_f64(random.below(1000) as f64 / 1000.0);
+        let end = ENDS.get(random.below(ENDS.len() as u64) as usize).copied().flatten();
+        lab.shell(
+            "a",
+            &format!(
+                "env --default-signal /etc/palisade/host {run} >/run/broken.log 2>&1 & echo $! >/run/broken"
+            ),
+        )?;
+        wait::pause(moment);
+        let was_running = lab.shell("a", &format!("kill -{} $(cat /run/broken)", end.unwrap_or("0"))).is_ok();
+        if end.is_none() && was_running {
+            lab.machine("a")?.switch_off()?;
+            lab.machine("a")?.switch_on()?;
+            lab.wait_until(WELL, "the boot", |lab| lab.shell("a", "palisade status"))?;
+            lab.shell("a", SCHEDULER)?;
+        }
+        let held = lab
+            .wait_until(WELL, "the clean-up", |lab| does(lab, "is-clean"))
+            .and_then(|()| run_workloads(&lab));
+        let what = format!("{run}, {} after {} ms", end.unwrap_or("power off"), moment.as_millis());
+        held.and_then(|()| does(&lab, "is-unchanged"))
+            .map_err(|trouble| Trouble::new(format!("{what}: {trouble}\n{}", lab.dump())))?;
+        done += usize::from(was_running);
+        println!("{done}: {what}{}", if was_running { "" } else { ", when it had ended" });
+        if done == count {
+            check::invariants(&lab)?;
+            println!("{count} passed, 0 failed");
+            return Ok(());
+        }
+    }
+    Err(Trouble::new(format!("only {done} runs were broken off, because the others had ended before")))
+}
+
+/// Measures backups and restores, and the same work of the tool alone, in so many turns.
+///
+/// # Errors
+/// One of them has failed, or a host was missed by the other one meanwhile.
+pub fn speed(turns: usize) -> Result<()> {
+    let lab = begin("1 70")?;
+    let views = || Ok::<_, Trouble>(lab.journals()?.iter().filter(|line| line.kind == "view").count());
+    let before = views()?;
+    println!("{:<12} {:>12} {:>14} {:>8}", "", "Palisade, s", "tool alone, s", "speed");
+    for (work, prepare) in [
+        ("save-files", "new-files 500"),
+        ("fetch-files", "no-copy"),
+        ("save-db", "no-backup"),
+        ("fetch-db", "no-copy"),
+    ] {
+        let mut pairs = Vec::new();
+        for _ in 0..turns {
+            let took = |words: &str| {
+                does(&lab, prepare).and_then(|()| timed(&lab, words)).map(|time| time.as_secs_f64())
+            };
+            pairs.push((took(work)?, took(&format!("{work}-alone"))?));
+        }
+        pairs.sort_by(|one, other| (one.1 / one.0).total_cmp(&(other.1 / other.0)));
+        let (ours, alone) = median(&pairs).during("a turn")?;
+        println!("{work:<12} {ours:>12.1} {alone:>14.1} {:>6.0} %", alone / ours * 100.0);
+    }
+    if views()? != before {
+        return Err(Trouble::new(format!("a host was unreachable meanwhile\n{}", lab.dump())));
+    }
+    lab.shell("b", &format!("{SCHEDULER} echo $! >/run/scheduler"))?;
+    lab.wait_until(WELL, "the scheduler", |lab| {
+        lab.shell("b", "test -e /var/lib/palisade/jobs/clean-up.json")
+    })?;
+    print!("palisade-jobs at rest: {}", lab.told("b", "grep VmRSS /proc/$(cat /run/scheduler)/status")?.text);
+    Ok(())
+}
+
+/// Two hosts with the first backups. `sizes` is for the script `host`.
+fn begin(sizes: &str) -> Result<Lab> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("backups");
+    let lab = Lab::build(&Hardware::read(&folder.join("hardware.toml"))?)?;
+    for host in &lab.hardware.hosts {
+        let etc = lab.configuration_of(host)?;
+        shell::write(&etc.join("host"), &shell::read(&folder.join("host"))?, 0o755)?;
+        shell::write(&etc.join("backups.toml"), &shell::read(&folder.join("cluster.toml"))?, 0o644)?;
+        lab.shell(host, "/etc/palisade/host install")?;
+    }
+    for host in &lab.hardware.hosts {
+        lab.wait_until(WELL, "the reload", |lab| lab.shell(host, "palisade reload"))?;
+    }
+    lab.wait_until(WELL, "the first copy", |lab| lab.shell("a", "palisade copy origin db"))?;
+    run_workloads(&lab)?;
+    does(&lab, &format!("begin {sizes}"))?;
+    Ok(lab)
+}
+
+fn run_workloads(lab: &Lab) -> Result<()> {
+    lab.wait_until(WELL, "both workloads", |lab| {
+        lab.shell("a", "palisade workload start files --reason test && runuser -u postgres -- psql -c 'create temporary table writes ()'")
+    })
+}
+
+fn does(lab: &Lab, words: &str) -> Result<()> {
+    lab.shell("a", &format!("/etc/palisade/host {words}"))
+}
+
+fn timed(lab: &Lab, words: &str) -> Result<Duration> {
+    let begun = Instant::now();
+    does(lab, words).map(|()| begun.elapsed())
+}
