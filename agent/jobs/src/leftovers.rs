@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
@@ -12,8 +13,15 @@ use crate::at;
 use crate::backup::guest;
 use crate::backup::swap::Swap;
 
-/// The variable with the name of the run, which all its processes have.
+/// The variable that all processes of a run have.
 pub(crate) const MARK: &str = "PALISADE_JOB";
+const STATE: &str = "/var/lib/palisade";
+
+/// The value of [`MARK`]. It also names this installation: a host sees the processes of its containers, which may have their own.
+pub(crate) fn mark(run: &str) -> String {
+    let (device, inode) = fs::metadata(STATE).map(|state| (state.dev(), state.ino())).unwrap_or_default();
+    format!("{run}@{device}:{inode}")
+}
 
 /// Something that must not outlast its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +67,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), String> {
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
 pub(crate) fn kill_marked(run: &str) {
-    let mark = format!("{MARK}={run}");
+    let mark = format!("{MARK}={}", mark(run));
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else { continue };
         let variables = fs::read(process.path().join("environ")).unwrap_or_default();
@@ -67,5 +75,33 @@ pub(crate) fn kill_marked(run: &str) {
             // It may have ended by itself.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn only_the_processes_of_this_run_and_this_installation_are_killed() {
+        let run = format!("test-{}", std::process::id());
+        let mut children = [mark(&run), mark("another"), format!("{run}@1:1")].map(|mark| {
+            let mut shell = Command::new("/bin/sh");
+            shell
+                .args(["-c", "echo; read line"])
+                .env(MARK, mark)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
+            let mut child = shell.spawn().unwrap();
+            // The kernel shows its variables only when it has started.
+            std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+            child
+        });
+        kill_marked(&run);
+        let signals = children.each_mut().map(|child| child.wait().unwrap().signal());
+        assert_eq!(signals, [Some(Signal::SIGKILL as i32), None, None]);
     }
 }

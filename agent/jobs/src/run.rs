@@ -121,7 +121,7 @@ impl<'a> Run<'a> {
 
     /// By this mark, the processes of an interrupted run are found.
     pub(crate) fn marked<'c>(&self, command: &'c mut Command) -> &'c mut Command {
-        command.env(leftovers::MARK, self.files.0)
+        command.env(leftovers::MARK, leftovers::mark(self.files.0))
     }
 
     /// Waits for something that tells nobody when it happens.

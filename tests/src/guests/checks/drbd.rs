@@ -23,6 +23,7 @@ const BYTES: u64 = 4 << 20;
 const RESOURCE: &str = "resource shop {
     disk { fencing resource-and-stonith; }
     handlers { fence-peer \"/opt/palisade drbd-fence-peer\"; }
+    net { verify-alg crc32c; }
     device /dev/drbd0 minor 0;
     disk /dev/vda;
     meta-disk internal;
@@ -33,6 +34,15 @@ const RESOURCE: &str = "resource shop {
 /// The register beside this host's copy names both hosts: one life wrote it, and two are complete.
 const BOTH_COMPLETE: &str =
     "[ $(cat /var/lib/palisade/copies/drbd-shop-*/palisade-copy.json | grep -o '\"life\"' | wc -l) -eq 3 ]";
+/// Only its `scrub` is used.
+const BACKUP: &str = r#"
+[[backup]]
+name = "shop"
+workload = "shop"
+command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list = ["/bin/false"], restore = ["/bin/false"] }
+scrub = { every = "7d" }
+"#;
+const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
 const WRITES: &str = "records status && test -s /tmp/record";
 
 struct Pair<'a> {
@@ -48,6 +58,19 @@ struct Pair<'a> {
 
 pub(super) fn once(rack: &Rack) -> Result<()> {
     check(rack, 1)
+}
+
+/// A difference between the disks is found, and is gone after the remedy that the alarm names.
+pub(super) fn scrub(rack: &Rack) -> Result<()> {
+    let mut pair = Pair::start(rack)?;
+    pair.wait(0, BOTH_COMPLETE)?;
+    pair.wait(0, WRITES)?;
+    pair.guest(0)?.run(SCRUB)?;
+    pair.guest(1)?.run("dd if=/dev/urandom of=/dev/vda bs=4k seek=512 count=1 conv=notrunc,fsync")?;
+    let found = pair.guest(0)?.call(&format!("{SCRUB} 2>&1"))?.text;
+    expect(found.contains("they differ in 4"), || format!("the scrub has not found the block: {found}"))?;
+    pair.guest(0)?.run("palisade copy rebuild shop b --reason corrupt --yes")?;
+    pair.wait(0, SCRUB)
 }
 
 pub(super) fn often(rack: &Rack) -> Result<()> {
@@ -160,7 +183,8 @@ impl<'a> Pair<'a> {
         let files = &mut hardware.files;
         files
             .program(&programs.palisade, "/opt/palisade")?
-            .program(&programs.agent(), "/opt/palisade-agent")?;
+            .program(&programs.agent(), "/opt/palisade-agent")?
+            .program(&programs.palisade.with_file_name("palisade-jobs"), "/opt/palisade-jobs")?;
         let tools = crate::kept().join("guests/drbd-utils");
         for tool in [
             "sbin/drbdadm",
@@ -221,7 +245,7 @@ impl<'a> Pair<'a> {
             "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\", \"b\"]\nparts = [\n  { drbd = \"shop\" },\n  \
              { command = { start = [\"/opt/records\", \"start\"], stop = [\"/opt/records\", \"stop\"], status = [\"/opt/records\", \"status\"] } },\n]\n",
         );
-        Ok(file)
+        Ok(file + BACKUP)
     }
 }
 

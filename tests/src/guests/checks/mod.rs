@@ -103,11 +103,18 @@ const CHECKS: &[Check] = &[
 ];
 
 /// Run only by their names, because they take too long for every change.
-const LONG: &[Check] = &[(
-    "drbd-rounds",
-    "the hosts of a DRBD resource die in turn and come back, 20 times, and no acknowledged write is lost",
-    drbd::often,
-)];
+const LONG: &[Check] = &[
+    (
+        "drbd-rounds",
+        "the hosts of a DRBD resource die in turn and come back, 20 times, and no acknowledged write is lost",
+        drbd::often,
+    ),
+    (
+        "drbd-scrub",
+        "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
+        drbd::scrub,
+    ),
+];
 
 /// Runs the checks of these names (all of `CHECKS` when there is none), `jobs` at a time, each in a rack of its own. Prints one line
 /// each and a closing line; says whether all passed.
