@@ -79,9 +79,9 @@ export SOURCE_DATE_EPOCH
 
 # A build by other settings (quicker ones, say) may be of any size.
 witness_max=1000000
-palisade_max=11400000
+palisade_max=10800000
 agent_max=8400000
-jobs_max=4000000
+jobs_max=3000000
 tls_max=800000
 measured=yes
 if env | grep '^CARGO_PROFILE_' | grep -qv '^CARGO_PROFILE_DEV_'; then
