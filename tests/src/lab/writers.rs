@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use postgres::{Client, Config, NoTls};
@@ -19,6 +19,9 @@ const PATIENCE_MS: u64 = 700;
 const PAUSE: Duration = Duration::from_millis(10);
 /// The pace of a client. The test is about single writes, not about throughput.
 const PACE: Duration = Duration::from_millis(5);
+
+/// A database that has just acknowledged a row may be about to restart: its sessions outlive a killed postmaster for a moment.
+const RESTART: Duration = Duration::from_secs(60);
 
 /// The clients of one database.
 pub struct Writers {
@@ -99,12 +102,20 @@ impl Writers {
     pub fn check(&self) -> Result<usize> {
         let acknowledged: BTreeSet<u32> = self.shared.acknowledged().iter().map(|(row, _)| *row).collect();
         let shared = self.shared.clone();
-        let read = std::thread::spawn(move || -> Result<BTreeSet<u32>> {
+        let read = move || -> Result<BTreeSet<u32>> {
             let mut client = shared.connect()?;
             let rows = client.query("select number from written", &[]).during("the rows")?;
             Ok(rows.iter().map(|row| row.get::<_, i32>(0).cast_unsigned()).collect())
+        };
+        let reader = std::thread::spawn(move || {
+            let mut there = Err(Trouble::new("not read"));
+            wait::until_quick(Instant::now() + RESTART, || {
+                there = read();
+                there.is_ok()
+            });
+            there
         });
-        let there = read.join().ok().during("the reader")??;
+        let there = reader.join().ok().during("the reader")??;
         let missing: Vec<&u32> = acknowledged.difference(&there).collect();
         if missing.is_empty() {
             return Ok(acknowledged.len());

@@ -291,6 +291,7 @@ fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
             drop(lab.shell(host, "rm -f /var/lib/postgresql/ballast; kill -CONT $(head -1 /var/lib/postgresql/15/main/postmaster.pid)"));
         }
     }
+    let repaired = clock_ms();
     lab.wait_until(WELL, "two complete copies", |lab| {
         for host in &lab.hardware.hosts {
             let machine = lab.machine(host)?;
@@ -301,7 +302,7 @@ fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
             lab.shell(host, "rm -f /var/lib/postgresql/ballast")?;
         }
         let (_, other) = roles(lab)?;
-        writers.first_after(clock_ms().saturating_sub(500)).during("an acknowledged row")?;
+        writers.first_after(clock_ms().saturating_sub(500).max(repaired)).during("an acknowledged row")?;
         // The standby itself has to know it, or it could not take over.
         let listed = lab.cli(&other, &["copy", "list", "--json"])?;
         match listed.text.matches("\"complete\":true").count() {

@@ -94,6 +94,9 @@ impl KeptOut {
     }
 }
 
+/// The times in the journals of two hosts may differ by so much.
+const CLOCKS_DIFFER_MS: i64 = 2_000;
+
 /// The order that drains a host or puts it into maintenance.
 #[derive(Clone, Copy)]
 pub(super) enum HostOrder<'a> {
@@ -108,15 +111,23 @@ impl<'a> HostOrder<'a> {
     pub(super) fn find(all: &'a [Moment], host: &str, kept_out: KeptOut, at: &Moment) -> Option<Self> {
         let (begins, ends) = kept_out.verbs();
         let before = || all.iter().rev().filter(|moment| moment.ms <= at.ms);
-        let mut orders = before().filter_map(Fact::<Operator>::of).filter(|order| {
-            order.about.host.as_deref() == Some(host) && (order.is_granted(begins) || order.is_granted(ends))
-        });
-        if let Some(order) = orders.next().filter(|order| order.is_granted(begins)) {
+        let order_of = |moment| {
+            Fact::<Operator>::of(moment).filter(|order| {
+                order.about.host.as_deref() == Some(host)
+                    && (order.is_granted(begins) || order.is_granted(ends))
+            })
+        };
+        if let Some(order) = before().find_map(order_of).filter(|order| order.is_granted(begins)) {
             return Some(Self::Order(order));
         }
         // Of the newest records that say so, the oldest: the others repeat it.
         let wishes = before().filter_map(Fact::<Wished>::of);
-        wishes.take_while(|wished| kept_out.holds(host, wished)).last().map(Self::Reported)
+        let reported = wishes.take_while(|wished| kept_out.holds(host, wished)).last()?;
+        // By the clock of the host that took it, an order can be later than its effect on another host.
+        let mut after =
+            all.iter().filter(|moment| (at.ms..=reported.at.ms + CLOCKS_DIFFER_MS).contains(&moment.ms));
+        let order = after.find_map(order_of).filter(|order| order.is_granted(begins));
+        Some(order.map_or(Self::Reported(reported), Self::Order))
     }
 
     pub(super) fn at(&self) -> &'a Moment {

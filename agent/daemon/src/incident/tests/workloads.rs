@@ -175,7 +175,8 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
     let drained = |journal: Journal| journal.at(100_000).wishes(&["b"], &[], "host c");
     let drain = drained(Journal::of("b")).stops(WorkloadReason::GivenAway { why: DRAINED.to_owned() });
-    let order = |order, asked: &str| Journal::of("c").at(100_000).ordered(order, asked, host("b"));
+    // The clock of c is ahead.
+    let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
     let left = Journal::of("b").at(100_000).wishes(&[], &["b"], "host c");
     let left = left.says(0, record::Left { why: "maintenance".to_owned() });
     let away = silent_b().proves(600, "b", "power_off", OFF);
