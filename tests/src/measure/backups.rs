@@ -75,7 +75,7 @@ pub fn speed(turns: usize) -> Result<()> {
     let before = views()?;
     println!("{:<12} {:>12} {:>14} {:>8}", "", "Palisade, s", "tool alone, s", "speed");
     for (work, prepare) in [
-        ("save-files", "new-files 500"),
+        ("save-files", "new-files"),
         ("fetch-files", "no-copy"),
         ("save-db", "no-backup"),
         ("fetch-db", "no-copy"),
