@@ -24,7 +24,8 @@ pub fn run(turns: usize) -> Result<()> {
     let mut ratios = Vec::new();
     println!("{:>12} {:>12} {:>8}", "Palisade", "by hand", "ratio");
     for _ in 0..turns {
-        let kept = transactions_a_second(&begin()?.0)?;
+        // Without the lab's own clients, which the other side does not have.
+        let kept = transactions_a_second(&begin().map(|(lab, _)| lab)?)?;
         let by_hand = transactions_a_second(&by_hand()?)?;
         println!("{kept:>12.0} {by_hand:>12.0} {:>8.3}", kept / by_hand);
         ratios.push(kept / by_hand);
