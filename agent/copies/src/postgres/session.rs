@@ -112,7 +112,7 @@ impl Session {
         self.role()
     }
 
-    /// A text that changes with the password and the rights of the role by which the copies log in. Empty if there is no such role.
+    /// A text that changes with the password and the rights of the role by which the copies log in. Empty if the role does not exist.
     pub(crate) fn role(&mut self) -> Result<String, String> {
         let query = format!("select role::text from pg_authid role where rolname = '{ROLE}'");
         Ok(self.rows(&query)?.concat().concat())

@@ -201,7 +201,7 @@ impl RestoredPath {
     }
 }
 
-/// The newest backup that is not newer than `at`. One that is incomplete or dated in the future counts only if there is no other.
+/// The newest backup that is not newer than `at`. An incomplete backup, or one dated in the future, is the last choice.
 pub(super) fn newest(snapshots: Vec<Snapshot>, at: Option<SystemTime>) -> Result<Snapshot, String> {
     let oldest = snapshots.first().map(|oldest| time::shown(oldest.time));
     // People type the whole seconds that `palisade backup list` shows.

@@ -129,7 +129,7 @@ impl Link {
         state.asked.clear();
         let socket = self.socket.clone();
         tokio::spawn(async move {
-            // Without a connection, there is no program to end.
+            // If nothing listens on the socket, the program has already ended.
             let Ok(stream) = UnixStream::connect(&socket).await else { return };
             if let Err(error) = send(&stream, &CopyCommand::Order(CopyOrder::End)).await {
                 tracing::warn!(socket = %socket.display(), %error, "cannot end the program that keeps a copy");
