@@ -3,6 +3,7 @@
 
 mod check;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,8 +29,8 @@ pub(super) const OCF: &Conventions = &Conventions {
     time_out: Some("OCF_RESKEY_CRM_meta_timeout"),
 };
 const ROOT: &str = "/usr/lib/ocf";
-/// The time-out for reading the metadata, which agents only print.
-const METADATA_LIMIT: Duration = Duration::from_secs(5);
+/// The time-out for reading the metadata, as in Pacemaker. Agents only print it, but a host that boots may be very busy.
+const METADATA_LIMIT: Duration = Duration::from_secs(30);
 /// The longest time-out that is taken from metadata. Agents that start databases ask for some minutes.
 const LIMIT_MAX: Duration = Duration::from_hours(1);
 
@@ -47,6 +48,8 @@ struct Resource {
     part: PartSpec,
     /// The time limits if the metadata has none.
     otherwise: Limits,
+    /// Whether the status was asked for yet.
+    was_looked_at: AtomicBool,
 }
 
 impl Connect for part::Ocf {
@@ -59,7 +62,14 @@ impl Connect for part::Ocf {
         let command = Command::new(of.host.clone(), of.tag, of.name, argv, otherwise, OCF, options);
         let metadata = [program, "meta-data".to_owned()];
         let environment = without_options(self, &name);
-        Driver::from(Resource { command, metadata, environment, part, otherwise })
+        Driver::from(Resource {
+            command,
+            metadata,
+            environment,
+            part,
+            otherwise,
+            was_looked_at: false.into(),
+        })
     }
 }
 
@@ -78,6 +88,10 @@ impl Drive for Resource {
     }
 
     async fn status(&self) -> Observed {
+        // The first look needs the agent's time-outs too: if it is late, the workload's state is unknown.
+        if !self.was_looked_at.swap(true, Ordering::Relaxed) {
+            self.autostart().await;
+        }
         self.command.status().await
     }
 
@@ -229,7 +243,7 @@ mod tests {
         assert!(time_out("sh: not found", "start").unwrap_err().contains("is not valid XML"));
     }
 
-    /// Configured time-outs come first, then those of the agent.
+    /// Configured time-outs come first, then those of the agent. They hold from the first look on.
     #[test]
     fn a_resource_has_the_time_outs_of_its_agent() {
         let dir = TempDir::new();
@@ -240,7 +254,7 @@ mod tests {
             let driver =
                 Driver::new(&Spec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host).unwrap();
             let resource = driver.of::<Resource>();
-            run(resource.autostart());
+            run(resource.status());
             let limits = resource.command.limits();
             [limits.start, limits.stop, limits.look].map(|limit| limit.as_secs())
         };
