@@ -1,6 +1,7 @@
 //! The output of `palisade status --json`: the cluster as the agent sees it. Names are the configured ones; times in ms.
 
 mod copies;
+mod restore;
 mod since;
 
 use std::net::IpAddr;
@@ -12,6 +13,7 @@ use crate::health::Verdict;
 use crate::record::{AlarmCode, Subject};
 
 pub use copies::{CopiesStatus, CopyStatus};
+pub use restore::RestoredData;
 pub use since::Since;
 
 /// A witness that has answered within this is there. It is asked more often than once a second.

@@ -119,9 +119,7 @@ impl Database {
     pub(super) fn take_over(&self, staged: &Path, run: &Run<'_>) -> Result<(), String> {
         let (_, live) = self.place()?;
         // A takeover during the restore has used the number that the restored data has for its timeline.
-        if let Some(newest) =
-            timelines(staged).max().filter(|newest| timelines(&live).any(|used| used == *newest))
-        {
+        if let Some(newest) = used_timeline(staged, &live) {
             return Err(format!(
                 "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
@@ -136,6 +134,11 @@ impl Database {
         run.will_remove(Leftover::Path(restoring.clone()))?;
         write_as_postgres(&restoring, "")
     }
+}
+
+/// The newest timeline of the restored data, if the live data has one with the same number.
+fn used_timeline(staged: &Path, live: &Path) -> Option<u32> {
+    timelines(staged).max().filter(|newest| timelines(live).any(|used| used == *newest))
 }
 
 /// The timelines of which a data directory has the history.
@@ -188,4 +191,24 @@ pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
         fs::rename(&new, path)
     };
     write().map_err(at(path)).inspect_err(|_| drop(fs::remove_file(&new)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_data_needs_a_timeline_that_the_live_data_has_not_used() {
+        let data = |names: &[&str]| {
+            let data = tempfile::tempdir().unwrap();
+            fs::create_dir(data.path().join("pg_wal")).unwrap();
+            names.iter().for_each(|name| fs::write(data.path().join("pg_wal").join(name), "").unwrap());
+            data
+        };
+        let staged = data(&["00000009.history", "0000000A.history", "0000000B0000000000000003"]);
+        let used = |live: &[&str]| used_timeline(staged.path(), data(live).path());
+        assert_eq!(used(&[]), None);
+        assert_eq!(used(&["00000009.history"]), None);
+        assert_eq!(used(&["00000009.history", "0000000A.history"]), Some(10));
+    }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
-use palisade_client::status::WorkloadStatus;
+use palisade_client::status::{RestoredData, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, PartKind, Verb, Workload};
 use palisade_jobs::Run;
@@ -253,35 +253,10 @@ impl<'a> LiveWorkload<'a> {
 
 /// Whether the data may be replaced on this host. Returns whether it becomes the origin of all copies of a database.
 fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
-    let (name, here) = (&state.name, &backups.host);
-    let refused = |why: String| {
-        Err(Failure::failed(format!(
+    match state.restored_on(&backups.host, backup.database_name().is_some()) {
+        Ok(data) => Ok(data == RestoredData::Origin),
+        Err(why) => Err(Failure::failed(format!(
             "{why}. To leave the present data alone, restore to another place with --as DIR"
-        )))
-    };
-    if let Some(host) = state.on.iter().chain(&state.waits_for).find(|host| *host != here) {
-        return refused(format!("workload {name} is running on {host}. Run this command there"));
-    }
-    let Some(copies) = state.copies.as_ref().filter(|_| backup.database_name().is_some()) else {
-        return Ok(false);
-    };
-    let is_usable = |host: &str| {
-        copies.of(host).is_some_and(|copy| ["primary", "standby"].contains(&copy.state.as_str()))
-    };
-    // SAFE-13: the workload starts where it last ran, and a copy that nobody knows of could take over later with the previous data.
-    if copies.last_primary.as_ref() == Some(here) && is_usable(here) {
-        return Ok(false);
-    }
-    let others = || copies.hosts.iter().filter(|copy| copy.host != *here);
-    match (others().find(|copy| is_usable(&copy.host)), others().find(|copy| copy.state == "unknown")) {
-        (Some(other), _) => refused(format!(
-            "{0} has a usable copy of {name}. Start the workload, and run this command on the host that runs it",
-            other.host
-        )),
-        (_, Some(other)) => refused(format!(
-            "{0} does not tell whether it has a copy of {name}. Start {0}, or take it out of the workload's `hosts`",
-            other.host
-        )),
-        (None, None) => Ok(true),
+        ))),
     }
 }

@@ -1,0 +1,99 @@
+//! Whether `palisade restore` may replace the data of a workload on this host.
+
+use super::{CopiesStatus, WorkloadStatus};
+
+/// What restored data becomes when it takes the place of the present data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoredData {
+    /// The data with which the workload starts on this host.
+    Live,
+    /// No host has a usable copy of the database, so the restored data becomes the origin of all copies.
+    Origin,
+}
+
+impl WorkloadStatus {
+    /// What restored data would become on the host `here`. `is_copied`: the backup has the data of which each host keeps a copy.
+    ///
+    /// # Errors
+    /// Why the data must not be replaced on this host, with the way out.
+    pub fn restored_on(&self, here: &str, is_copied: bool) -> Result<RestoredData, String> {
+        let name = &self.name;
+        if let Some(host) = self.on.iter().chain(&self.waits_for).find(|host| *host != here) {
+            return Err(format!("workload {name} is running on {host}. Run this command there"));
+        }
+        let Some(copies) = self.copies.as_ref().filter(|_| is_copied) else { return Ok(RestoredData::Live) };
+        // SAFE-13: the workload starts where it last ran, and a copy that nobody knows of could take over later with the previous data.
+        if copies.last_primary.as_deref() == Some(here) && is_usable(copies, here) {
+            return Ok(RestoredData::Live);
+        }
+        let others = || copies.hosts.iter().filter(|copy| copy.host != here);
+        if let Some(other) = others().find(|copy| is_usable(copies, &copy.host)) {
+            return Err(format!(
+                "{} has a usable copy of {name}. Start the workload, and run this command on the host that runs it",
+                other.host
+            ));
+        }
+        match others().find(|copy| copy.state == "unknown") {
+            Some(other) => Err(format!(
+                "{0} does not tell whether it has a copy of {name}. Start {0}, or take it out of the workload's `hosts`",
+                other.host
+            )),
+            None => Ok(RestoredData::Origin),
+        }
+    }
+}
+
+fn is_usable(copies: &CopiesStatus, host: &str) -> bool {
+    copies.of(host).is_some_and(|copy| ["primary", "standby"].contains(&copy.state.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RestoredData::{Live, Origin};
+    use super::*;
+    use crate::status::CopyStatus;
+
+    #[test]
+    fn safe_13_restored_data_replaces_only_the_copy_that_starts_next() {
+        let usable = Err("b has a usable copy");
+        // The copies on a and b, and the last primary. The restore is on a.
+        for (states, last_primary, expected) in [
+            (["primary", "standby"], Some("a"), Ok(Live)),
+            (["standby", "unknown"], Some("a"), Ok(Live)),
+            (["standby", "standby"], Some("b"), usable),
+            (["standby", "standby"], None, usable),
+            (["absent", "standby"], Some("a"), usable),
+            (["absent", "unknown"], Some("a"), Err("b does not tell")),
+            (["standby", "unknown"], Some("b"), Err("b does not tell")),
+            (["absent", "partial"], Some("a"), Ok(Origin)),
+            (["standby", "absent"], Some("b"), Ok(Origin)),
+        ] {
+            let copy = |(host, state): (&str, &str)| CopyStatus {
+                host: host.to_owned(),
+                state: state.to_owned(),
+                ..CopyStatus::default()
+            };
+            let hosts = ["a", "b"].into_iter().zip(states).map(copy).collect();
+            let last_primary = last_primary.map(str::to_owned);
+            let copies = Some(CopiesStatus { hosts, last_primary, ..CopiesStatus::default() });
+            let workload = WorkloadStatus { copies, ..WorkloadStatus::default() };
+            match (workload.restored_on("a", true), expected) {
+                (Err(why), Err(words)) => assert!(why.starts_with(words), "{states:?}: {why}"),
+                (found, _) => assert_eq!(found.ok(), expected.ok(), "{states:?}"),
+            }
+            assert_eq!(workload.restored_on("a", false), Ok(Live), "files beside the database");
+        }
+    }
+
+    #[test]
+    fn safe_1_no_data_is_replaced_while_another_host_may_run_the_workload() {
+        let b = || vec!["b".to_owned()];
+        for workload in [
+            WorkloadStatus { on: b(), ..WorkloadStatus::default() },
+            WorkloadStatus { waits_for: b(), ..WorkloadStatus::default() },
+        ] {
+            assert!(workload.restored_on("a", false).unwrap_err().contains("is running on b"));
+            assert_eq!(workload.restored_on("b", false), Ok(Live));
+        }
+    }
+}
