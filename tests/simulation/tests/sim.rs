@@ -39,24 +39,25 @@ shares! {
 /// SAFE-8, I4: restarts, leaves and short freezes of agents and witness cost nobody his power.
 #[test]
 fn seeds_of_harmless_histories_fence_nobody() {
-    passes(sim::Plot::Harmless, 40);
+    passes(sim::Plot::Harmless, 0..40);
 }
 
 /// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.
 #[test]
 fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
-    passes(sim::Plot::Misjudged, 20);
+    passes(sim::Plot::Misjudged, 0..20);
 }
 
 /// SAFE-13, D1, D2: a database that several hosts copy loses no acknowledged write.
 #[test]
 fn seeds_with_copies_lose_nothing() {
-    passes(sim::Plot::Copies, 40);
+    // Rare ones. 111854: the witness's clock is far too fast during a part of its wait before a cold start.
+    passes(sim::Plot::Copies, (0..40).chain([111_854]));
 }
 
-fn passes(plot: sim::Plot, seeds: u64) {
+fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
     let run = |seed| sim::run(sim::History { seed, plot: Some(plot) }, false).failure;
-    let failed = (0..seeds).filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));
+    let failed = seeds.filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));
     let failed: Vec<String> = failed.collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
