@@ -62,13 +62,15 @@ step() {
         # In one piece, beside the other steps.
         printf '%s\n---- FAIL %s: %s passed, %s failed (%s s)\n' "$(grep -vE '^ *PASS ' "$log" | tail -n 200)" \
             "$name" "$passed" "$failed" "$seconds"
+        # For the end of the run, which is all that some readers get.
+        { echo "$name:" && grep -E -A 4 '^ *(FAIL|error)' "$log" | head -n 20 | cut -c -300; } >>"$work/failures"
         return 1
     fi
     echo "PASS $name: $passed ($seconds s)"
 }
 
 # One side says that something is there, the other one waits for it.
-mkfifo "$work/tools" "$work/built" "$work/previous" "$work/shipped" "$work/packed" "$work/emulated" "$work/scenarios"
+mkfifo "$work/tools" "$work/built" "$work/previous" "$work/shipped" "$work/packed" "$work/scenarios" "$work/machines"
 there() {
     : >"$work/$1" &
 }
@@ -104,17 +106,18 @@ packing() {
     there tools
     step "packages" shipped
     there shipped
-    there emulated
     step "packages for other systems" sh -c "sh cross/rpm.sh x86_64 && sh cross/tar.sh x86_64"
     there packed
     beside=yielding
     step "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
 }
 
-# Their emulated processors take all that the tests beside them leave; it is enough once those with many hosts have ended.
+# The emulated processors of the guests take all that there is. Beside the machines, both would miss their time-outs.
 emulating() {
-    await emulated
     await scenarios
+    [ -z "$deep" ] && broken=2 || broken=100
+    step "restores that are broken off" "$target/shipped/lab" backups --broken $broken
+    await machines
     step "guests" "$target/shipped/lab" guests
 }
 
@@ -168,9 +171,10 @@ waiting() {
     step "copied databases" "$target/shipped/lab" databases --rounds 5
     step "units: duties" sh systemd/duties.sh "$target/shipped"
     await packed
-    # shellcheck disable=SC2046 # a list of names; 25 services take minutes to install, and an archive takes minutes to be due
+    # shellcheck disable=SC2046 # a list of names; 25 services and Debian 13 take minutes to install, and an archive takes minutes to be due
     step "machines" "$target/shipped/lab" machines --jobs 3 \
-        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|from-nothing)")
+        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|postgres-17|from-nothing)")
+    there machines
     # The rest of it builds agent and witness for each architecture, some of it twice: `sh cross/test.sh`.
     step "a board" sh cross/test.sh refuses board
 }
@@ -204,6 +208,7 @@ main() {
     # `PASS [ 1.234s] (1/9) NAME`, and `PASS NAME (1.2 s)`.
     sed -nE -e 's/^ *PASS \[ *([0-9.]+)s\] (\([ 0-9/]+\) )?(.*)/\1 \3/p' -e 's/^ *PASS (.*) \(([0-9.]+) s\).*/\2 \1/p' "$work/tests" |
         sort -nr | head -n 10 | awk '{ seconds = $1; $1 = ""; printf "%6.1f%s\n", seconds, $0 }'
+    [ ! -e "$work/failures" ] || printf 'what failed:\n%s\n' "$(cat "$work/failures")"
     echo "all in $((($(date +%s) - began + 30) / 60)) minutes"
     awk '{ passed += $1; failed += $2 } END { printf "%d passed, %d failed\n", passed, failed; exit failed > 0 }' "$work/steps"
 }
