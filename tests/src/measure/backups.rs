@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::bench::median;
+use super::bench::{in_turn, median};
 use super::databases::{Random, WELL};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result, Trouble};
@@ -81,11 +81,13 @@ pub fn speed(turns: usize) -> Result<()> {
         ("fetch-db", "no-copy"),
     ] {
         let mut pairs = Vec::new();
-        for _ in 0..turns {
+        for turn in 0..turns {
             let took = |words: &str| {
                 does(&lab, prepare).and_then(|()| timed(&lab, words)).map(|time| time.as_secs_f64())
             };
-            pairs.push((took(work)?, took(&format!("{work}-alone"))?));
+            let (ours, alone) = in_turn(turn, || took(work), || took(&format!("{work}-alone")))?;
+            println!("{:<12} {ours:>12.1} {alone:>14.1} {:>6.0} %", turn + 1, alone / ours * 100.0);
+            pairs.push((ours, alone));
         }
         pairs.sort_by(|one, other| (one.1 / one.0).total_cmp(&(other.1 / other.0)));
         let (ours, alone) = median(&pairs).during("a turn")?;

@@ -194,6 +194,19 @@ pub fn witness() -> Result<bool> {
     Ok(measure.status().during("cargo")?.success())
 }
 
+/// Measures two things one after the other. They take turns in going first, because the second one finds the machine as the first has left it.
+pub(super) fn in_turn<T>(
+    turn: usize,
+    one: impl FnOnce() -> Result<T>,
+    other: impl FnOnce() -> Result<T>,
+) -> Result<(T, T)> {
+    if turn.is_multiple_of(2) {
+        return Ok((one()?, other()?));
+    }
+    let other = other()?;
+    Ok((one()?, other))
+}
+
 /// The middle of sorted values; of two middle ones the later, so that a budget is never met by rounding.
 pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len() / 2).copied()

@@ -1,6 +1,6 @@
 //! The transactions of `pgbench` with two copies that Palisade keeps, beside the same replication that is set up by hand.
 
-use super::bench::median;
+use super::bench::in_turn;
 use super::databases::{SET_UP, WELL, begin, folder};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result};
@@ -10,9 +10,9 @@ use crate::lab::{Lab, shell};
 const BY_HAND: &str = "by-hand";
 const FILL: &str =
     "runuser -u postgres -- sh -c 'pgbench --initialize --quiet --scale 4 && psql -c checkpoint'";
-const RUN: &str = "runuser -u postgres -- pgbench --client 4 --time 3";
-/// The median of so many runs counts for a turn, so that a short disturbance does not.
-const RUNS: usize = 5;
+const RUN: &str = "runuser -u postgres -- pgbench --client 4 --transactions 100";
+/// Each side has so many runs in a turn. They are short and alternate, because the speed of a virtual machine changes within seconds.
+const RUNS: usize = 80;
 const IS_SYNCHRONOUS: &str =
     "runuser -u postgres -- psql -Atc 'select sync_state from pg_stat_replication' | grep -x sync";
 
@@ -21,18 +21,29 @@ const IS_SYNCHRONOUS: &str =
 /// # Errors
 /// A database did not come up, or its writes did not wait for the standby.
 pub fn run(turns: usize) -> Result<()> {
-    let mut ratios = Vec::new();
+    let mut logarithms = Vec::new();
     println!("{:>12} {:>12} {:>8}", "Palisade", "by hand", "ratio");
-    for _ in 0..turns {
+    for turn in 0..turns {
         // Without the lab's own clients, which the other side does not have.
-        let kept = transactions_a_second(&begin().map(|(lab, _)| lab)?)?;
-        let by_hand = transactions_a_second(&by_hand()?)?;
+        let (kept, by_hand) = in_turn(turn, || fill(begin()?.0), || fill(by_hand()?))?;
+        let pair = |run| in_turn(run, || transactions_a_second(&kept), || transactions_a_second(&by_hand));
+        let pairs = (0..RUNS).map(pair).collect::<Result<Vec<_>>>()?;
+        [kept, by_hand].iter().try_for_each(|lab| lab.shell("a", IS_SYNCHRONOUS))?;
+        let (kept, by_hand) = (mean(pairs.iter().map(|pair| pair.0)), mean(pairs.iter().map(|pair| pair.1)));
         println!("{kept:>12.0} {by_hand:>12.0} {:>8.3}", kept / by_hand);
-        ratios.push(kept / by_hand);
+        logarithms.extend(pairs.iter().map(|(kept, by_hand)| (kept / by_hand).ln()));
     }
-    ratios.sort_by(f64::total_cmp);
-    println!("median of the ratios: {:.3}", median(&ratios).unwrap_or(0.0));
+    let middle = mean(logarithms.iter().copied());
+    let variance = mean(logarithms.iter().map(|one| (one - middle).powi(2)));
+    let doubt = 1.96 * (variance / logarithms.len() as f64).sqrt();
+    let [ratio, least, most] = [middle, middle - doubt, middle + doubt].map(f64::exp);
+    println!("geometric mean of all ratios: {ratio:.3}, with 95 % confidence {least:.3} to {most:.3}");
     Ok(())
+}
+
+fn mean(values: impl ExactSizeIterator<Item = f64>) -> f64 {
+    let count = values.len() as f64;
+    values.sum::<f64>() / count
 }
 
 /// The same hosts without their agents.
@@ -53,16 +64,15 @@ fn by_hand() -> Result<Lab> {
     Ok(lab)
 }
 
-fn transactions_a_second(lab: &Lab) -> Result<f64> {
+/// Gives the database pgbench's tables, once its writes wait for the standby.
+fn fill(lab: Lab) -> Result<Lab> {
     lab.wait_until(WELL, "a synchronous standby", |lab| lab.shell("a", IS_SYNCHRONOUS))?;
     lab.shell("a", FILL)?;
-    let run = |_| {
-        let told = lab.told("a", RUN)?.text;
-        let rate = told.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-        rate.during(&told)
-    };
-    let mut rates = (0..RUNS).map(run).collect::<Result<Vec<f64>>>()?;
-    lab.shell("a", IS_SYNCHRONOUS)?;
-    rates.sort_by(f64::total_cmp);
-    median(&rates).during("a run of pgbench")
+    Ok(lab)
+}
+
+fn transactions_a_second(lab: &Lab) -> Result<f64> {
+    let told = lab.told("a", RUN)?.text;
+    let rate = told.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
+    rate.during(&told)
 }
