@@ -51,8 +51,13 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
 /// SAFE-13, D1, D2: a database that several hosts copy loses no acknowledged write.
 #[test]
 fn seeds_with_copies_lose_nothing() {
-    // Rare ones. 111854: the witness's clock is far too fast during a part of its wait before a cold start.
-    passes(sim::Plot::Copies, (0..40).chain([111_854]));
+    let rare = [
+        // The witness's clock is far too fast during a part of its wait before a cold start.
+        111_854, // The host with the only usable copy is taken out of the configuration.
+        173_334, // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one of two complete copies.
+        175_892,
+    ];
+    passes(sim::Plot::Copies, (0..40).chain(rare));
 }
 
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {

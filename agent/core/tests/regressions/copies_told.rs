@@ -292,12 +292,24 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
     let mut shop = Shop::new(register(&[1], 0, life(0, 8), &[life(0, 8)]));
     let of_b = notice(register(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
     shop.live(15_000, Some(&of_b));
-    let words =
-        "the copies of shop have different writes, because operators have accepted a loss on two hosts";
+    let words = "the copies of shop have different writes, because a loss was accepted on two hosts";
     assert!(shop.alarm(AlarmCode::CopiesDiverged).unwrap().starts_with(words));
     assert!(shop.copies().waits.unwrap().starts_with(words));
     shop.accept_loss().unwrap();
     shop.follow(3_000);
     assert_eq!(shop.copies().hosts[0].state, "primary");
     assert_eq!(shop.alarm(AlarmCode::CopiesDiverged), None);
+}
+
+/// Seed 173334 of the simulation: b was taken out of `hosts` while it had the only complete copy. Starting b would not help.
+#[test]
+fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
+    let only_b = register(&[], 1, life(1, 8), &[life(1, 8)]);
+    for (hosts, way_out) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
+        let mut shop = Shop::of(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
+        shop.report(CopyReport::Found { state: CopyState::Partial, register: CopyRegister::default() });
+        shop.live(15_000, Some(&notice(only_b.clone(), CopyState::Usable, false)));
+        let waits = shop.copies().waits.unwrap();
+        assert!(waits.contains(way_out), "{waits}");
+    }
 }

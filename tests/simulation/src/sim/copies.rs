@@ -320,27 +320,46 @@ impl World {
         self.trace(|| format!("{}: has an empty disk", NAMES[host]));
     }
 
-    /// No host can start the database, so an operator chooses the copy with the most writes.
-    pub(super) fn operator_accepts_loss(&mut self) {
+    /// An operator does what the alarms about copies say. If no host can start the database, the copy with the most writes is chosen.
+    pub(super) fn operator_looks_after_copies(&mut self) {
         let Some(database) = &self.database else { return };
-        let copies = database.copies.iter().enumerate();
-        let may_run = |host: usize| !self.machines[host].broken && self.setup.removed != Some(host);
-        let usable = copies.filter(|(host, copy)| copy.state == CopyState::Usable && may_run(*host));
-        let longest = usable.max_by_key(|(_, copy)| copy.writes.len()).map(|(host, _)| host);
-        let has_primary = (0..database.copies.len()).any(|host| self.is_primary(host));
-        if let Some(host) = longest.filter(|_| !has_primary) {
-            let loss = self.rng.next_u64();
-            let mut answer = None;
-            if let Some(database) = &mut self.database {
-                database.accepted.insert(loss as u32);
+        if let Some(primary) = (0..database.copies.len()).find(|host| self.is_primary(*host)) {
+            let own = &database.copies[primary].register;
+            let is_apart =
+                |copy: &Copy| !copy.register.knows_losses_of(own) && !own.knows_losses_of(&copy.register);
+            if self.copies_that_may_run().any(|(_, copy)| is_apart(copy)) {
+                self.operator_desires(primary, usize::from(DATA.0), false);
             }
-            self.with_engine(host, |engine, now| {
-                let (reason, by) = ("the other copy is lost".to_owned(), "root".to_owned());
-                let order = Request::AcceptLoss { workload: DATA, loss, reason, by };
-                answer = Some(engine.handle_request(order, now));
-            });
-            self.trace(|| format!("{}: an operator accepts a loss: {answer:?}", NAMES[host]));
+            return;
         }
+        let longest = self.copies_that_may_run().max_by_key(|(_, copy)| copy.writes.len());
+        match longest.map(|(host, _)| host) {
+            Some(host) => self.operator_accepts_loss(host),
+            // The host with the only usable copy is named again.
+            None if self.setup.removed.take().is_some() => self.change_configuration(),
+            None => {}
+        }
+    }
+
+    /// The usable copies of the hosts that exist, and that the configuration names.
+    fn copies_that_may_run(&self) -> impl Iterator<Item = (usize, &Copy)> {
+        let may_run = |host: usize| !self.machines[host].broken && self.setup.removed != Some(host);
+        let copies = self.database.iter().flat_map(|database| database.copies.iter().enumerate());
+        copies.filter(move |(host, copy)| copy.state == CopyState::Usable && may_run(*host))
+    }
+
+    fn operator_accepts_loss(&mut self, host: usize) {
+        let loss = self.rng.next_u64();
+        let mut answer = None;
+        if let Some(database) = &mut self.database {
+            database.accepted.insert(loss as u32);
+        }
+        self.with_engine(host, |engine, now| {
+            let (reason, by) = ("the other copy is lost".to_owned(), "root".to_owned());
+            let order = Request::AcceptLoss { workload: DATA, loss, reason, by };
+            answer = Some(engine.handle_request(order, now));
+        });
+        self.trace(|| format!("{}: an operator accepts a loss: {answer:?}", NAMES[host]));
     }
 
     pub(super) fn is_primary(&self, host: usize) -> bool {
@@ -417,6 +436,10 @@ impl World {
             return;
         }
         self.setup.removed = Some(host);
+        self.change_configuration();
+    }
+
+    fn change_configuration(&mut self) {
         self.cluster = self.setup.cluster();
         for host in 0..self.machines.len() {
             let at = self.now + self.rng.below(ms(3000));

@@ -22,7 +22,11 @@ impl Engine {
         }
         let refused = |why: String| Err(RequestRefused::Copy { why });
         let (name, here) = (self.what(id), self.name(self.me.host).to_owned());
-        if let Some(who) = self.other_copies(id).find(|one| self.is_complete(id, *one)).map(|(who, _)| who) {
+        // If a third copy has other writes, neither of two complete copies starts until an operator has chosen one.
+        let is_named =
+            self.workloads.copies.get(&id).is_some_and(|copy| copy.known.complete.contains(&self.me));
+        let is_a_choice = is_named && self.were_written_apart(id);
+        if let Some((who, _)) = self.other_copies(id).find(|one| !is_a_choice && self.is_complete(id, *one)) {
             return refused(format!(
                 "the copy on {other} has all data of {name}, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
                 other = self.name(who.host)
@@ -54,7 +58,7 @@ impl Engine {
         ))
     }
 
-    /// Whether a member's copy has all data. After operators have accepted a loss on two hosts, none has.
+    /// Whether a member's copy has all data. After a loss was accepted on two hosts, none has.
     fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&CopyNotice>)) -> bool {
         let known = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&who.host));

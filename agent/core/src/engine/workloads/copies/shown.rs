@@ -96,6 +96,10 @@ impl Engine {
                     true => format!(
                         "no host reports a complete copy of the data of {name}. On the host that has the data, run `palisade copy setup {name}`"
                     ),
+                    false if !others.iter().any(|host| workload.hosts.contains(host)) => format!(
+                        "{here} has no complete copy of the data of {name}, and waits for {0}, which no longer stands in the workload's `hosts`. Add {0} there again, until another copy has all data",
+                        names(&others)
+                    ),
                     false => format!(
                         "{here} has no complete copy of the data of {name}, and waits for {0}. Start {0}, or repair the network to it",
                         names(&others)
@@ -122,11 +126,11 @@ impl Engine {
     pub(super) fn apart_in_words(&self, workload: &Workload) -> String {
         let name = &workload.name;
         format!(
-            "the copies of {name} have different writes, because operators have accepted a loss on two hosts. Choose the data to keep: run `palisade workload stop {name} --reason TEXT`, then `palisade workload start {name} --accept-loss --reason TEXT` on the host that has this data"
+            "the copies of {name} have different writes, because a loss was accepted on two hosts. Choose the data to keep: run `palisade workload stop {name} --reason TEXT`, then `palisade workload start {name} --accept-loss --reason TEXT` on the host that has this data"
         )
     }
 
-    /// Whether two copies have different writes after operators accepted different losses.
+    /// Whether two copies have different writes after different losses were accepted.
     pub(super) fn were_written_apart(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         let is_apart = |notice: &CopyNotice| {

@@ -15,7 +15,7 @@ use crate::engine::Engine;
 pub(super) enum Lack {
     /// There is no copy on this host, or it is being made.
     NoCopy,
-    /// Each of two hosts has written without the other one, after an operator accepted a loss there.
+    /// Each of two hosts has written without the other one, after a loss was accepted there.
     WrittenApart,
     /// These hosts may have newer writes, and they do not answer, or have lost their disks.
     Missing(Vec<HostId>),
@@ -71,7 +71,7 @@ impl Engine {
         if let Some(random) = copy.accepted_loss {
             return Ok(after_loss(random));
         }
-        // Two hosts have written apart from each other, each after an operator accepted a loss there.
+        // Two hosts have written apart from each other, each after a loss was accepted there.
         if !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.register)) {
             return Err(Lack::WrittenApart);
         }
