@@ -61,6 +61,12 @@ enum Command {
         /// Compares backups and restores with the tools alone instead, in so many turns.
         #[arg(long)]
         speed: Option<usize>,
+        /// The size of the files for that. With little data, the difference is the time that Palisade needs for itself.
+        #[arg(long, default_value_t = 2000, requires = "speed")]
+        mib: u64,
+        /// Compares only this work.
+        #[arg(long, requires = "speed", value_parser = backups::WORKS)]
+        only: Option<String>,
     },
     /// Two copies of a real PostgreSQL database, while hosts die, hang, part and return.
     Databases {
@@ -184,7 +190,9 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Demo => demo::run()?,
-        Command::Backups { speed: Some(turns), .. } => backups::speed(turns)?,
+        Command::Backups { speed: Some(turns), mib, only, .. } => {
+            backups::speed(turns, mib, only.as_deref())?
+        }
         Command::Backups { broken, seed, .. } => backups::broken(broken, seed)?,
         Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,

@@ -14,6 +14,8 @@ use crate::scenario::check;
 const RUNS: [&str; 4] = ["prove-files", "replace-files", "prove-db", "restore-db"];
 /// The signals that end a run. Without one, the host loses its power.
 const ENDS: [Option<&str>; 5] = [Some("TERM"), Some("INT"), Some("KILL"), Some("KILL"), None];
+/// The words for the script `host` whose speed is measured.
+pub const WORKS: [&str; 4] = ["save-db", "fetch-db", "fetch-files", "save-files"];
 const SCHEDULER: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
 
 /// Breaks off so many restores and proofs.
@@ -65,33 +67,37 @@ pub fn broken(count: usize, seed: u64) -> Result<()> {
     Err(Trouble::new(format!("only {done} runs were broken off, because the others had ended before")))
 }
 
-/// Measures backups and restores, and the same work of the tool alone, in so many turns.
+/// Measures backups and restores, and the same work of the tool alone, in so many turns. The files have `mib` MiB, and the database about half
+/// as much. `only` names the one work that is measured.
 ///
 /// # Errors
 /// One of them has failed, or a host was missed by the other one meanwhile.
-pub fn speed(turns: usize) -> Result<()> {
-    let lab = begin("1 70")?;
+pub fn speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
+    let wanted = |work: &str| only.is_none_or(|only| only == work);
+    let scale = if wanted("save-db") || wanted("fetch-db") { mib.div_ceil(30) } else { 1 };
+    let new_files = format!("new-files {}", mib.div_ceil(2));
+    let in_first_backup = if wanted("fetch-files") { mib.div_ceil(2) } else { 1 };
+    let lab = begin(&format!("{in_first_backup} {scale}"))?;
     let views = || Ok::<_, Trouble>(lab.journals()?.iter().filter(|line| line.kind == "view").count());
     let before = views()?;
     println!("{:<12} {:>12} {:>14} {:>8}", "", "Palisade, s", "tool alone, s", "speed");
-    for (work, prepare) in [
-        ("save-files", "new-files"),
-        ("fetch-files", "no-copy"),
-        ("save-db", "no-backup"),
-        ("fetch-db", "no-copy"),
-    ] {
+    let row = |name: &str, (ours, alone): (f64, f64)| {
+        println!("{name:<12} {ours:>12.2} {alone:>14.2} {:>6.0} %", alone / ours * 100.0);
+    };
+    let prepared = ["no-backup", "no-copy", "no-copy", &new_files];
+    for (work, prepare) in WORKS.into_iter().zip(prepared).filter(|(work, _)| wanted(work)) {
+        let took = |words: &str| {
+            does(&lab, prepare).and_then(|()| timed(&lab, words)).map(|time| time.as_secs_f64())
+        };
         let mut pairs = Vec::new();
         for turn in 0..turns {
-            let took = |words: &str| {
-                does(&lab, prepare).and_then(|()| timed(&lab, words)).map(|time| time.as_secs_f64())
-            };
-            let (ours, alone) = in_turn(turn, || took(work), || took(&format!("{work}-alone")))?;
-            println!("{:<12} {ours:>12.1} {alone:>14.1} {:>6.0} %", turn + 1, alone / ours * 100.0);
-            pairs.push((ours, alone));
+            let pair = in_turn(turn, || took(work), || took(&format!("{work}-alone")))?;
+            row(&format!("  turn {}", turn + 1), pair);
+            pairs.push(pair);
         }
-        pairs.sort_by(|one, other| (one.1 / one.0).total_cmp(&(other.1 / other.0)));
-        let (ours, alone) = median(&pairs).during("a turn")?;
-        println!("{work:<12} {ours:>12.1} {alone:>14.1} {:>6.0} %", alone / ours * 100.0);
+        // The slowest turn last, so that of two middle ones the worse counts.
+        pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+        row(work, median(&pairs).during("a turn")?);
     }
     if views()? != before {
         return Err(Trouble::new(format!("a host was unreachable meanwhile\n{}", lab.dump())));
