@@ -52,7 +52,8 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     wait(&mut guest, SERVED)?;
     guest.run(&format!("{MOUNT} && echo kept >/os/mnt/file && umount /os/mnt"))?;
     guest.run("grep kept /os/srv/files/file")?;
-    guest.run("in-debian palisade workload stop files --reason 'an upgrade'")?;
+    let stopped = guest.call_within(LIMIT, "in-debian palisade workload stop files --reason 'an upgrade'")?;
+    expect(stopped.code == Some(0), || stopped.text)?;
     wait(&mut guest, ENDED)
 }
 
