@@ -58,7 +58,7 @@ impl Engine {
         ))
     }
 
-    /// Whether a member's copy has all data. After a loss was accepted on two hosts, none has.
+    /// Whether a member's copy has all data, and its register has every accepted loss that this host knows.
     fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&CopyNotice>)) -> bool {
         let known = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&who.host));

@@ -100,7 +100,10 @@ impl Engine {
         let complete = || newest.complete.iter().map(|who| who.host);
         let given_up = successors.filter(|host| !knows_newest(*host));
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
-        let all_are_here = newest.names(self.me.host) && missing.is_empty();
+        // SAFE-13, PROTOCOL, "A copy without a register beside it counts as absent": this host may itself have written a newer register,
+        // before its copy was made anew.
+        let has_register = copy.told_state() != CopyState::Absent;
+        let all_are_here = has_register && newest.names(self.me.host) && missing.is_empty();
         if !is_named && !all_are_here && !mutant::on(Mutant::CopyAnyStarts) {
             let other_is_complete =
                 complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.register, *who));
@@ -112,7 +115,7 @@ impl Engine {
                 ));
             }
             return Err(match missing.is_empty() {
-                true => Lack::Newer(complete().collect()),
+                true => Lack::Newer(complete().filter(|host| *host != self.me.host).collect()),
                 false => Lack::Missing(missing.into_iter().collect()),
             });
         }
