@@ -63,7 +63,7 @@ step() {
         printf '%s\n---- FAIL %s: %s passed, %s failed (%s s)\n' "$(grep -vE '^ *PASS ' "$log" | tail -n 200)" \
             "$name" "$passed" "$failed" "$seconds"
         # For the end of the run, which is all that some readers get.
-        { echo "$name:" && grep -E -A 4 '^ *(FAIL|error)' "$log" | head -n 20 | cut -c -300; } >>"$work/failures"
+        { echo "$name:" && grep -E -A 4 '^ *(FAIL|error)' "$log" | grep -v '^ *PASS ' | head -n 20 | cut -c -300; } >>"$work/failures"
         return 1
     fi
     echo "PASS $name: $passed ($seconds s)"
