@@ -231,6 +231,13 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
             disk(&CopyRegister::default(), CopyState::Absent),
             false,
         ),
+        (
+            "this copy was made anew, so a newer register than that of b may be forgotten",
+            "",
+            &CopyRegister::default(),
+            disk(&both, CopyState::Usable),
+            false,
+        ),
         ("b has gone on", "", &own, disk(&newer, CopyState::Usable), false),
         ("b may have taken over with a loss", "max_loss = \"1min\"\n", &own, None, false),
         ("the same, and `max_loss` was removed since", "", &with_successor, None, false),
@@ -242,7 +249,7 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
             bench.confirm(1).unwrap();
         }
         live_with(&mut bench, 3000, &members, other.as_ref());
-        assert_eq!(told(&bench).term > stored.term, may_start, "{why}");
+        assert_eq!(told(&bench).by == Some(bench.me()), may_start, "{why}");
     }
 }
 

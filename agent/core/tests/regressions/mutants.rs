@@ -22,7 +22,7 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyCountsUnwaited | Mutant::CopyRemovalStoredFirst | Mutant::CopyToldFirst => {
                 copies::safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_by_step
             }
-            Mutant::CopyEmptyCounts | Mutant::CopySuccessorForgotten => {
+            Mutant::CopyEmptyCounts | Mutant::CopyOwnEmptyCounts | Mutant::CopySuccessorForgotten => {
                 copies::safe_13_after_a_power_failure_only_the_newest_register_counts
             }
             Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {

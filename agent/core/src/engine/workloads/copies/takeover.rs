@@ -102,7 +102,7 @@ impl Engine {
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
         // SAFE-13, PROTOCOL, "A copy without a register beside it counts as absent": this host may itself have written a newer register,
         // before its copy was made anew.
-        let has_register = copy.told_state() != CopyState::Absent;
+        let has_register = copy.told_state() != CopyState::Absent || mutant::on(Mutant::CopyOwnEmptyCounts);
         let all_are_here = has_register && newest.names(self.me.host) && missing.is_empty();
         if !is_named && !all_are_here && !mutant::on(Mutant::CopyAnyStarts) {
             let other_is_complete =
