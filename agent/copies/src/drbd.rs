@@ -4,13 +4,13 @@
 //! A disk has no place for the file that says what the copy is worth. It lies in the agent's folder, under the names of the disks.
 
 mod peer;
+mod promotion;
 mod resource;
 mod settings;
 mod state;
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyDetails, CopySettings};
@@ -23,6 +23,7 @@ use crate::keeper::Store;
 use crate::link::Agent;
 use crate::pause;
 use peer::{Answer, Peer};
+use promotion::Promotion;
 use resource::Resource;
 use state::{Connection, Disk, State};
 
@@ -58,7 +59,7 @@ pub(crate) struct Drbd {
     /// An order that is carried out when the copy is complete.
     asked_to_wait: Option<u64>,
     catching_up: Option<(HostId, u64)>,
-    promotion: Option<Receiver<Result<(), String>>>,
+    promotion: Option<Promotion>,
     /// The last register accepts a loss of writes that the one before it did not accept.
     accepts_loss: bool,
     following: Option<HostId>,
@@ -463,13 +464,7 @@ impl Store for Drbd {
             ));
         }
         // An operator has accepted the loss of the writes that this disk lacks.
-        let words: &[&str] =
-            if state.disk == Disk::Outdated { &["primary", "--force"] } else { &["primary"] };
-        let (sender, done) = channel();
-        let (resource, words) = (self.resource.clone(), words.to_vec());
-        // Without a connection, DRBD asks the handler first, which waits for the next orders.
-        std::thread::spawn(move || drop(sender.send(resource.adm(&words).map(drop))));
-        self.promotion = Some(done);
+        self.promotion = Some(Promotion::begin(&self.resource, state.disk == Disk::Outdated));
         self.following = None;
         self.other.reported = None;
         self.instruct_handlers(true);
@@ -477,19 +472,19 @@ impl Store for Drbd {
     }
 
     fn promoted(&mut self) -> Option<Result<(), String>> {
-        let result = match self.promotion.as_ref()?.try_recv() {
-            Err(TryRecvError::Empty) => return None,
-            Err(TryRecvError::Disconnected) => Err("the promotion has crashed".to_owned()),
-            Ok(result) => result,
-        };
+        let result = self.promotion.as_mut()?.result()?;
         self.promotion = None;
         Some(result)
     }
 
     fn demote(&mut self) -> Result<(), String> {
         self.waits_for = None;
-        self.promotion = None;
         self.instruct_handlers(false);
+        // SAFE-1: otherwise the resource could become primary after its stop.
+        if self.promotion.as_mut().is_some_and(|promotion| !promotion.ends_within(CLOSING)) {
+            return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
+        }
+        self.promotion = None;
         let end = Instant::now() + CLOSING;
         while self.is_primary() {
             if self.resource.state()?.is_some_and(|state| state.is_frozen) {
