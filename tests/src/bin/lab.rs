@@ -76,6 +76,9 @@ enum Command {
         /// Repeats the faults of a run.
         #[arg(long, default_value_t = 1)]
         seed: u64,
+        /// The fence budget in the rounds. With the default of two hosts, most hosts that hang or part are not switched off.
+        #[arg(long, conflicts_with_all = ["throughput", "deaths", "hangs"])]
+        budget: Option<u8>,
         /// Compares the throughput of `pgbench` with replication by hand instead, in so many turns.
         #[arg(long, conflicts_with_all = ["deaths", "hangs"])]
         throughput: Option<usize>,
@@ -197,7 +200,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,
-        Command::Databases { rounds, seed, .. } => databases::rounds(rounds, seed)?,
+        Command::Databases { rounds, seed, budget, .. } => databases::rounds(rounds, seed, budget)?,
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
         Command::Bench { agent: true, .. } => return Ok(code(bench::eight()? & bench::parts()?)),

@@ -11,11 +11,21 @@ use super::trouble::{Context, Result};
 
 /// Between two looks at something that announces nothing (a cgroup's state, another process's socket).
 const QUICK_TICK_MS: u16 = 2;
+const SLOW_TICK_MS: u16 = 200;
 /// Between two looks when no file changed: what is asked over the API changes without a file.
 const TICK_MS: u16 = 25;
 
 /// Looks every 2 ms until `there` or the deadline; says whether it came.
-pub fn until_quick(deadline: Instant, mut there: impl FnMut() -> bool) -> bool {
+pub fn until_quick(deadline: Instant, there: impl FnMut() -> bool) -> bool {
+    until(deadline, QUICK_TICK_MS.into(), there)
+}
+
+/// The same for a question that is costly, or would disturb what it asks about.
+pub fn until_slow(deadline: Instant, there: impl FnMut() -> bool) -> bool {
+    until(deadline, SLOW_TICK_MS.into(), there)
+}
+
+fn until(deadline: Instant, tick: PollTimeout, mut there: impl FnMut() -> bool) -> bool {
     loop {
         if there() {
             return true;
@@ -23,7 +33,7 @@ pub fn until_quick(deadline: Instant, mut there: impl FnMut() -> bool) -> bool {
         if Instant::now() >= deadline {
             return false;
         }
-        let _ = poll(&mut [], QUICK_TICK_MS);
+        let _ = poll(&mut [], tick);
     }
 }
 

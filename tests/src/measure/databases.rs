@@ -16,6 +16,8 @@ const ADDRESS: &str = "10.77.1.50";
 /// For everything to be well again. Replacing a whole copy on a busy machine takes the longest.
 pub(super) const WELL: Duration = Duration::from_secs(90);
 
+const LARGEST_BUDGET: u8 = 31;
+
 /// A hanging database is noticed in this time.
 const NOTICED: Duration = Duration::from_secs(15);
 
@@ -93,8 +95,8 @@ impl Random {
 ///
 /// # Errors
 /// An acknowledged row is missing, the database ran twice, or it did not come back.
-pub fn rounds(count: usize, seed: u64) -> Result<()> {
-    let (mut lab, writers) = begin()?;
+pub fn rounds(count: usize, seed: u64, budget: Option<u8>) -> Result<()> {
+    let (mut lab, writers) = begin(budget)?;
     let mut random = Random::new(seed);
     for round in 1..=count {
         let begun = clock_ms();
@@ -120,7 +122,7 @@ pub fn rounds(count: usize, seed: u64) -> Result<()> {
 /// # Errors
 /// The database did not come back.
 pub fn deaths(times: usize) -> Result<()> {
-    let (mut lab, writers) = begin()?;
+    let (mut lab, writers) = begin(Some(LARGEST_BUDGET))?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
     for (name, fault) in [
         ("the primary's host dies", Fault::PrimaryDies),
@@ -163,7 +165,7 @@ fn story(lab: &Lab) -> String {
 /// # Errors
 /// Clients could not write any more, or an acknowledged row is missing.
 pub fn hangs() -> Result<()> {
-    let (mut lab, writers) = begin()?;
+    let (mut lab, writers) = begin(None)?;
     for fault in [
         Fault::StandbyDies,
         Fault::PostmasterIsKilled,
@@ -197,8 +199,14 @@ pub(super) fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("databases")
 }
 
-pub(super) fn begin() -> Result<(Lab, Writers)> {
-    let mut lab = Lab::build(&Hardware::read(&folder().join("hardware.toml"))?)?;
+/// With a `budget` for fences, no host is quarantined either.
+pub(super) fn begin(budget: Option<u8>) -> Result<(Lab, Writers)> {
+    let mut hardware = Hardware::read(&folder().join("hardware.toml"))?;
+    if let Some(budget) = budget {
+        hardware.fencing.insert("budget".to_owned(), budget.into());
+        hardware.fencing.insert("quarantine_after".to_owned(), 0.into());
+    }
+    let mut lab = Lab::build(&hardware)?;
     let begun = set_up(&mut lab);
     let writers = begun.map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
     Ok((lab, writers))
@@ -236,10 +244,19 @@ fn play(lab: &mut Lab, writers: &Writers, random: &mut Random) -> Result<Vec<Fau
         let (primary, other) = roles(lab).unwrap_or_else(|_| ("a".to_owned(), "b".to_owned()));
         // A fault of a host that is off already is none.
         drop(inject(lab, fault, &primary, &other));
+        if let [Fault::BothDie] = faults.as_slice() {
+            says_whom_it_waits_for(lab, &other, &primary)?;
+        }
         wait::pause(Duration::from_millis(random.below(6000)));
     }
     return_all(lab, writers)?;
     Ok(faults)
+}
+
+/// Both copies were complete, so the host that is back alone cannot know whether the other one has gone on.
+fn says_whom_it_waits_for(lab: &Lab, host: &str, other: &str) -> Result<()> {
+    let says = format!("palisade status | grep -q '{WORKLOAD} waits for {other},'");
+    lab.wait_until(WELL, "the reason why nobody starts", |lab| lab.shell(host, &says))
 }
 
 fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()> {

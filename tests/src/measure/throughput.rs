@@ -25,7 +25,7 @@ pub fn run(turns: usize) -> Result<()> {
     println!("{:>12} {:>12} {:>8}", "Palisade", "by hand", "ratio");
     for turn in 0..turns {
         // Without the lab's own clients, which the other side does not have.
-        let (kept, by_hand) = in_turn(turn, || fill(begin()?.0), || fill(by_hand()?))?;
+        let (kept, by_hand) = in_turn(turn, || fill(begin(None)?.0), || fill(by_hand()?))?;
         let pair = |run| in_turn(run, || transactions_a_second(&kept), || transactions_a_second(&by_hand));
         let pairs = (0..RUNS).map(pair).collect::<Result<Vec<_>>>()?;
         [kept, by_hand].iter().try_for_each(|lab| lab.shell("a", IS_SYNCHRONOUS))?;

@@ -106,7 +106,7 @@ const CHECKS: &[Check] = &[
 const LONG: &[Check] = &[
     (
         "drbd-rounds",
-        "the hosts of a DRBD resource die in turn and come back, 20 times, and no acknowledged write is lost",
+        "the hosts of a DRBD resource die, hang, part and return, 20 times, and no acknowledged write is lost",
         drbd::often,
     ),
     (
