@@ -25,7 +25,7 @@ const SCHEDULER: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
 pub fn broken(count: usize, seed: u64) -> Result<()> {
     let lab = begin("8 1")?;
     let mut lengths = Vec::new();
-    for run in RUNS {
+    for run in RUNS.into_iter().take(count) {
         does(&lab, "note")?;
         lengths.push(timed(&lab, run)?);
     }
