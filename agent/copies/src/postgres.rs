@@ -20,7 +20,7 @@ use crate::keeper::Store;
 use crate::link::Agent;
 use crate::pause;
 use primary::Primary;
-use remake::Old;
+use remake::{Old, Source};
 use server::{Server, WaitsFor};
 use session::{Session, is_primary_there};
 
@@ -53,7 +53,9 @@ pub(crate) struct Postgres {
     catch_order: Option<(HostId, u64)>,
     following: Option<HostId>,
     /// The copy is being made anew.
-    remaking: Option<Receiver<Result<remake::Done, String>>>,
+    remaking: Option<Receiver<Result<(remake::Done, Source), String>>>,
+    /// The source of a new copy that has not answered yet, and when to ask next whether that primary is still there.
+    source: Option<(Source, Instant)>,
     /// An operator wants the old copy removed before a new one is made. The server stays stopped until then.
     removes_old: bool,
     /// The agent was told that the copy has to be made anew.
@@ -80,6 +82,7 @@ impl Postgres {
             catch_order: None,
             following: None,
             remaking: None,
+            source: None,
             removes_old: false,
             cannot_follow: false,
             silent_since: None,
@@ -129,7 +132,7 @@ impl Postgres {
         let (server, settings) = (self.server.clone(), self.settings()?.clone());
         // A copy of all data takes hours.
         std::thread::spawn(move || drop(sender.send(remake::remake(&server, &settings, host, old))));
-        self.remaking = Some(done);
+        (self.remaking, self.source) = (Some(done), None);
         self.details.does = format!("is made anew from {}", self.name(host));
         Ok(())
     }
@@ -145,8 +148,9 @@ impl Postgres {
         self.remaking = None;
         self.silent_since = None;
         match done {
-            Ok(done) => {
+            Ok((done, source)) => {
                 eprintln!("{}", done.what);
+                self.source = Some((source, Instant::now() + UNABLE));
                 // It is there only after a scrub has found the old copy corrupt.
                 drop(std::fs::remove_file(self.server.config.join(CORRUPT_FILE)));
                 self.details.kept_aside.extend(done.kept_aside);
@@ -169,6 +173,10 @@ impl Postgres {
         let (now, session) = (Instant::now(), self.session.take());
         if self.server.is_primary() {
             return self.find_primary(settings);
+        }
+        if self.has_lost_source(&settings, now) {
+            self.cannot_follow(agent);
+            return Ok(());
         }
         if self.server.pid().is_none() {
             if self.removes_old || now < self.next_start {
@@ -195,6 +203,17 @@ impl Postgres {
         Ok(())
     }
 
+    /// Whether a new copy may never answer, because its primary has ended before the copy had read enough of its log.
+    fn has_lost_source(&mut self, settings: &CopySettings, now: Instant) -> bool {
+        let (Some((source, next)), Some(primary)) = (&mut self.source, self.following) else { return false };
+        if now < *next {
+            return false;
+        }
+        *next = now + UNABLE;
+        source.is_replaced(&self.server, settings, primary)
+            && Session::open(&self.server, "palisade").is_err()
+    }
+
     /// Whether the running standby follows the primary.
     fn ask_standby(
         &mut self,
@@ -204,6 +223,7 @@ impl Postgres {
         agent: &Agent,
     ) -> Result<(), String> {
         let now = Instant::now();
+        self.source = None;
         self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
         self.details.problem = self.check_collations(session).err();
         let Some(primary) = self.following else {

@@ -11,6 +11,7 @@ use super::trouble::{Context, Result};
 
 /// Between two looks at something that announces nothing (a cgroup's state, another process's socket).
 const QUICK_TICK_MS: u16 = 2;
+/// Between two looks at an emulated machine.
 const SLOW_TICK_MS: u16 = 200;
 /// Between two looks when no file changed: what is asked over the API changes without a file.
 const TICK_MS: u16 = 25;

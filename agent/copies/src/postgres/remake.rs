@@ -11,7 +11,7 @@ use palisade_proto::copies::{CopyRegister, CopyState};
 
 use super::probe::ROOM;
 use super::server::{Server, standby_name};
-use super::session::size_there;
+use super::session::{size_there, start_there};
 use crate::copy_file::CopyFile;
 use crate::files::{at, free_bytes, output, sync_folder};
 
@@ -35,27 +35,46 @@ pub(super) struct Done {
     pub(super) kept_aside: Option<String>,
 }
 
+/// The primary from which a copy was made. The copy is whole only when it has read this primary's log.
+pub(super) struct Source {
+    start: String,
+}
+
+impl Source {
+    /// Whether this host runs another primary, whose log may not lead on from the copy, such as after a restore.
+    pub(super) fn is_replaced(&self, server: &Server, settings: &CopySettings, primary: HostId) -> bool {
+        let Some(host) = settings.hosts.get(&primary) else { return false };
+        start_there(server, settings, &host.address.to_string()).is_ok_and(|start| start != self.start)
+    }
+}
+
 /// Makes the copy anew. The server is stopped at the end.
 pub(super) fn remake(
     server: &Server,
     settings: &CopySettings,
     primary: HostId,
     old: Old,
-) -> Result<Done, String> {
+) -> Result<(Done, Source), String> {
     let file = CopyFile::new(settings.me, CopyState::Partial, CopyRegister::default());
-    let has_data = server.data.join("global/pg_control").exists();
-    if has_data {
+    let control = server.data.join("global/pg_control");
+    let before = CopyFile::read(&server.data, settings.me, control.exists());
+    if control.exists() {
         // A power failure from now on leaves a copy that nobody starts.
         // On a full disk, only the other way is possible: data without the file is partial, too.
         file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
     }
     server.stop()?;
+    if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
+        // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
+        fs::remove_file(&control).map_err(at(&control))?;
+    }
     let host = settings.hosts.get(&primary).ok_or("the configuration no longer has the primary")?;
     server.write_password(settings)?;
     let address = host.address.to_string();
     let login = server.login(&address, &standby_name(settings.me));
+    let source = Source { start: start_there(server, settings, &address)? };
     let rewound = match old {
-        Old::Rewind if has_data => rewind(server, &login),
+        Old::Rewind if control.exists() => rewind(server, &login),
         Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
     };
     let done = match rewound {
@@ -68,7 +87,7 @@ pub(super) fn remake(
         }
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;
-    Ok(done)
+    Ok((done, source))
 }
 
 /// Takes back the writes that the primary lacks, which is quick.

@@ -207,6 +207,11 @@ pub(crate) fn is_primary_there(server: &Server, settings: &CopySettings, address
         .is_ok_and(|is_standby| is_standby == "false")
 }
 
+/// When the server on another host has started. Each start of a primary begins a timeline.
+pub(crate) fn start_there(server: &Server, settings: &CopySettings, address: &str) -> Result<String, String> {
+    ask_there(server, settings, address, "select extract(epoch from pg_postmaster_start_time())::text")
+}
+
 /// The bytes of all databases of the server on another host.
 pub(crate) fn size_there(server: &Server, settings: &CopySettings, address: &str) -> Result<u64, String> {
     let size =

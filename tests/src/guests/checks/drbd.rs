@@ -46,7 +46,7 @@ pub(super) fn once(rack: &Rack) -> Result<()> {
     round(&mut Pair::start(rack)?, Fault::PrimaryDies).map(drop)
 }
 
-/// Each fault twice, the second time after another one.
+/// Each fault twice, in two orders.
 pub(super) fn often(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack)?;
     for (number, fault) in (1..).zip(FAULTS.iter().rev().chain(&FAULTS)) {
