@@ -58,6 +58,8 @@ fn seeds_with_copies_lose_nothing() {
         175_892,
         // A copy is made anew, and its host loses its power before the register is beside it. An old register of another host names it.
         807_090, 815_636, 867_618, 970_049,
+        // A successor is cut off and taken out of the configuration, and the primary's agent restarts.
+        1_277_047,
     ];
     passes(sim::Plot::Copies, (0..40).chain(rare));
 }

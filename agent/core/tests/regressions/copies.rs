@@ -275,6 +275,25 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
     }
 }
 
+/// Host c is taken out of `hosts`, and the primary's agent restarts. If c is cut off, it can still take over by the register that it knows.
+#[test]
+pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
+    let before = bench("max_loss = \"1min\"\n", true);
+    let (me, b) = (before.me(), life(1, 1));
+    let saved = SavedState::Found(Box::new(before.saved.clone()));
+    let mut bench = Bench::start_unseen(Arc::clone(&before.cluster), saved, before.now);
+    let with_c = CopyRegister { successors: Successors(0b111), ..register(3, 1, me, &[me]) };
+    found(&mut bench, &with_c);
+    bench.report(WorkloadReport::Seen(RunState::Running));
+    live_with(&mut bench, 1500, &[b], Some(&notice(&with_c, false)));
+    let without_c = told(&bench);
+    assert_eq!(without_c.successors, Successors(0b11));
+    live_with(&mut bench, 200, &[b], Some(&notice(&without_c, false)));
+    assert_eq!(stores(&bench), 0, "c may still have its copy");
+    live(&mut bench, 200, &without_c, false);
+    assert_eq!(stores(&bench), 1, "c has no copy");
+}
+
 /// A register that b wrote before its death, and that no other host has confirmed, is not in force.
 #[test]
 pub(crate) fn safe_13_a_delayed_word_of_a_dead_host_changes_no_register() {

@@ -28,6 +28,7 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {
                 copies::safe_13_a_restarted_agent_knows_that_its_copy_was_left_out
             }
+            Mutant::CopySuccessorUnheard => copies::safe_13_a_successor_is_removed_only_when_it_is_heard,
             Mutant::CopyDeadSpeak => copies::safe_13_a_delayed_word_of_a_dead_host_changes_no_register,
             Mutant::CopyNewcomerTakes => copies::safe_13_a_host_that_joins_takes_no_register,
             Mutant::CopyRemadeWhileNamed => copies::safe_13_a_copy_that_counts_is_not_made_anew,

@@ -218,17 +218,26 @@ impl Engine {
     }
 
     /// The other living members that have a copy or should have one, each with its last notice about it. A host that a register names counts
-    /// too, even if the configuration no longer has it.
+    /// too, even if the configuration no longer has it. A successor counts until its heartbeat shows that it has no copy.
     fn other_copies(&self, id: WorkloadId) -> impl Iterator<Item = (Incarnation, Option<&CopyNotice>)> {
         let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
         let copy = self.workloads.copies.get(&id);
         let is_named = move |who: &Incarnation| {
             copy.is_some_and(|copy| copy.stored.complete.contains(who) || copy.known.complete.contains(who))
         };
+        // An agent that has restarted has no heartbeat of a host that is cut off, and no host tells its copies while it hears an older agent.
+        let may_succeed = move |who: &Incarnation| {
+            let names = |register: &CopyRegister| register.successors.contains(who.host);
+            copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
+                && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(HEARTBEAT_VERSION))
+                && !mutant::on(Mutant::CopySuccessorUnheard)
+        };
         let others = self.electorate.living().filter(|who| *who != self.me);
-        others
-            .map(move |who| (who, self.heartbeat_of(who).and_then(|said| said.copy_of(id))))
-            .filter(move |(who, notice)| notice.is_some() || hosts.contains(&who.host) || is_named(who))
+        others.map(move |who| (who, self.heartbeat_of(who).and_then(|said| said.copy_of(id)))).filter(
+            move |(who, notice)| {
+                notice.is_some() || hosts.contains(&who.host) || is_named(who) || may_succeed(who)
+            },
+        )
     }
 
     /// Whether every other living member with a copy knows exactly this register. Then none of them can go on from an older one.
