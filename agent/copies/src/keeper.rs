@@ -98,7 +98,8 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
     loop {
         let wait = if promotion.is_some() { LOOK_SOON } else { LOOK };
         let done = match events.recv_timeout(wait) {
-            Ok(Event::Connected) => {
+            Ok(Event::Connected(stream)) => {
+                agent.connect(stream);
                 store.forget_numbers();
                 failed.clear();
                 Ok(())

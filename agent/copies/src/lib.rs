@@ -68,11 +68,11 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         Verb::Supervise => supervise(&mut again("keep")?, socket),
         Verb::Keep => {
             let (events, received) = channel();
-            let agent = link::listen(socket, events)?;
+            link::listen(socket, events)?;
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
-            keeper::keep(store, &agent, &received);
+            keeper::keep(store, &link::Agent::default(), &received);
             Ok(ExitCode::SUCCESS)
         }
         Verb::Stop => store.demote().map(|()| ExitCode::SUCCESS),

@@ -17,8 +17,8 @@ const WRITE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Something that the agent has done.
 pub(crate) enum Event {
-    /// It may be another process than before.
-    Connected,
+    /// It may be another process than before. Reports go to it only after [`Agent::connect`], so it gets none about an order of the last one.
+    Connected(UnixStream),
     Command(CopyCommand),
 }
 
@@ -27,6 +27,10 @@ pub(crate) enum Event {
 pub(crate) struct Agent(Arc<Mutex<Option<UnixStream>>>);
 
 impl Agent {
+    pub(crate) fn connect(&self, stream: UnixStream) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
+    }
+
     /// What a lost agent misses, the next one learns from [`crate::keeper::Store::configure`].
     pub(crate) fn tell(&self, message: &CopyMessage) {
         let Ok(mut line) = serde_json::to_vec(message) else { return };
@@ -41,7 +45,7 @@ impl Agent {
 }
 
 /// Accepts agents at this socket, which only root can open.
-pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<Agent, String> {
+pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<(), String> {
     if UnixStream::connect(path).is_ok() {
         return Err(format!("{}: another program already keeps this copy", path.display()));
     }
@@ -52,21 +56,18 @@ pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<Agent, String
         Ok(listener)
     };
     let listener = bind().map_err(|error| format!("{}: {error}", path.display()))?;
-    let agent = Agent::default();
-    let last = agent.0.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Ok(reader) = stream.try_clone() else { continue };
             drop(stream.set_write_timeout(Some(WRITE_LIMIT)));
-            *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
-            if events.send(Event::Connected).is_err() {
+            if events.send(Event::Connected(stream)).is_err() {
                 return;
             }
             // One agent at a time: the next connection is accepted when this one has ended.
             read(reader, &events);
         }
     });
-    Ok(agent)
+    Ok(())
 }
 
 fn read(stream: UnixStream, events: &Sender<Event>) {
