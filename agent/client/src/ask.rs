@@ -39,6 +39,14 @@ pub enum ClientError {
     },
 }
 
+impl ClientError {
+    /// Whether it is certain that no agent has received the request.
+    #[must_use]
+    pub fn is_unsent(&self) -> bool {
+        matches!(self, Self::Socket { source, .. } if is_nobody(source) || source.kind() == io::ErrorKind::PermissionDenied)
+    }
+}
+
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -95,17 +103,23 @@ pub fn ask(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<Response, C
     parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
 }
 
-fn exchange(socket: &Path, path: &str, body: Option<&[u8]>) -> io::Result<Vec<u8>> {
-    let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
+/// The bytes of a GET, or with a body of a POST.
+#[must_use]
+pub fn request(path: &str, body: Option<&[u8]>) -> Vec<u8> {
     let method = if body.is_some() { "POST" } else { "GET" };
     let body = body.unwrap_or_default();
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: agent\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n"
     );
-    let sent = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(body));
+    [head.as_bytes(), body].concat()
+}
+
+fn exchange(socket: &Path, path: &str, body: Option<&[u8]>) -> io::Result<Vec<u8>> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let sent = stream.write_all(&request(path, body));
     let mut whole = Vec::new();
     let read = stream.take(ANSWER_MAX).read_to_end(&mut whole);
     // An agent without a place for one more answers and hangs up before it has read anything.

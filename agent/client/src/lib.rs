@@ -11,14 +11,16 @@ mod words;
 use serde::{Deserialize, Serialize};
 
 pub use absent::{CONFIG, NO_CLUSTER, NO_UNIT, has_unit, is_example};
-pub use ask::{ClientError, Response, ask, is_absent, parse};
+pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
-pub use words::span;
+pub use words::{all_of, span};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
 pub const LOSSES: &str = "/losses";
+/// The HTTP status of an order whose token is valid, but which needs the token of a second operator.
+pub const NEEDS_OPERATOR: u16 = 428;
 
 /// The body of every order.
 #[derive(Default, Serialize, Deserialize)]
@@ -41,6 +43,9 @@ pub struct OrderBody {
     /// And the signature under it, as `ssh-keygen -Y sign` writes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<String>,
+    /// The tokens of the operators who give the order. With them, the caller need not be root.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tokens: Vec<String>,
 }
 
 impl OrderBody {

@@ -13,7 +13,8 @@ pub fn span(ms: u64) -> String {
 }
 
 /// Names in a sentence: `a`, `a and b`, `a, b and c`.
-pub(crate) fn all_of<T: AsRef<str>>(names: &[T]) -> String {
+#[must_use]
+pub fn all_of<T: AsRef<str>>(names: &[T]) -> String {
     joined(names, "and")
 }
 

@@ -1,6 +1,6 @@
 //! The agent of a host. It decides nothing; see `palisade-core` for what does.
 //!
-//! The modules are public for the command line: some commands work without a running agent, and do with a host what the agent does.
+//! The modules are public for the command line and the page: some commands work without a running agent, and do with a host what the agent does.
 
 mod api;
 mod bus;
@@ -19,7 +19,7 @@ mod link;
 mod log;
 pub mod mqtt;
 pub mod order;
-mod readiness;
+pub mod readiness;
 mod realtime;
 pub mod recording;
 pub mod remote_orders;
@@ -41,6 +41,7 @@ mod telemetry;
 )]
 pub mod testing;
 pub mod text;
+pub mod tokens;
 pub mod watchdog;
 mod witness;
 pub mod workload;

@@ -69,12 +69,12 @@ impl Settings {
         )
     }
 
-    fn connection(&self) -> (AsyncClient, Connection) {
+    fn connection(&self, heard_max: usize) -> (AsyncClient, Connection) {
         let mut options = MqttOptions::new(self.client_id.as_str(), &self.broker.host, self.broker.port);
         options
             .set_keep_alive(self.keep_alive)
             .set_clean_session(true)
-            .set_max_packet_size(HEARD_MAX, HEARD_MAX);
+            .set_max_packet_size(heard_max, heard_max);
         if let Some((user, password)) = &self.access.login {
             options.set_credentials(user.as_str(), password.as_str());
         }
@@ -91,7 +91,7 @@ impl Settings {
     /// Logs in once, for a command that has to know why this fails.
     pub async fn log_in(&self) -> Result<(), ConnectionError> {
         // The first event is the broker's answer to the login.
-        self.connection().1.poll().await.map(drop)
+        self.connection(HEARD_MAX).1.poll().await.map(drop)
     }
 }
 
@@ -165,6 +165,9 @@ pub trait Talk {
     /// The type of the messages that the rest of the process hands over.
     type Out;
 
+    /// The largest message that is heard.
+    const HEARD_MAX: usize = HEARD_MAX;
+
     /// The topic to listen on.
     fn topic(&self) -> Option<&str>;
 
@@ -220,7 +223,7 @@ pub async fn keep<T: Talk>(
     session.set(Some("not connected yet".to_owned()));
     loop {
         // A new client each time: requests queued for the old connection must not come out of the new one.
-        let (client, mut events) = settings.connection();
+        let (client, mut events) = settings.connection(T::HEARD_MAX);
         let rival = (thrown_out >= THROWN_OUT).then(|| settings.rival());
         let began = Instant::now();
         let trouble = tokio::select! {

@@ -9,7 +9,7 @@ use palisade_proto::{Duration, Time};
 use crate::api::Outcome;
 
 /// The longest reason, in characters: it is kept in the journal for good.
-const REASON_MAX: usize = 500;
+pub const REASON_MAX: usize = 500;
 /// The longest name that is passed on.
 const NAME_MAX: usize = 64;
 

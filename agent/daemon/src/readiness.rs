@@ -9,31 +9,32 @@ use serde::Serialize;
 
 /// The score and what it is made of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Readiness {
+pub struct Readiness {
     /// 0 to 100.
-    pub(crate) score: u8,
+    pub score: u8,
     /// In a fixed order.
-    pub(crate) parts: Vec<Part>,
+    pub parts: Vec<Part>,
 }
 
 /// One part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Part {
+pub struct Part {
     /// Its name.
-    pub(crate) part: &'static str,
+    pub part: &'static str,
     /// Its share of the score, against the others' weights.
-    pub(crate) weight: u32,
+    pub weight: u32,
     /// How much of it is there, in thousandths.
     #[serde(rename = "permille")]
-    pub(crate) there_permille: u32,
+    pub there_permille: u32,
     /// The missing condition.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) why: Option<String>,
+    pub why: Option<String>,
 }
 
 impl Readiness {
     /// As `status` has it.
-    pub(crate) fn of(status: &Status) -> Self {
+    #[must_use]
+    pub fn of(status: &Status) -> Self {
         let parts: Vec<Part> = [
             quorum(status),
             margin(status),

@@ -60,7 +60,7 @@ pub fn local_api(bytes: &[u8]) {
         assert!(answer.body.len() + 12 <= bytes.rest().len());
     }
     drop(serde_json::from_slice::<Status>(bytes.rest()));
-    let caller = Caller { uid: if mode & 1 == 0 { 0 } else { 1000 }, pid: Some(7), from: None };
+    let caller = Caller::local(if mode & 1 == 0 { 0 } else { 1000 }, Some(7));
     let request = if mode & 2 == 0 { bytes.rest().to_vec() } else { order(&mut bytes) };
     let (answer, orders) = runtime().block_on(converse(&request, mode & 4 == 0, caller));
     assert!(answer.len() <= ANSWER_MAX, "the API's answer is too long: {} bytes", answer.len());

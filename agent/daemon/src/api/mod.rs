@@ -1,12 +1,13 @@
 //! The local API: HTTP/1.1 over `/run/palisade/agent.sock`.
 //!
 //! It decides nothing: who may ask is checked here, and what is asked goes to the run loop over a bounded channel with a
-//! place for the answer. Anyone who can open the socket may read; only root may order.
+//! place for the answer. Anyone who can open the socket may read; only root may order, or operators by their tokens.
 
 mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod metrics;
+mod operators;
 pub(crate) mod peers;
 mod routes;
 mod server;
@@ -128,6 +129,15 @@ pub(crate) struct Caller {
     pub(crate) pid: Option<i32>,
     /// The host that passes the request on, if it is another one. That host's kernel then says the rest.
     pub(crate) from: Option<Remote>,
+    /// The operators whose tokens the process has shown. It then counts as root.
+    pub(crate) operators: Option<Arc<str>>,
+}
+
+impl Caller {
+    /// A process of this host.
+    pub(crate) const fn local(uid: u32, pid: Option<i32>) -> Self {
+        Self { uid, pid, from: None, operators: None }
+    }
 }
 
 /// Another host that passes a request on.
@@ -141,7 +151,9 @@ pub(crate) struct Remote {
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.uid == 0 {
+        if let Some(operators) = &self.operators {
+            write!(f, "{operators} (web)")?
+        } else if self.uid == 0 {
             f.write_str("root")?
         } else {
             write!(f, "uid {}", self.uid)?

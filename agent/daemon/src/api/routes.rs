@@ -18,10 +18,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, metrics, why};
+use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, metrics, operators, why};
 use crate::counters::Counters;
 use crate::health::Health;
 use crate::identity::boottime_ms;
+use crate::incident::story::Story;
 use crate::order::{ANSWER_TIMEOUT, Wanted, is_name, one_line};
 use crate::run::RUN_DIR;
 use crate::workload::address;
@@ -31,13 +32,19 @@ const BODY_MAX: usize = 4096;
 
 /// For reading the configuration with all that it names; shorter than the command line waits.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// For a short read. A request that waits for longer holds a connection that others need.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stories read from the disk at once: one that hangs must not take the threads that reloads and the look-up of a broker need.
 const STORIES: usize = 1;
+/// The same for short reads: the end of the journal for the pages of all hosts, and the tokens.
+const SHORT_READS: usize = 1;
 
 /// The routes that monitoring may read over TCP.
 const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capacity", "/metrics/global"];
+/// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
+const WORKLOAD: &str = "/workload/";
 /// The routes that another host may read. Beside these, it may pass on orders.
-const BETWEEN_HOSTS: [&str; 2] = ["/v1/status", "/v1/why"];
+const BETWEEN_HOSTS: [&str; 3] = ["/v1/status", "/v1/why", "/v1/records"];
 /// No user's number.
 const NOBODY: u32 = u32::MAX;
 
@@ -52,6 +59,7 @@ pub(crate) struct Shared {
     /// The other hosts, which answer what this host cannot.
     pub(super) peers: Peers,
     stories: Arc<Semaphore>,
+    short_reads: Arc<Semaphore>,
 }
 
 impl Shared {
@@ -61,8 +69,22 @@ impl Shared {
         requests: mpsc::Sender<ApiRequest>,
         journal: PathBuf,
     ) -> Self {
-        let stories = Arc::new(Semaphore::new(STORIES));
-        Self { counters, health, requests, journal, peers: Peers::default(), stories }
+        let [stories, short_reads] = [STORIES, SHORT_READS].map(|places| Arc::new(Semaphore::new(places)));
+        Self { counters, health, requests, journal, peers: Peers::default(), stories, short_reads }
+    }
+
+    /// A short read of a disk, in a thread that may hang.
+    pub(super) async fn read_disk<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let hangs =
+            || Refusal(StatusCode::SERVICE_UNAVAILABLE, "a disk of this host does not answer".to_owned());
+        let done = async {
+            let place = Arc::clone(&self.short_reads).acquire_owned().await.ok()?;
+            tokio::task::spawn_blocking(move || (read(), place).0).await.ok()
+        };
+        tokio::time::timeout(READ_TIMEOUT, done).await.ok().flatten().ok_or_else(hangs)
     }
 }
 
@@ -106,8 +128,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         path.strip_suffix(LOSSES).map_or((path.as_str(), false), |ordered| (ordered, true));
     let verb = Verb::ALL.iter().copied().find(|verb| verb.path == ordered);
     let allowed = match path.as_str() {
-        "/v1/status" | "/v1/why" | "/healthz" | "/ready" | "/metrics" | "/metrics/capacity"
-        | "/metrics/global" => Method::GET,
+        path if BETWEEN_HOSTS.contains(&path) || is_for_monitoring(path) => Method::GET,
         "/v1/reload" => Method::POST,
         _ if verb.is_some() => Method::POST,
         _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
@@ -131,8 +152,12 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     {
         return forward::read(host, request.uri().to_string(), caller, shared).await;
     }
+    if let Some(name) = path.strip_prefix(WORKLOAD) {
+        return runs_here(name, &status(shared).await?);
+    }
     match path.as_str() {
         "/v1/why" => read_why(query?, shared).await,
+        "/v1/records" => read_records(query?, shared).await,
         "/v1/reload" => reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
@@ -156,11 +181,30 @@ where
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
     // SAFE-7: whatever becomes of the other paths, no order comes this way.
-    if !MONITORING.contains(&request.uri().path()) {
+    if !is_for_monitoring(request.uri().path()) {
         let error = "this address serves only monitoring, and has no such path. Other paths are on the agent's local socket".to_owned();
         return json(StatusCode::NOT_FOUND, &ErrorBody { error });
     }
-    respond(request, Caller { uid: NOBODY, pid: None, from: None }, shared).await
+    respond(request, Caller::local(NOBODY, None), shared).await
+}
+
+fn is_for_monitoring(path: &str) -> bool {
+    MONITORING.contains(&path) || path.starts_with(WORKLOAD)
+}
+
+/// 200 if this host runs the workload and it has not stopped answering its check, else 503.
+fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
+    let workload = status.workloads.iter().find(|workload| workload.name == name);
+    let workload = workload
+        .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "there is no workload of this name".to_owned()))?;
+    let is_silent =
+        workload.check.as_ref().is_some_and(|check| ["waiting", "hangs"].contains(&check.state.as_str()));
+    let (code, state) = match workload.here.as_str() {
+        "running" if is_silent => (StatusCode::SERVICE_UNAVAILABLE, "does not answer"),
+        "running" => (StatusCode::OK, "running"),
+        other => (StatusCode::SERVICE_UNAVAILABLE, other),
+    };
+    Ok(reply(code, "text/plain", format!("{state}\n").into_bytes()))
 }
 
 async fn status(shared: &Shared) -> Result<Status, Refusal> {
@@ -197,6 +241,8 @@ struct Query {
     host: Option<String>,
     /// The number of the record before which the records end.
     before: Option<u64>,
+    /// The number of the record with which the records begin.
+    from: u64,
 }
 
 impl Query {
@@ -208,8 +254,10 @@ impl Query {
                 Some(("at", name)) if is_name(name) => parsed.at = Some(name.to_owned()),
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
+                Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what = "a query may have only the parts host=NAME, at=HOST and before=NUMBER";
+                    let what =
+                        "a query may have only the parts host=NAME, at=HOST, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }
@@ -244,12 +292,23 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     }
 }
 
+async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+    let journal = shared.journal.clone();
+    let entries = shared.read_disk(move || crate::journal::tail(&journal, query.from)).await?;
+    let unreadable =
+        |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the journal cannot be read: {error}"));
+    Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))
+}
+
 /// SAFE-7: the kernel says who asks; only root may order.
-async fn body_of_root(request: Request<AnyBody>, caller: &Caller) -> Result<Bytes, Refusal> {
-    if caller.uid != 0 {
-        let what = format!("only root may give orders, and you are {caller}");
-        return Err(Refusal(StatusCode::FORBIDDEN, what));
+fn is_root(caller: &Caller) -> Result<(), Refusal> {
+    if caller.uid == 0 {
+        return Ok(());
     }
+    Err(Refusal(StatusCode::FORBIDDEN, format!("only root may give orders, and you are {caller}")))
+}
+
+async fn body_of(request: Request<AnyBody>) -> Result<Bytes, Refusal> {
     let body = Limited::new(request.into_body(), BODY_MAX).collect().await.map_err(|error| {
         Refusal(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -275,12 +334,23 @@ async fn order(
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
     let path = request.uri().path().to_owned();
-    let bytes = body_of_root(request, &by).await?;
     let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
-    let body: OrderBody = serde_json::from_slice(&bytes).map_err(|error| {
-        bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
-    })?;
-    let OrderBody { host: name, reason, to, length_ms, statement, signature } = body;
+    let mut body = body_of(request).await.and_then(|bytes| {
+        serde_json::from_slice::<OrderBody>(&bytes).map_err(|error| {
+            bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
+        })
+    });
+    let tokens = body.as_mut().map(|body| std::mem::take(&mut body.tokens)).unwrap_or_default();
+    let by = if tokens.is_empty() {
+        by
+    } else {
+        operators::by_tokens(tokens, verb, !asks_losses, by, shared).await?
+    };
+    is_root(&by)?;
+    let body = body?;
+    // Without the tokens, which count only on this host.
+    let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
+    let OrderBody { host: name, reason, to, length_ms, statement, signature, tokens: _ } = body;
     if verb != Verb::Confirm && (statement.is_some() || signature.is_some()) {
         return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
     }
@@ -315,7 +385,8 @@ async fn reload(request: Request<AnyBody>, by: Caller, shared: &Shared) -> Resul
     struct ReloadBody {
         reason: Option<String>,
     }
-    let body = body_of_root(request, &by).await?;
+    is_root(&by)?;
+    let body = body_of(request).await?;
     let ReloadBody { reason } = serde_json::from_slice(&body).unwrap_or_default();
     let reason = reason.map(|reason| one_line(&reason)).transpose();
     let reason = reason.map_err(|what| Refusal(StatusCode::BAD_REQUEST, what))?;

@@ -174,7 +174,7 @@ impl Places {
 
 fn caller(stream: &UnixStream) -> Option<Caller> {
     match stream.peer_cred() {
-        Ok(credentials) => Some(Caller { uid: credentials.uid(), pid: credentials.pid(), from: None }),
+        Ok(credentials) => Some(Caller::local(credentials.uid(), credentials.pid())),
         Err(error) => {
             tracing::warn!("local API: cannot determine the user of a connection: {error}");
             None

@@ -21,7 +21,7 @@ use crate::testing::{TempDir, run};
 
 mod monitoring;
 
-const ROOT: Caller = Caller { uid: 0, pid: Some(7), from: None };
+const ROOT: Caller = Caller::local(0, Some(7));
 
 fn shared() -> (Shared, mpsc::Receiver<ApiRequest>) {
     let (requests, receiver) = mpsc::channel(REQUESTS);
@@ -47,8 +47,7 @@ fn an_operator_orders_and_a_reader_reads() {
     run(async {
         let (shared, receiver) = shared();
         let mut told = run_loop(receiver);
-        let (code, body) =
-            call(&shared, Caller { uid: 1000, pid: None, from: None }, Method::GET, "/v1/status", "").await;
+        let (code, body) = call(&shared, Caller::local(1000, None), Method::GET, "/v1/status", "").await;
         assert_eq!(code, StatusCode::OK);
         assert_eq!(serde_json::from_str::<Status>(&body).unwrap(), status());
         let order = r#"{"host":"b","reason":" disk on fire "}"#;
@@ -98,9 +97,7 @@ fn only_root_orders() {
             "/v1/workload/start",
             "/v1/reload",
         ] {
-            let (code, body) =
-                call(&shared, Caller { uid: 1000, pid: Some(9), from: None }, Method::POST, path, order)
-                    .await;
+            let (code, body) = call(&shared, Caller::local(1000, Some(9)), Method::POST, path, order).await;
             assert_eq!(code, StatusCode::FORBIDDEN);
             assert_eq!(body, "{\"error\":\"only root may give orders, and you are uid 1000 (process 9)\"}\n");
         }
@@ -153,6 +150,7 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
             (Method::POST, "/v1/reload", r#"{"reason":"a\nb"}"#, StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why?host=..%2f", "", StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why?host=b&x=y", "", StatusCode::BAD_REQUEST),
+            (Method::GET, "/v1/records?from=x", "", StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why", "", StatusCode::INTERNAL_SERVER_ERROR),
         ] {
             let (said, body) = call(&shared, ROOT, method.clone(), path, body).await;
@@ -326,6 +324,8 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
         };
         assert_eq!(curl(&[], "/healthz").await, "ok\n 200");
         assert_eq!(curl(&[], "/ready").await, "ready\n 200");
+        assert_eq!(curl(&[], "/workload/db").await, "running\n 200");
+        assert!(curl(&[], "/workload/web").await.ends_with(" 404"));
         let text = curl(&[], "/metrics").await;
         assert!(text.contains("\npalisade_quorum_margin 0\n"), "{text}");
         let text = curl(&[], "/metrics/global").await;
@@ -336,7 +336,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
         for path in ["/v1/fence", "/v1/confirm", "/v1/unfence", "/v1/workload/stop", "/v1/workload/start"] {
             assert!(curl(&order, path).await.ends_with(" 404"), "{path}");
         }
-        for path in ["/v1/status", "/v1/why", "/"] {
+        for path in ["/v1/status", "/v1/why", "/v1/records", "/"] {
             assert!(curl(&[], path).await.ends_with(" 404"), "{path}");
         }
         assert!(curl(&order, "/metrics").await.ends_with(" 405"));

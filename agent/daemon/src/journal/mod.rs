@@ -27,6 +27,7 @@ use line::Draft;
 #[cfg(test)]
 pub(crate) use file::list;
 pub use line::{Line, LineHash, MAX_EVENT_BYTES};
+pub(crate) use read::tail;
 pub use read::{last_matching, numbers, scan, scan_file, scan_numbers, scan_raw};
 pub use verify::{Broken, ChainError, follows, verify};
 

@@ -1,12 +1,15 @@
 //! Finds records in the journal, for `why` and for a starting agent. Writes nothing.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek as _, SeekFrom};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 
 use super::file::{self, lines};
 use super::line::{self, Line, LineHash};
+
+/// The end of a journal that [`tail`] reads: about 500 records.
+const TAIL_BYTES: u64 = 256 * 1024;
 
 /// Shows every whole record, oldest first, until `f` breaks. Lines that are none (damaged, being written) are passed over:
 /// [`super::verify()`] speaks about those.
@@ -17,6 +20,27 @@ pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Resul
         }
     }
     Ok(())
+}
+
+/// The records at the end of the journal, from the number `from` on, oldest first. It is quick however large the journal is.
+pub(crate) fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
+    let (mut found, mut left) = (Vec::new(), TAIL_BYTES);
+    for (first, path) in file::list(dir)?.iter().rev() {
+        let mut file = File::open(path)?;
+        let length = file.metadata()?.len();
+        // The rest of a line that is cut here is not a whole record.
+        file.seek(SeekFrom::Start(length.saturating_sub(left)))?;
+        let (mut lines, mut own) = (lines(file), Vec::new());
+        while let Some(raw) = lines.next()? {
+            own.extend(line::number(raw.bytes).filter(|n| *n >= from).and_then(|_| parse(raw.bytes)));
+        }
+        found.splice(0..0, own);
+        left = left.saturating_sub(length);
+        if left == 0 || *first <= from {
+            break;
+        }
+    }
+    Ok(found)
 }
 
 /// The numbers of the oldest and the newest record, if there are any.

@@ -269,6 +269,13 @@ fn records_are_found_by_their_numbers_without_reading_the_others() {
     assert_eq!(found(150..=300), (150..=200).collect::<Vec<_>>());
     assert_eq!(found(100..=101), [100, 101]);
     assert!(found(500..=600).is_empty());
+    let last = |from| tail(dir.path(), from).unwrap().iter().map(|line| line.n).collect::<Vec<_>>();
+    assert_eq!((last(150), last(200), last(201)), ((150..=200).collect(), vec![200], vec![]));
+    // Of a large journal, only the end is read.
+    let large = TempDir::new();
+    write(options(large.path()), 2000);
+    let end: Vec<u64> = tail(large.path(), 0).unwrap().iter().map(|line| line.n).collect();
+    assert!((500..1500).contains(&end.len()) && end.iter().copied().eq(end[0]..=2000), "{}", end.len());
 }
 
 #[test]

@@ -96,12 +96,14 @@ fn keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Conte
 
 /// How to be let in by the telemetry broker; without telemetry there is nothing to know.
 pub fn telemetry_access(cluster: &Cluster) -> Result<Access, String> {
-    let telemetry = cluster.telemetry.as_ref().map(|telemetry| {
-        // Its session begins anew at each reload.
-        let mut fingerprint = digest::Context::new(&digest::SHA256);
-        access("telemetry", &telemetry.broker, telemetry.login.as_ref(), &mut fingerprint)
-    });
-    Ok(telemetry.transpose()?.unwrap_or_default())
+    Ok(cluster.telemetry.as_ref().map(broker_access).transpose()?.unwrap_or_default())
+}
+
+/// The same for this broker.
+pub fn broker_access(telemetry: &palisade_core::config::Telemetry) -> Result<Access, String> {
+    // Its session begins anew at each reload.
+    let mut fingerprint = digest::Context::new(&digest::SHA256);
+    access("telemetry", &telemetry.broker, telemetry.login.as_ref(), &mut fingerprint)
 }
 
 fn access(

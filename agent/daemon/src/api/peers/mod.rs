@@ -63,6 +63,8 @@ struct Head {
     path: String,
     uid: u32,
     pid: Option<i32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    operators: Option<String>,
 }
 
 /// Why there is no answer.
@@ -76,7 +78,8 @@ pub(super) enum Unanswered {
 
 impl PeerRequest {
     fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        let head = Head { path: self.path.clone(), uid: self.by.uid, pid: self.by.pid };
+        let operators = self.by.operators.as_deref().map(str::to_owned);
+        let head = Head { path: self.path.clone(), uid: self.by.uid, pid: self.by.pid, operators };
         let mut bytes = serde_json::to_vec(&head)?;
         bytes.push(b'\n');
         bytes.extend(&self.body);
@@ -87,9 +90,10 @@ impl PeerRequest {
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
         let (head, body) = bytes.split_at_checked(end).unwrap_or_default();
-        let Head { path, uid, pid } = serde_json::from_slice(head)?;
+        let Head { path, uid, pid, operators } = serde_json::from_slice(head)?;
         let body = body.get(1..).unwrap_or_default().to_vec();
-        Ok(Self { path, by: Caller { uid, pid, from: None }, body })
+        let operators = operators.map(|names| crate::text::plain(&names).into());
+        Ok(Self { path, by: Caller { operators, ..Caller::local(uid, pid) }, body })
     }
 }
 

@@ -76,7 +76,7 @@ async fn ask(shared: &Shared, path: &str, body: &str) -> (u16, String) {
     let method = if body.is_empty() { Method::GET } else { Method::POST };
     let body = Full::new(Bytes::copy_from_slice(body.as_bytes()));
     let request = Request::builder().method(method).uri(path).body(body).unwrap();
-    let by = Caller { uid: 0, pid: Some(7), from: None };
+    let by = Caller::local(0, Some(7));
     let (head, body) = respond(request, by, shared).await.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     (head.status.as_u16(), String::from_utf8(body.to_vec()).unwrap())
@@ -105,7 +105,7 @@ fn another_host_answers_and_its_journal_says_who_asked_where() {
         // Files and settings are read by the host's own operators alone.
         let peer = |path: &str| PeerRequest {
             path: path.to_owned(),
-            by: Caller { uid: 0, pid: None, from: None },
+            by: Caller::local(0, None),
             body: if path == "/v1/reload" { b"{}".to_vec() } else { Vec::new() },
         };
         for path in ["/v1/reload", "/metrics"] {
@@ -205,7 +205,7 @@ async fn recorded(cluster: &Arc<Cluster>, shared: &Shared) -> Vec<u8> {
     let asking = async {
         let stream = TcpStream::connect(tap.local_addr().unwrap()).await.unwrap();
         let greeted = exchange::open(stream, &here.keyring, here.me, host(1)).await.unwrap();
-        let by = Caller { uid: 0, pid: None, from: None };
+        let by = Caller::local(0, None);
         let order = PeerRequest { path: "/v1/host/drain".to_owned(), by, body: ORDER.into() };
         greeted.ask(order.to_bytes().unwrap()).await.unwrap()
     };

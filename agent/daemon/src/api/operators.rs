@@ -1,0 +1,105 @@
+//! Orders of a caller that is not root, such as the page: the operators show their tokens (SAFE-7).
+
+use std::time::SystemTime;
+
+use hyper::StatusCode;
+use palisade_client::{NEEDS_OPERATOR, all_of};
+use palisade_core::config::Verb;
+
+use super::Caller;
+use super::routes::{Refusal, Shared};
+use crate::tokens::{Role, Tokens};
+
+/// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
+pub(super) async fn by_tokens(
+    secrets: Vec<String>,
+    verb: Verb,
+    is_given: bool,
+    caller: Caller,
+    shared: &Shared,
+) -> Result<Caller, Refusal> {
+    let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
+    let membership =
+        shared.peers.membership().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
+    let needed =
+        membership.cluster.orders.as_ref().filter(|_| is_given).map_or(1, |orders| orders.signatures(verb));
+    let tokens =
+        shared.read_disk(|| Tokens::read(crate::tokens::FILE.as_ref())).await?.map_err(unavailable)?;
+    match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
+        Ok(names) => Ok(Caller { uid: 0, operators: Some(names.into()), ..caller }),
+        Err(refusal) => {
+            tracing::warn!("an order of {caller} was not carried out: {}", refusal.1);
+            Err(refusal)
+        }
+    }
+}
+
+/// The same rules as for signed orders: which orders, and how many operators.
+fn operators(
+    tokens: &Tokens,
+    secrets: &[String],
+    verb: Verb,
+    needed: usize,
+    now: SystemTime,
+) -> Result<String, Refusal> {
+    let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
+    if !verb.from_afar {
+        return Err(forbidden(format!("only root on a host may give the order `{}`", verb.name)));
+    }
+    let mut names: Vec<&str> = Vec::new();
+    for secret in secrets {
+        let token = tokens.holder(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
+        if token.role != Role::Operate {
+            return Err(forbidden(format!("the token of {} lacks the role operate", token.name)));
+        }
+        if !names.contains(&token.name.as_str()) {
+            names.push(&token.name);
+        }
+    }
+    if names.len() < needed {
+        let status = StatusCode::from_u16(NEEDS_OPERATOR).unwrap_or(StatusCode::FORBIDDEN);
+        return Err(Refusal(
+            status,
+            format!("`{}` needs two operators, and only {} has given it", verb.name, all_of(&names)),
+        ));
+    }
+    Ok(all_of(&names))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::tokens::{Token, hash};
+
+    #[test]
+    fn safe_7_an_order_needs_valid_tokens_of_enough_operators() {
+        let token =
+            |name: &str, role, expires_s| Token { name: name.into(), role, sha256: hash(name), expires_s };
+        let tokens = vec![
+            token("anna", Role::Operate, 101),
+            token("bert", Role::Operate, u64::MAX),
+            token("viewer", Role::View, 101),
+            token("old", Role::Operate, 100),
+        ];
+        let (tokens, now) = (Tokens { tokens }, SystemTime::UNIX_EPOCH + Duration::from_secs(100));
+        for (secrets, verb, needed, expected) in [
+            (&["anna"][..], Verb::Fence, 1, Ok("anna")),
+            (&[" AN-NA\r\n"], Verb::Fence, 1, Ok("anna")),
+            (&["anna", "bert"], Verb::Fence, 2, Ok("anna and bert")),
+            (&["anna"], Verb::Fence, 2, Err(428)),
+            (&["anna", "Anna"], Verb::Fence, 2, Err(428)),
+            (&["anna", "viewer"], Verb::Fence, 1, Err(403)),
+            (&["anna", "stranger"], Verb::Fence, 1, Err(403)),
+            (&["old"], Verb::Fence, 1, Err(403)),
+            (&[&*hash("anna")], Verb::Fence, 1, Err(403)),
+            (&["anna", "bert"], Verb::Confirm, 1, Err(403)),
+            (&["anna", "bert"], Verb::AcceptLoss, 1, Err(403)),
+        ] {
+            let secrets: Vec<String> = secrets.iter().map(|secret| (*secret).to_owned()).collect();
+            let found = operators(&tokens, &secrets, verb, needed, now);
+            assert_eq!(found.as_deref().map_err(|refusal| refusal.0.as_u16()), expected, "{secrets:?}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The tokens of the page and the HTTP API. Their file has only hashes, and only root can change it.
+//!
+//! Decides: whose a token is, and whether it is still valid. The page checks a token before it shows anything, and the agent checks it again
+//! before it carries out an order. So the page's process cannot give an order by itself (SAFE-7).
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::{Duration, SystemTime};
+
+use ring::digest;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+/// The file of the tokens.
+pub const FILE: &str = "/etc/palisade/web/tokens.json";
+/// The most tokens of one machine (SAFE-12).
+pub const TOKENS_MAX: usize = 256;
+/// Letters and digits that are not easily mistaken for one another: Crockford's base 32.
+const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+/// Characters of a token, with five random bits each.
+const LENGTH: usize = 24;
+/// The end of the year 9999, which is the last one that RFC 3339 can write.
+const TIME_MAX_S: u64 = 253_402_300_799;
+
+/// What the holder of a token may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Read everything.
+    View,
+    /// Also give orders.
+    Operate,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::View => "view",
+            Self::Operate => "operate",
+        })
+    }
+}
+
+impl FromStr for Role {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_meant = |role: &Self| role.to_string().eq_ignore_ascii_case(text);
+        [Self::View, Self::Operate].into_iter().find(is_meant).ok_or("the roles are view and operate")
+    }
+}
+
+/// One token, without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// The person or program that has it. The journal names the operator of an order by it.
+    pub name: String,
+    /// What it allows.
+    pub role: Role,
+    /// See [`hash`].
+    pub sha256: String,
+    /// When it expires, in seconds since 1970.
+    pub expires_s: u64,
+}
+
+impl Token {
+    /// When it expires.
+    #[must_use]
+    pub fn expires(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(self.expires_s.min(TIME_MAX_S))
+    }
+}
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tokens {
+    /// Each name has one token.
+    pub tokens: Vec<Token>,
+}
+
+/// Why a token is not accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejected {
+    /// It was never made here, or was revoked.
+    Unknown,
+    /// Its time is over.
+    Expired {
+        /// The name of the token.
+        name: String,
+    },
+}
+
+impl fmt::Display for Rejected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown => f.write_str("this token is not known, or was revoked"),
+            Self::Expired { name } => {
+                write!(f, "this token has expired. Root makes a new one with `palisade web token {name}`")
+            }
+        }
+    }
+}
+
+impl Tokens {
+    /// Without a file, there are no tokens.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is not valid.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let text = match std::fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            read => read.map_err(|error| format!("{}: {error}", path.display()))?,
+        };
+        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+            format!("{}: {error}. Correct the file, or delete it and make the tokens again", path.display())
+        })
+    }
+
+    /// The token that has this secret.
+    ///
+    /// # Errors
+    /// There is none, or it has expired.
+    pub fn holder(&self, secret: &str, now: SystemTime) -> Result<&Token, Rejected> {
+        let sha256 = hash(secret);
+        let token = self.tokens.iter().find(|token| token.sha256 == sha256).ok_or(Rejected::Unknown)?;
+        if token.expires() <= now { Err(Rejected::Expired { name: token.name.clone() }) } else { Ok(token) }
+    }
+}
+
+/// The SHA-256 of a secret in lower case, without hyphens and spaces, so that it can be typed on a phone. A secret is random and long, so it
+/// needs no slow hash.
+#[must_use]
+pub fn hash(secret: &str) -> String {
+    let mut context = digest::Context::new(&digest::SHA256);
+    let meant = secret.bytes().filter(|byte| *byte != b'-' && !byte.is_ascii_whitespace());
+    meant.for_each(|byte| context.update(&[byte.to_ascii_lowercase()]));
+    context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A new secret, in groups of four characters. `None`: the kernel gives no random numbers.
+#[must_use]
+pub fn new_secret() -> Option<Zeroizing<String>> {
+    let mut random = Zeroizing::new([0; LENGTH]);
+    SystemRandom::new().fill(&mut *random).ok()?;
+    let mut secret = Zeroizing::new(String::with_capacity(2 * LENGTH));
+    for (at, byte) in random.iter().enumerate() {
+        secret.extend((at > 0 && at % 4 == 0).then_some('-'));
+        secret.push(char::from(*ALPHABET.get(usize::from(*byte) % ALPHABET.len())?));
+    }
+    Some(secret)
+}
