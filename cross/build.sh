@@ -82,6 +82,7 @@ witness_max=1000000
 palisade_max=10800000
 agent_max=8400000
 jobs_max=3000000
+web_max=6000000
 tls_max=800000
 measured=yes
 if env | grep '^CARGO_PROFILE_' | grep -qv '^CARGO_PROFILE_DEV_'; then
@@ -180,7 +181,7 @@ for target; do
     if wanted palisade; then
         program palisade dist palisade "$palisade_max"
         # Built by the same call.
-        for built in "palisade-agent $agent_max" "palisade-jobs $jobs_max"; do
+        for built in "palisade-agent $agent_max" "palisade-jobs $jobs_max" "palisade-web $web_max"; do
             bytes_max=${measured:+${built#* }}
             built=$out/$triple/dist/${built% *}
             sh cross/elf.sh "$built" "$machine" "${bytes_max:-0}"

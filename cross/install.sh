@@ -63,6 +63,7 @@ if [ -n "$uninstall" ]; then
     [ -f "$list" ] || fail "$list is missing, so $name was not installed by this script"
     if [ -z "$to" ]; then
         systemctl --quiet disable --now "$name.service" || fail "$name.service did not stop. See 'systemctl status $name'"
+        [ "$name" != palisade ] || systemctl --quiet disable --now palisade-web.service || true
         # Afterwards no program is left that knows the services of the workloads.
         [ "$name" != palisade ] || /usr/bin/palisade remote returned 2>/dev/null || true
     fi

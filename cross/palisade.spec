@@ -57,7 +57,7 @@ fi
 %preun
 # Not at an upgrade. The agent moves the workloads to other hosts before it stops.
 if [ "$1" -eq 0 ]; then
-    systemctl --quiet --no-reload disable --now palisade.service || :
+    systemctl --quiet --no-reload disable --now palisade.service palisade-web.service || :
     palisade remote returned 2>/dev/null || :
 fi
 
@@ -85,12 +85,14 @@ fi
 /usr/bin/palisade
 /usr/bin/palisade-agent
 /usr/bin/palisade-jobs
+/usr/bin/palisade-web
 /usr/lib/firewalld/services/palisade.xml
 /usr/lib/palisade
 /usr/lib/systemd/system/palisade.service
 /usr/lib/systemd/system/palisade-again.service
 /usr/lib/systemd/system/palisade-job@.service
 /usr/lib/systemd/system/palisade-jobs.service
+/usr/lib/systemd/system/palisade-web.service
 /usr/lib/sysusers.d/palisade.conf
 /usr/lib/tmpfiles.d/palisade.conf
 /usr/share/bash-completion/completions/palisade

@@ -84,7 +84,8 @@ agent() {
     common palisade "$1" dist
     put 755 "$out/$1/dist/palisade-agent" bin/palisade-agent
     put 755 "$out/$1/dist/palisade-jobs" bin/palisade-jobs
-    for unit in palisade-again.service palisade-jobs.service palisade-job@.service; do
+    put 755 "$out/$1/dist/palisade-web" bin/palisade-web
+    for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done
     put 644 systemd/palisade.firewalld lib/firewalld/services/palisade.xml
@@ -98,7 +99,7 @@ agent() {
     put 644 "$out/papers/completions/zsh" share/zsh/site-functions/_palisade
     put 644 "$out/papers/completions/fish" share/fish/vendor_completions.d/palisade.fish
     # With their folders: the pages link to one another.
-    git ls-files README.md agent fencing witness systemd | grep -E '\.md$|^agent/(monitoring|daemon/doc)/' |
+    git ls-files README.md agent fencing witness systemd | grep -E '\.md$|^agent/(monitoring|daemon/doc|web/pictures)/|/openapi.yaml$' |
         xargs cp --parents -t "$doc"
 }
 

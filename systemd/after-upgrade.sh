@@ -3,10 +3,12 @@
 # configuration would not start, and the other hosts would fence this host. In that case, the old agent keeps running.
 [ -d /run/systemd/system ] || exit 0
 systemctl daemon-reload || exit 1
+# On Debian, an administrator can forbid packages to restart services.
+restart=$(command -v deb-systemd-invoke || echo systemctl)
+# The page may also run on a machine without an agent.
+! systemctl --quiet is-active palisade-web.service || "$restart" try-restart palisade-web.service >/dev/null
 systemctl --quiet is-active palisade.service || exit 0
 if /usr/bin/palisade check config >/dev/null 2>&1; then
-    # On Debian, an administrator can forbid packages to restart services.
-    restart=$(command -v deb-systemd-invoke || echo systemctl)
     "$restart" try-restart palisade.service >/dev/null
     # A job that is under way goes on.
     "$restart" try-restart palisade-jobs.service >/dev/null

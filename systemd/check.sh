@@ -32,7 +32,7 @@ done
 # The exit status is 0 for a key that systemd does not know, so only silence counts. The programs need not be installed, and
 # other units of this machine may have faults of their own.
 verify() {
-    sed -E 's,/usr/bin/palisade(-witness|-jobs)?,/bin/true,' "$1" >"$work/$1"
+    sed -E 's,/usr/bin/palisade(-witness|-jobs|-web)?,/bin/true,' "$1" >"$work/$1"
     systemd-analyze verify --man=no "$work/$1" 2>&1 | grep -F palisade
 }
 
@@ -41,7 +41,7 @@ exposure() {
     said=$(systemd-analyze security --offline=yes --no-pager --threshold="$2" "$work/$1" 2>&1) || echo "$said" | tail -n 1
 }
 
-for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.service 51" "palisade-witness.service 13"; do
+for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.service 51" "palisade-web.service 15" "palisade-witness.service 13"; do
     name=${unit% *}
     most=${unit#* }
     silent "$name: systemd accepts it without warnings" "$(verify "$name")"

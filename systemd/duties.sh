@@ -45,8 +45,10 @@ rm -rf "$root"/etc/systemd/system/*.wants "$root"/etc/systemd/system/*.requires 
 echo "$name" >"$root/etc/hostname"
 
 units=$root/etc/systemd/system
-install -m 755 "$programs/palisade" "$programs/palisade-agent" "$programs/palisade-jobs" "$programs/palisade-witness" "$root/usr/bin/"
-install -m 644 systemd/palisade.service systemd/palisade-again.service systemd/palisade-job*.service systemd/palisade-witness.service "$units/"
+install -m 755 "$programs/palisade" "$programs/palisade-agent" "$programs/palisade-jobs" "$programs/palisade-web" \
+    "$programs/palisade-witness" "$root/usr/bin/"
+install -m 644 systemd/palisade*.service "$units/"
+install -D -m 644 systemd/palisade.sysusers "$root/etc/sysusers.d/palisade.conf"
 install -D -m 644 systemd/palisade-witness.sysusers "$root/etc/sysusers.d/palisade-witness.conf"
 install -D -m 644 systemd/palisade-witness.tmpfiles "$root/etc/tmpfiles.d/palisade-witness.conf"
 # The same bounds around a list of single duties.
@@ -236,6 +238,10 @@ waits_to_start() {
 check "systemd waits before it retries a missing agent" waits_to_start
 inside mv /usr/bin/palisade.away /usr/bin/palisade
 check "... and starts the agent once it is there" inside sh -c 'sleep 0.2; systemctl --quiet is-active palisade'
+check "palisade web starts the page as its own user, on port 443" inside sh -c 'palisade web --listen 127.0.0.1:443 >/run/web.said'
+check "... and the page reads the agent's state" inside sh -c \
+    'curl -s --cacert /etc/palisade/web/certificate.pem -H "Authorization: Bearer $(head -n 1 /run/web.said)" https://127.0.0.1/v1/status |
+        grep \"name\":\"duties\"'
 check "systemctl stop palisade works" inside systemctl stop palisade
 check "... and the agent leaves the cluster" journal_says '"kind":"left"'
 check "... and palisade-jobs ends" inside sh -c '! systemctl --quiet is-active palisade-jobs'

@@ -86,7 +86,7 @@ shipped() {
     rm -rf "$target/shipped"
     mkdir -p "$target/shipped"
     cp "$target/debug/lab" "$target/x86_64-unknown-linux-musl/dist/palisade" "$target/x86_64-unknown-linux-musl/dist/palisade-agent" \
-        "$target/x86_64-unknown-linux-musl/dist/palisade-jobs" \
+        "$target/x86_64-unknown-linux-musl/dist/palisade-jobs" "$target/x86_64-unknown-linux-musl/dist/palisade-web" \
         "$target/x86_64-unknown-linux-musl/board/palisade-witness" "$target/shipped"
 }
 

@@ -48,7 +48,7 @@ impl Binaries {
 /// # Errors
 /// A file cannot be written.
 pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
-    for name in ["palisade-agent", "palisade-jobs", "palisade"] {
+    for name in ["palisade-agent", "palisade-jobs", "palisade-web", "palisade"] {
         let (from, to) = (palisade.with_file_name(name), dir.join(name));
         if from.exists() {
             let fresh = to.with_extension("new");

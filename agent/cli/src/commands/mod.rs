@@ -23,6 +23,7 @@ commands! {
     Copy(copy),
     Backup(backup),
     Restore(restore),
+    Web(web),
     Why(why),
     Audit(audit),
     Replay(replay),

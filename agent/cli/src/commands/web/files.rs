@@ -1,0 +1,87 @@
+//! The folder of the page's settings, and its unit. The page's user may read the folder, and only root may change it.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+use std::process::Command;
+
+use nix::unistd::{User, geteuid};
+use palisade_agent::tokens::{self, Tokens};
+
+use crate::command::{Failure, failed};
+
+const FOLDER: &str = "/etc/palisade/web";
+const UNIT: &str = "palisade-web.service";
+/// Whether systemd runs this machine (sd_booted(3)).
+const SYSTEMD: &str = "/run/systemd/system";
+
+/// The folder. It is locked, so that two commands do not lose each other's changes.
+pub(super) struct Folder {
+    user: User,
+    locked: File,
+}
+
+impl Folder {
+    pub(super) fn open() -> Result<Self, Failure> {
+        if !geteuid().is_root() {
+            return Err(Failure::failed("only root may set up the page and its tokens. Use sudo"));
+        }
+        let user = palisade_web::user().map_err(Failure::failed)?;
+        let open = || -> io::Result<File> {
+            fs::create_dir_all(FOLDER)?;
+            let folder = File::open(FOLDER)?;
+            fchown(&folder, Some(0), Some(user.gid.as_raw()))?;
+            folder.set_permissions(fs::Permissions::from_mode(0o750))?;
+            folder.lock().map(|()| folder)
+        };
+        Ok(Self { locked: open().map_err(|error| failed(FOLDER, &error))?, user })
+    }
+
+    pub(super) fn tokens(&self) -> Result<Tokens, Failure> {
+        Tokens::read(Path::new(tokens::FILE)).map_err(Failure::failed)
+    }
+
+    pub(super) fn write_tokens(&self, tokens: &Tokens) -> Result<(), Failure> {
+        let text =
+            serde_json::to_string_pretty(tokens).map_err(|error| Failure::failed(error.to_string()))?;
+        self.write(tokens::FILE, format!("{text}\n").as_bytes())
+    }
+
+    pub(super) fn write(&self, path: &str, content: &[u8]) -> Result<(), Failure> {
+        self.replace(Path::new(path), content, 0, 0o640).map_err(|error| failed(path, &error))
+    }
+
+    /// Palisade reads a secret only from a file that no other user can read.
+    pub(super) fn write_secret(&self, path: &str, content: &[u8]) -> Result<(), Failure> {
+        self.replace(Path::new(path), content, self.user.uid.as_raw(), 0o400)
+            .map_err(|error| failed(path, &error))
+    }
+
+    /// A revoked token must stay revoked after a power failure.
+    fn replace(&self, path: &Path, content: &[u8], owner: u32, mode: u32) -> io::Result<()> {
+        let new = path.with_added_extension("new");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(content)?;
+        fchown(&file, Some(owner), Some(self.user.gid.as_raw()))?;
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        self.locked.sync_all()
+    }
+}
+
+/// Runs `systemctl` for the page's unit. False: this machine has no systemd.
+pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, Failure> {
+    if !Path::new(SYSTEMD).exists() {
+        return Ok(false);
+    }
+    let status = Command::new("systemctl").arg("--quiet").args(arguments).arg(UNIT).status();
+    if status.map_err(|error| failed("systemctl", &error))?.success() {
+        return Ok(true);
+    }
+    Err(Failure::failed(format!(
+        "`systemctl {} {UNIT}` has failed. `journalctl -u {UNIT}` shows why",
+        arguments.join(" ")
+    )))
+}

@@ -1,0 +1,22 @@
+//! `palisade web off`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::files::systemctl;
+use crate::command::{Ended, Failure, print};
+
+/// Stop the page and the HTTP API, also after a reboot. The settings and the tokens stay.
+#[derive(Debug, Args)]
+pub(crate) struct Options {}
+
+pub(crate) fn run(_: &Options) -> Ended {
+    if !systemctl(&["disable", "--now"])? {
+        return Err(Failure::failed(
+            "this machine has no systemd, so stop `palisade-web` by your service manager",
+        ));
+    }
+    print("the page is off. To start it again, run `palisade web`\n");
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,29 @@
+//! `palisade web revoke`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::all_of;
+
+use super::files::Folder;
+use crate::command::{Ended, Failure, print};
+
+/// Revoke a token. Browsers that have logged in with it are logged out at once.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The name of the token.
+    name: String,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (folder, name) = (Folder::open()?, &options.name);
+    let mut all = folder.tokens()?;
+    let Some(at) = all.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
+        let known: Vec<&str> = all.tokens.iter().map(|token| token.name.as_str()).collect();
+        return Err(Failure::usage(format!("there is no token `{name}`. Known: {}", all_of(&known))));
+    };
+    all.tokens.remove(at);
+    folder.write_tokens(&all)?;
+    print(&format!("the token of {name} is revoked\n"));
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,58 @@
+//! `palisade web token`.
+
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+use clap::Args;
+use palisade_agent::order::is_name;
+use palisade_agent::tokens::{Role, TOKENS_MAX, Token, hash, new_secret};
+
+use super::files::Folder;
+use crate::command::{Ended, Failure, print};
+use crate::time::milliseconds;
+
+pub(super) const VALID: &str = "365days";
+
+/// Make a token for a person or a program, and print it once. An older token of this name is revoked.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The name of the person or the program. The journal names the operator of an order by it.
+    name: String,
+    /// view: may read everything. operate: may also give orders, such as a fence.
+    #[arg(long, default_value = "view")]
+    role: Role,
+    /// How long the token is valid.
+    #[arg(long, value_name = "TIME", default_value = VALID)]
+    valid: String,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    make(&Folder::open()?, &options.name, options.role, &options.valid).map(|()| ExitCode::SUCCESS)
+}
+
+/// Only the token goes to standard output, so that a script can take it from there.
+pub(super) fn make(folder: &Folder, name: &str, role: Role, valid: &str) -> Result<(), Failure> {
+    if !is_name(name) {
+        return Err(Failure::usage(
+            "the name of a token must be 1 to 64 letters, digits, dots, underscores and hyphens",
+        ));
+    }
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let expires_s = now.as_secs().saturating_add(milliseconds(valid)?.div_ceil(1000));
+    let mut all = folder.tokens()?;
+    // Two operators must be two people, so `anna` and `Anna` are one.
+    all.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
+    if all.tokens.len() >= TOKENS_MAX {
+        return Err(Failure::failed(format!(
+            "there are {TOKENS_MAX} tokens already. Run `palisade web revoke NAME` first"
+        )));
+    }
+    let secret = new_secret().ok_or_else(|| Failure::failed("the kernel gives no random numbers"))?;
+    let token = Token { name: name.to_owned(), role, sha256: hash(&secret), expires_s };
+    let until = humantime::format_rfc3339_seconds(token.expires());
+    all.tokens.push(token);
+    folder.write_tokens(&all)?;
+    eprintln!("The token of {name} has the role {role}, and is valid until {until}. It is shown only now:");
+    print(&format!("{}\n", *secret));
+    Ok(())
+}

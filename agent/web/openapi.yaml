@@ -1,0 +1,366 @@
+openapi: 3.1.0
+info:
+  title: Palisade
+  version: "1"
+  description: >-
+    The state of one cluster or of many, their incidents and backups, and orders. Each request needs a token from `palisade web token`.
+    A later release may add fields, so ignore unknown ones. Fields that end in `_ms` are times in milliseconds.
+  license: { name: Apache-2.0, identifier: Apache-2.0 }
+security:
+  - token: []
+paths:
+  /v1/clusters:
+    get:
+      operationId: listClusters
+      summary: All clusters, the worst first
+      parameters:
+        - { name: name, in: query, description: Only clusters whose name contains this text, schema: { type: string } }
+      responses:
+        "200":
+          description: The clusters
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [clusters, trouble]
+                properties:
+                  clusters: { type: array, items: { $ref: "#/components/schemas/Cluster" } }
+                  trouble: { type: [string, "null"], description: Why no reports arrive }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "429": { $ref: "#/components/responses/TooMany" }
+  /v1/status:
+    get:
+      operationId: getStatus
+      summary: The state of one cluster
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The state. If it is `unknown`, `status` and `readiness` are null
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [cluster, problems, readiness, status]
+                properties:
+                  cluster: { $ref: "#/components/schemas/Cluster" }
+                  problems: { type: array, description: The worst first, items: { $ref: "#/components/schemas/Finding" } }
+                  readiness:
+                    type: [object, "null"]
+                    required: [score, parts]
+                    properties:
+                      score: { type: integer, minimum: 0, maximum: 100 }
+                      parts: { type: array, items: { type: object } }
+                  status:
+                    type: [object, "null"]
+                    description: The report of the host `seen_by`, with the fields of `palisade status --json` except `verdict`
+                    required: [cluster, host, quorate, hosts, workloads]
+                    properties:
+                      cluster: { type: string }
+                      host: { type: string }
+                      quorate: { type: boolean }
+                      hosts: { type: array, items: { type: object, required: [name, state] } }
+                      workloads: { type: array, items: { type: object, required: [name, desired, "on"] } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/incidents:
+    get:
+      operationId: listIncidents
+      summary: The newest incidents of one cluster, the newest first
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: At most 20 incidents
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [incidents]
+                properties:
+                  incidents: { type: array, items: { $ref: "#/components/schemas/Incident" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/incidents/{id}:
+    get:
+      operationId: getIncident
+      summary: One incident
+      parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The incident
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Incident" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/backups:
+    get:
+      operationId: listBackups
+      summary: The backups of one cluster, as the hosts that make them report them
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The backups
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [backups]
+                properties:
+                  backups: { type: array, items: { $ref: "#/components/schemas/Backup" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/orders:
+    get:
+      operationId: listOrders
+      summary: The orders that were given to this server since its start, the newest first
+      parameters:
+        - { name: cluster, in: query, description: Only the orders for this cluster, schema: { type: string } }
+      responses:
+        "200":
+          description: At most 200 orders, without their steps
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [orders]
+                properties:
+                  orders: { type: array, items: { $ref: "#/components/schemas/Order" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "429": { $ref: "#/components/responses/TooMany" }
+    post:
+      operationId: giveOrder
+      summary: Give an order
+      description: >-
+        Needs the role `operate`. A server on a host takes `order`, `about`, `length_ms` and `reason`. A server for many clusters takes only
+        `signed`.
+      parameters:
+        - name: Idempotency-Key
+          in: header
+          description: A second order of this token with the same key is refused, unless the first one was rejected
+          schema: { type: string, maxLength: 128 }
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/NewOrder" }
+            example: { order: drain, about: b, reason: new disk }
+      responses:
+        "202": { $ref: "#/components/responses/Taken" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "403": { $ref: "#/components/responses/WrongRole" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "408": { $ref: "#/components/responses/TooSlow" }
+        "409": { $ref: "#/components/responses/Rejected" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/orders/{id}:
+    get:
+      operationId: getOrder
+      summary: One order, with the journal records about its host or workload since then
+      parameters: [$ref: "#/components/parameters/Id"]
+      responses:
+        "200":
+          description: The order
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Order" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+  /v1/orders/{id}/approvals:
+    post:
+      operationId: approveOrder
+      summary: Approve an order that waits for a second operator
+      description: Needs the role `operate`, and another token than the one that gave the order.
+      parameters: [$ref: "#/components/parameters/Id"]
+      responses:
+        "202": { $ref: "#/components/responses/Taken" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "403": { $ref: "#/components/responses/WrongRole" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Rejected" }
+        "429": { $ref: "#/components/responses/TooMany" }
+  /metrics:
+    get:
+      operationId: getMetrics
+      summary: The numbers of refused requests, for Prometheus
+      responses:
+        "200":
+          description: The metrics of this server
+          content:
+            text/plain:
+              schema: { type: string }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "429": { $ref: "#/components/responses/TooMany" }
+components:
+  securitySchemes:
+    token: { type: http, scheme: bearer }
+  parameters:
+    Cluster: { name: cluster, in: query, description: The name of the cluster. Needed if there are several, schema: { type: string } }
+    Id: { name: id, in: path, required: true, schema: { type: string, minLength: 1 } }
+  responses:
+    Taken:
+      description: The order was taken. Its `state` says how far it is
+      headers:
+        Location: { description: The address of the order, required: true, schema: { type: string } }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Order" }
+    NotValid:
+      description: The request is not valid
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    NoToken:
+      description: The token is missing, unknown or expired
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    WrongRole:
+      description: The token lacks the role
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    NotFound:
+      description: There is no such cluster, incident or order
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    TooSlow:
+      description: The body did not arrive within 5 s
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    Rejected:
+      description: The order was rejected, or was sent before
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    TooLarge:
+      description: The body has more than 16 KiB
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    TooMany:
+      description: Too many wrong tokens came from this address, or too many orders were given
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+    Unavailable:
+      description: No host has reported yet, or the broker is unreachable
+      content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
+  schemas:
+    Problem:
+      description: Problem details (RFC 9457)
+      type: object
+      required: [type, title, status, code, detail]
+      properties:
+        type: { type: string }
+        title: { type: string }
+        status: { type: integer }
+        code: { type: string, description: "For programs, such as `wrong_role`" }
+        detail: { type: string, description: "What is wrong, and the way out" }
+    State:
+      type: string
+      enum: [well, planned, alarm, unknown, down]
+    Cluster:
+      type: object
+      required: [name, state, title, for_ms, seen_by, age_ms]
+      properties:
+        name: { type: string }
+        state: { $ref: "#/components/schemas/State" }
+        title: { type: string, description: The verdict in a few words }
+        for_ms: { type: [integer, "null"], description: For how long the cluster has been in this state }
+        seen_by: { type: [string, "null"], description: The host whose report counts }
+        age_ms: { type: [integer, "null"], description: The age of this report }
+    Finding:
+      type: object
+      required: [state, what, reported_by]
+      properties:
+        state: { $ref: "#/components/schemas/State" }
+        what: { type: string }
+        for_ms: { type: integer }
+        why: { type: string }
+        now: { type: string, description: What the cluster does about it }
+        remedy: { type: string, description: What an operator can do }
+        reported_by: { type: array, items: { type: string } }
+    Incident:
+      description: The fields of `palisade why --json`, without the records
+      type: object
+      required: [id, host, cause, headline, since, told_by, steps, not_done, milestones]
+      properties:
+        id: { type: string }
+        host: { type: string }
+        workload: { type: string }
+        cause: { type: string }
+        headline: { type: string }
+        since: { type: [string, "null"], format: date-time }
+        told_by: { type: array, items: { type: string } }
+        steps:
+          type: array
+          items:
+            type: object
+            required: [at_ms, by, text]
+            properties:
+              at_ms: { type: integer }
+              by: { type: string }
+              text: { type: string }
+        not_done: { type: array, items: { type: string } }
+        milestones:
+          type: array
+          items:
+            type: object
+            required: [at_ms, what, detail]
+            properties:
+              at_ms: { type: integer, description: Since the last contact with the lost host }
+              what: { type: string }
+              detail: { type: string }
+    Backup:
+      type: object
+      required: [name, host, fresh, age_ms, backup, prove]
+      properties:
+        name: { type: string }
+        host: { type: string }
+        fresh: { type: boolean, description: False if the report of this host is too old to count }
+        age_ms: { type: integer }
+        backup: { type: object, description: "The job that makes the backup, as in `jobs` of `palisade status --json`" }
+        prove: { type: [object, "null"], description: The job that proves it by restoring }
+    NewOrder:
+      type: object
+      additionalProperties: false
+      properties:
+        order:
+          type: string
+          enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start]
+        about: { type: string, maxLength: 64, description: The host or the workload. Not for `disarm` and `arm` }
+        length_ms: { type: integer, minimum: 0, description: Only for `maintenance-on` and `disarm` }
+        reason: { type: string, maxLength: 500, description: One line for the journal }
+        signed: { type: string, description: The output of `palisade order make` }
+    Order:
+      type: object
+      required: [id, cluster, order, about, length_ms, reason, by, time, state, message]
+      properties:
+        id: { type: string }
+        cluster: { type: string }
+        order: { type: string }
+        about: { type: string }
+        length_ms: { type: integer }
+        reason: { type: string }
+        by: { type: array, items: { type: string }, description: The names of the tokens }
+        time: { type: string, format: date-time }
+        state:
+          type: string
+          enum: [waiting, sent, accepted, rejected, expired, unknown]
+          description: "`waiting`: for a second operator. `unknown`: no answer came, so the order may have been carried out"
+        message: { type: string, description: The answer of the agent }
+        steps:
+          type: array
+          items:
+            type: object
+            required: [time, host, text]
+            properties:
+              time: { type: string, format: date-time }
+              host: { type: string }
+              text: { type: string }

@@ -1,0 +1,181 @@
+//! The HTTP API, which `openapi.yaml` describes.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::{Extension, Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use palisade_agent::readiness::Readiness;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::access::Visitor;
+use crate::orders::{self, NewOrder, Order, Stage};
+use crate::refusal::{Reason, Refusal};
+use crate::view::{self, View};
+use crate::{App, gate, locked};
+
+/// The longest `Idempotency-Key`.
+const KEY_MAX: usize = 128;
+
+type Shared = State<Arc<App>>;
+type Answer = Result<Json<Value>, Refusal>;
+
+/// The query of an address that is about one cluster.
+#[derive(Deserialize)]
+pub(crate) struct Which {
+    pub(crate) cluster: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Filter {
+    #[serde(default)]
+    name: String,
+}
+
+pub(crate) fn has_path(path: &str) -> bool {
+    path.starts_with("/v1/") || path == "/metrics"
+}
+
+pub(crate) fn routes() -> Router<Arc<App>> {
+    Router::new()
+        .route("/v1/clusters", get(clusters))
+        .route("/v1/status", get(status))
+        .route("/v1/incidents", get(incidents))
+        .route("/v1/incidents/{id}", get(incident))
+        .route("/v1/backups", get(backups))
+        .route("/v1/orders", get(all_orders).post(give))
+        .route("/v1/orders/{id}", get(one_order))
+        .route("/v1/orders/{id}/approvals", post(approve))
+        .route(
+            "/v1/openapi.yaml",
+            get(([(header::CONTENT_TYPE, "application/yaml")], include_str!("../openapi.yaml"))),
+        )
+        .route("/metrics", get(async |State(app): Shared| locked(&app.refusals).prometheus()))
+}
+
+fn about(app: &App, which: &Which, answer: impl FnOnce(&View<'_>) -> Result<Value, Refusal>) -> Answer {
+    answer(&locked(&app.clusters).view(which.cluster.as_deref(), Instant::now())?).map(Json)
+}
+
+fn summary(view: &View<'_>) -> Value {
+    json!({
+        "name": view.name,
+        "state": view.state,
+        "title": view.title(),
+        "for_ms": view.for_ms(),
+        "seen_by": view.report.map(|report| &report.status.host),
+        "age_ms": view.report.map(|report| report.age_ms(view.now)),
+    })
+}
+
+async fn clusters(State(app): Shared, Query(filter): Query<Filter>) -> Json<Value> {
+    let clusters = locked(&app.clusters);
+    let all: Vec<Value> = clusters.views(&filter.name, Instant::now()).iter().map(summary).collect();
+    Json(json!({ "clusters": all, "trouble": clusters.trouble }))
+}
+
+async fn status(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| {
+        // A program must not take an old report for the present state.
+        let status = view.report.filter(|_| view.state != view::State::Unknown).map(|report| &report.status);
+        Ok(json!({
+            "cluster": summary(view),
+            "problems": view.findings,
+            "readiness": status.map(Readiness::of),
+            "status": status,
+        }))
+    })
+}
+
+async fn incidents(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| Ok(json!({ "incidents": view.incidents() })))
+}
+
+async fn incident(State(app): Shared, Path(id): Path<String>, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| Ok(json!(view.incident(&id)?)))
+}
+
+async fn backups(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| {
+        let all = view.backups().into_iter().map(|backup| {
+            json!({
+                "name": backup.name,
+                "host": backup.report.status.host,
+                "fresh": backup.report.is_fresh(view.now),
+                "age_ms": backup.report.age_ms(view.now),
+                "backup": backup.save,
+                "prove": backup.prove,
+            })
+        });
+        Ok(json!({ "backups": all.collect::<Vec<_>>() }))
+    })
+}
+
+fn described(order: &Order) -> Value {
+    json!({
+        "id": order.id,
+        "cluster": order.cluster,
+        "order": order.wanted.verb.name,
+        "about": order.wanted.name,
+        "length_ms": order.wanted.length_ms,
+        "reason": order.wanted.reason,
+        "by": order.by,
+        "time": humantime::format_rfc3339_seconds(order.time).to_string(),
+        "state": order.stage,
+        "message": order.message,
+    })
+}
+
+async fn all_orders(State(app): Shared, Query(which): Query<Which>) -> Json<Value> {
+    let mut orders = locked(&app.orders);
+    let wanted =
+        orders.all().filter(|order| which.cluster.as_ref().is_none_or(|name| *name == order.cluster));
+    Json(json!({ "orders": wanted.map(|order| described(order)).collect::<Vec<_>>() }))
+}
+
+async fn one_order(State(app): Shared, Path(id): Path<String>) -> Answer {
+    let order = locked(&app.orders).find(&id)?.clone();
+    let mut answer = described(&order);
+    if let Some(fields) = answer.as_object_mut() {
+        fields.insert("steps".to_owned(), json!(order.steps(&app)));
+    }
+    Ok(Json(answer))
+}
+
+async fn give(
+    State(app): Shared,
+    Extension(visitor): Extension<Visitor>,
+    headers: HeaderMap,
+    Json(new): Json<NewOrder>,
+) -> Result<Response, Refusal> {
+    let key = gate::text(&headers, "idempotency-key").filter(|key| !key.is_empty());
+    if key.is_some_and(|key| key.len() > KEY_MAX) {
+        return Err(
+            Reason::NotValid.because(format!("`Idempotency-Key` may have at most {KEY_MAX} characters"))
+        );
+    }
+    let key = key.map(|key| format!("{} {key}", visitor.name));
+    taken(&app, &orders::give(&app, &visitor, new, key).await?)
+}
+
+async fn approve(
+    State(app): Shared,
+    Extension(visitor): Extension<Visitor>,
+    Path(id): Path<String>,
+) -> Result<Response, Refusal> {
+    orders::approve(&app, &visitor, &id).await?;
+    taken(&app, &id)
+}
+
+fn taken(app: &App, id: &str) -> Result<Response, Refusal> {
+    let order = locked(&app.orders).find(id)?.clone();
+    if order.stage == Stage::Rejected {
+        return Err(Reason::Rejected.because(order.message));
+    }
+    let place = [(header::LOCATION, format!("/v1/orders/{id}"))];
+    Ok((StatusCode::ACCEPTED, place, Json(described(&order))).into_response())
+}

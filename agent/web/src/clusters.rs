@@ -1,0 +1,138 @@
+//! The last report of each host, and the newest records of each cluster.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use palisade_client::Status;
+use palisade_client::verdict::{Condition, Problem, Verdict};
+use palisade_core::record::AlarmCode;
+
+use crate::records::Records;
+use crate::refusal::{Reason, Refusal};
+use crate::view::{State, View};
+
+/// A value is unknown after so many intervals without a report.
+const MISSED_INTERVALS: u32 = 3;
+
+/// What one host has said last.
+pub(crate) struct Report {
+    pub(crate) status: Status,
+    /// The problems of the cluster, without those that other hosts know better.
+    pub(crate) of_cluster: Problems,
+    /// The problems of this host alone.
+    pub(crate) of_host: Problems,
+    pub(crate) received: Instant,
+    /// Its age when it was received. A broker keeps the last report of a host for ever.
+    pub(crate) age_then: Duration,
+    /// The time between two reports of this host.
+    pub(crate) interval: Duration,
+    /// The broker has lost its connection to the host since.
+    pub(crate) is_withdrawn: bool,
+}
+
+/// The problems that a report tells.
+pub(crate) struct Problems {
+    /// The workloads that are down, or `quorum`.
+    pub(crate) down: Vec<String>,
+    pub(crate) all: Vec<(State, Problem)>,
+}
+
+impl Report {
+    pub(crate) fn new(status: Status, interval: Duration, received: Instant) -> Self {
+        let mut told = status.clone();
+        // The report of the other host says what is wrong there.
+        for other in told.hosts.iter_mut().filter(|host| host.name != status.host) {
+            (other.needs_attention, other.health) = (false, None);
+        }
+        let of_cluster = Problems::of(&told);
+        told.quorate = true;
+        told.hosts.retain(|host| host.name == status.host);
+        told.workloads.retain(|workload| workload.check.is_some());
+        let of_host = Problems::of(&told);
+        Self {
+            status,
+            of_cluster,
+            of_host,
+            received,
+            age_then: Duration::ZERO,
+            interval,
+            is_withdrawn: false,
+        }
+    }
+
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        self.age_then.saturating_add(now.duration_since(self.received))
+    }
+
+    pub(crate) fn age_ms(&self, now: Instant) -> u64 {
+        u64::try_from(self.age(now).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
+        !self.is_withdrawn && self.age(now) < self.interval * MISSED_INTERVALS
+    }
+}
+
+impl Problems {
+    fn of(status: &Status) -> Self {
+        let Verdict { title, problems, .. } = Verdict::of(status);
+        let is_planned = |problem: &Problem| {
+            let mut alarms = status.alarms.iter().zip(&status.alarm_codes);
+            let wanted = [AlarmCode::HostDrained, AlarmCode::HostInMaintenance];
+            alarms.any(|(what, alarm)| *what == problem.what && wanted.contains(&alarm.code))
+        };
+        let state = |problem: &Problem| match problem.condition {
+            Condition::Down => State::Down,
+            Condition::Alarm if is_planned(problem) => State::Planned,
+            Condition::Alarm => State::Alarm,
+            Condition::Well => State::Well,
+        };
+        let down = title.strip_prefix("DOWN: ").into_iter().flat_map(|names| names.split(", "));
+        Self {
+            down: down.map(str::to_owned).collect(),
+            all: problems.into_iter().map(|problem| (state(&problem), problem)).collect(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Cluster {
+    /// By the name of the host.
+    pub(crate) reports: BTreeMap<String, Report>,
+    pub(crate) records: Records,
+}
+
+#[derive(Default)]
+pub(crate) struct Clusters {
+    /// By their names.
+    pub(crate) all: BTreeMap<String, Cluster>,
+    /// Why no reports arrive, or not all.
+    pub(crate) trouble: Option<String>,
+}
+
+impl Clusters {
+    /// The cluster of this name. Without a name, it is the only one.
+    pub(crate) fn view(&self, name: Option<&str>, now: Instant) -> Result<View<'_>, Refusal> {
+        let found = match name {
+            Some(name) => self.all.get_key_value(name).ok_or_else(|| {
+                Reason::NotFound.because(format!("no host has reported a cluster with the name `{name}`"))
+            }),
+            None if self.all.len() > 1 => {
+                Err(Reason::NotValid.because("there are several clusters. Add ?cluster=NAME to the address"))
+            }
+            None => self.all.first_key_value().ok_or_else(|| {
+                Reason::Unavailable.because(self.trouble.as_deref().unwrap_or("no host has reported yet"))
+            }),
+        };
+        found.map(|(name, cluster)| View::of(name, cluster, now))
+    }
+
+    /// The clusters whose name contains `part`, the worst first.
+    pub(crate) fn views(&self, part: &str, now: Instant) -> Vec<View<'_>> {
+        let part = part.trim().to_lowercase();
+        let wanted = self.all.iter().filter(|(name, _)| name.to_lowercase().contains(&part));
+        let mut views: Vec<View<'_>> = wanted.map(|(name, cluster)| View::of(name, cluster, now)).collect();
+        views.sort_by_key(|view| std::cmp::Reverse(view.state));
+        views
+    }
+}

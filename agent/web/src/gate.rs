@@ -1,0 +1,156 @@
+//! The rules for every request: who may ask, how large a request may be, and how a refusal looks.
+//!
+//! The API knows only tokens, and the page only its cookie. So another site cannot use the API in the name of a browser's user.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Extension, Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+
+use crate::access::{FAILURE_PERIOD, Visitor};
+use crate::refusal::{Reason, Refusal};
+use crate::server::{Client, PATIENCE};
+use crate::{App, api, locked, page};
+
+/// With this prefix, browsers accept the cookie only over TLS, and only for exactly this host.
+pub(crate) const COOKIE: &str = "__Host-session";
+/// The body of a request. A signed order has at most 6 KiB, and a form triples some characters.
+pub(crate) const BODY_MAX: usize = 16 * 1024;
+
+/// The headers of every answer.
+const HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    ),
+    ("cache-control", "no-store"),
+    ("x-content-type-options", "nosniff"),
+    // With `no-referrer`, browsers would not tell the origin of a form either.
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+];
+
+pub(crate) fn routes(app: &Arc<App>) -> Router {
+    page::routes()
+        .merge(api::routes())
+        .fallback(async || Reason::NotFound.because("there is nothing at this address"))
+        .layer(middleware::from_fn_with_state(Arc::clone(app), pass))
+        .with_state(Arc::clone(app))
+}
+
+async fn pass(
+    State(app): State<Arc<App>>,
+    Extension(client): Extension<Client>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_api = api::has_path(request.uri().path());
+    let mut response = match admit(&app, client, is_api, request).await {
+        Ok(request) => next.run(request).await,
+        Err(refusal) => refusal.into_response(),
+    };
+    if response.status().is_client_error() || response.status().is_server_error() {
+        let refusal = refusal_of(response).await;
+        locked(&app.refusals).note(client, &refusal);
+        response = refuse(&refusal, is_api);
+    }
+    let headers =
+        HEADERS.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+    response.headers_mut().extend(headers);
+    response
+}
+
+async fn admit(app: &App, client: Client, is_api: bool, request: Request) -> Result<Request, Refusal> {
+    let (mut head, body) = request.into_parts();
+    if is_api {
+        head.extensions.insert(by_token(app, client, &head.headers)?);
+    } else {
+        if ![Method::GET, Method::HEAD].contains(&head.method) && !is_from_own_page(&head.headers) {
+            return Err(Reason::CrossSite.because("this form was not sent from this page"));
+        }
+        if !page::PUBLIC.contains(&head.uri.path()) {
+            head.extensions.insert(by_cookie(app, &head.headers)?);
+        }
+    }
+    let too_large = || Reason::TooLarge.because(format!("a request may have at most {BODY_MAX} bytes"));
+    let announced = text(&head.headers, "content-length").and_then(|length| length.parse::<usize>().ok());
+    if announced.is_some_and(|length| length > BODY_MAX) {
+        return Err(too_large());
+    }
+    let body = tokio::time::timeout(PATIENCE, to_bytes(body, BODY_MAX)).await;
+    let body = body.map_err(|_| Reason::TooSlow.because("the request did not arrive in time"))?;
+    Ok(Request::from_parts(head, Body::from(body.map_err(|_| too_large())?)))
+}
+
+pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+fn by_token(app: &App, client: Client, headers: &HeaderMap) -> Result<Visitor, Refusal> {
+    let given = text(headers, "authorization").and_then(|value| value.split_once(' '));
+    let (_, token) = given
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .ok_or_else(|| Reason::NoToken.because("send a token in the header `Authorization: Bearer TOKEN`"))?;
+    locked(&app.access).by_token(token, client, Instant::now())
+}
+
+fn by_cookie(app: &App, headers: &HeaderMap) -> Result<Visitor, Refusal> {
+    let mut cookies = text(headers, "cookie").into_iter().flat_map(|cookies| cookies.split(';'));
+    let cookie = cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='));
+    let cookie = cookie.ok_or_else(|| Reason::NoToken.because("the browser has not logged in"))?;
+    locked(&app.access).by_session(cookie, Instant::now())
+}
+
+/// The cookie is `SameSite=Strict`, but another port of this host is the same site. Browsers since 2023 send `Sec-Fetch-Site`, and older
+/// ones `Origin`.
+fn is_from_own_page(headers: &HeaderMap) -> bool {
+    match (text(headers, "sec-fetch-site"), text(headers, "origin"), text(headers, "host")) {
+        (Some(site), ..) => site == "same-origin",
+        (None, Some(origin), Some(host)) => origin.strip_prefix("https://") == Some(host),
+        (None, ..) => false,
+    }
+}
+
+/// The framework refuses some requests by itself, with a sentence as the body.
+async fn refusal_of(mut response: Response) -> Refusal {
+    if let Some(refusal) = response.extensions_mut().remove::<Refusal>() {
+        return refusal;
+    }
+    if response.status() == StatusCode::METHOD_NOT_ALLOWED {
+        return Reason::WrongMethod.because("this address does not accept this method");
+    }
+    let body = to_bytes(response.into_body(), BODY_MAX).await.unwrap_or_default();
+    Reason::NotValid.because(String::from_utf8_lossy(&body))
+}
+
+fn refuse(refusal: &Refusal, is_api: bool) -> Response {
+    let status = refusal.reason.status();
+    let mut response = if is_api { problem_details(refusal) } else { page::refused(refusal) };
+    *response.status_mut() = status;
+    if status == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        response.headers_mut().insert(header::RETRY_AFTER, FAILURE_PERIOD.as_secs().into());
+    }
+    response
+}
+
+/// RFC 9457.
+fn problem_details(refusal: &Refusal) -> Response {
+    let status = refusal.reason.status();
+    let body = json!({
+        "type": "about:blank",
+        "title": status.canonical_reason(),
+        "status": status.as_u16(),
+        "code": refusal.reason.code(),
+        "detail": refusal.detail,
+    });
+    ([(header::CONTENT_TYPE, "application/problem+json")], body.to_string()).into_response()
+}

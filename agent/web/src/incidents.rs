@@ -1,0 +1,114 @@
+//! The incidents of a cluster, as `palisade why` tells them, and how long their parts took.
+
+use std::time::SystemTime;
+
+use palisade_agent::incident::{self, Account, Moment, Names, Needs, Step};
+use palisade_client::{Status, all_of};
+use palisade_core::record::{Event, WorkloadState};
+use serde::Serialize;
+
+use crate::refusal::{Reason, Refusal};
+use crate::view::View;
+
+/// The most incidents that are shown, the newest.
+const INCIDENTS_MAX: usize = 20;
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Incident {
+    /// The host or the workload, and the time of the first record.
+    pub(crate) id: String,
+    #[serde(flatten)]
+    pub(crate) account: Account,
+    pub(crate) milestones: Vec<Milestone>,
+    /// The time of the last record, by the clock of its host.
+    #[serde(skip)]
+    pub(crate) last: Option<SystemTime>,
+}
+
+/// The end of one part of a recovery.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Milestone {
+    /// Since the last contact with the lost host.
+    pub(crate) at_ms: i64,
+    pub(crate) what: &'static str,
+    pub(crate) detail: String,
+}
+
+impl Incident {
+    /// The name of the workload, or else of the host.
+    pub(crate) fn subject(&self) -> &str {
+        self.account.workload.as_ref().unwrap_or(&self.account.host)
+    }
+}
+
+impl<'a> View<'a> {
+    /// The newest first.
+    pub(crate) fn incidents(&self) -> &'a [Incident] {
+        let records = &self.cluster.records;
+        records.incidents.get_or_init(|| {
+            let moments = incident::merge(records.after(0));
+            let names = self.report.map(|report| names(&report.status)).unwrap_or_default();
+            let accounts = incident::newest(&moments, &names, INCIDENTS_MAX).into_iter().rev();
+            accounts.map(|account| told(account, &moments)).collect()
+        })
+    }
+
+    pub(crate) fn incident(&self, id: &str) -> Result<&'a Incident, Refusal> {
+        self.incidents().iter().find(|incident| incident.id == id).ok_or_else(|| {
+            Reason::NotFound
+                .because("this incident is not among the newest ones. Run `palisade why` on a host")
+        })
+    }
+}
+
+fn names(status: &Status) -> Names {
+    let workloads = status.workloads.iter().map(|workload| {
+        let hosts = workload.on.iter().chain(workload.can_run_on.iter().flatten()).cloned().collect();
+        (workload.name.clone(), Needs { hosts, ..Needs::default() })
+    });
+    Names {
+        devices: status.fence_paths.iter().map(|path| (path.device.clone(), path.fences.clone())).collect(),
+        hosts: status.hosts.iter().map(|host| host.name.clone()).collect(),
+        workloads: workloads.collect(),
+    }
+}
+
+fn told(account: Account, moments: &[Moment]) -> Incident {
+    let own: Vec<&Moment> = account.moments.iter().filter_map(|at| moments.get(*at)).collect();
+    let time: String =
+        account.since.iter().flat_map(|time| time.chars().take(19)).filter(char::is_ascii_digit).collect();
+    Incident {
+        id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
+        milestones: milestones(&account, &own),
+        last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.entry.time).ok()),
+        account,
+    }
+}
+
+/// Empty unless a host was lost.
+fn milestones(account: &Account, moments: &[&Moment]) -> Vec<Milestone> {
+    let event = |step: &Step| {
+        let moment =
+            moments.iter().find(|moment| moment.entry.host == step.by && Some(moment.entry.n) == step.n)?;
+        incident::event(&moment.entry)
+    };
+    let mut steps = account.steps.iter().filter_map(|step| Some((step, event(step)?)));
+    let host = &account.host;
+    let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.who.host == *host));
+    let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
+    let by = |step: &Step, what| Milestone { at_ms: step.at_ms, what, detail: format!("by {}", step.by) };
+    let mut all = vec![Milestone { at_ms: 0, what: "Lost", detail: String::new() }, by(noticed, "Noticed")];
+    all.extend(steps.find_map(|(step, event)| {
+        let is_dead = matches!(&event, Event::Dead(dead) if dead.victim.host == *host);
+        let is_isolated = matches!(&event, Event::Isolated(isolated) if isolated.victim.host == *host);
+        (is_dead || is_isolated).then(|| by(step, if is_dead { "Proven dead" } else { "Isolated" }))
+    }));
+    let runs = |event: &Event| matches!(event, Event::Workload(workload) if workload.state == WorkloadState::Running);
+    let starts: Vec<&Step> = steps.filter(|(_, event)| runs(event)).map(|(step, _)| step).collect();
+    let mut hosts: Vec<&str> = starts.iter().map(|step| step.by.as_str()).collect();
+    hosts.sort_unstable();
+    hosts.dedup();
+    let detail = format!("on {}", all_of(&hosts));
+    all.extend(starts.last().map(|last| Milestone { at_ms: last.at_ms, what: "Workloads back", detail }));
+    all
+}

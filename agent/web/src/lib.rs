@@ -1,0 +1,152 @@
+//! The program `palisade-web`: the page and the HTTP API, for one cluster by the agent's socket, or for many by the telemetry broker.
+//!
+//! It runs without privileges, and no other program waits for it. It cannot give an order by itself: the agent checks the operator's token or
+//! signature again.
+//!
+//! A `source` puts what hosts report into `clusters`. `view` and `incidents` say what that means, and `page` and `api` show it. Each request
+//! passes `server` and `gate` first.
+
+mod access;
+mod api;
+pub mod certificate;
+mod clusters;
+mod gate;
+mod incidents;
+mod orders;
+mod page;
+mod records;
+mod refusal;
+mod server;
+mod source;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::ffi::CString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use nix::unistd::{self, User};
+use palisade_agent::{config_file, tokens};
+use palisade_core::config::Web;
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::net::TcpListener;
+
+use access::Access;
+use clusters::Clusters;
+use orders::Orders;
+use refusal::{Reason, Refusal, Refusals};
+use source::Source;
+
+/// The settings.
+pub const SETTINGS: &str = "/etc/palisade/web/web.toml";
+/// The user that the program runs as.
+pub const USER: &str = "palisade-web";
+
+/// The data that all requests share. No lock is held while another one is taken, or while a task waits.
+struct App {
+    source: Source,
+    clusters: Mutex<Clusters>,
+    orders: Mutex<Orders>,
+    access: Mutex<Access>,
+    refusals: Mutex<Refusals>,
+}
+
+impl App {
+    fn new(source: Source, tokens: PathBuf) -> Arc<Self> {
+        let access = Mutex::new(Access::new(tokens));
+        Arc::new(Self {
+            source,
+            clusters: Mutex::default(),
+            orders: Mutex::default(),
+            access,
+            refusals: Mutex::default(),
+        })
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// 128 random bits, as hexadecimal digits.
+fn random_id() -> Result<String, Refusal> {
+    let mut bytes = [0; 16];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.map_err(|_| Reason::Unavailable.because("the kernel gives no random numbers"))?;
+    Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
+}
+
+/// Serves until the process is ended.
+#[must_use]
+pub fn main() -> ExitCode {
+    if std::env::args_os().len() > 1 {
+        eprintln!("palisade-web: this program has no options. To set it up, run `palisade web`");
+        return ExitCode::from(2);
+    }
+    tracing_subscriber::fmt().without_time().with_target(false).with_writer(std::io::stderr).init();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let Err(why) = runtime.map_err(|error| error.to_string()).and_then(|runtime| runtime.block_on(serve()));
+    eprintln!("palisade-web: {why}");
+    ExitCode::FAILURE
+}
+
+async fn serve() -> Result<std::convert::Infallible, String> {
+    give_up_root()?;
+    palisade_agent::keep_memory_to_ourselves();
+    let Web { listen, telemetry, .. } = settings()?.ok_or("the page is not set up. Run `palisade web`")?;
+    let tls = certificate::load()?;
+    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?;
+    let listener = TcpListener::bind(listen).await.map_err(|error| {
+        format!(
+            "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
+        )
+    })?;
+    // Without systemd, there is nobody to tell.
+    drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]));
+    tracing::info!("listening on {listen}");
+    let app = App::new(source, PathBuf::from(tokens::FILE));
+    tokio::select! {
+        () = reader.run(Arc::clone(&app)) => {}
+        () = server::serve(listener, tls, app) => {}
+    }
+    Err("the server has ended unexpectedly".to_owned())
+}
+
+/// The settings. `None`: the page is not set up.
+///
+/// # Errors
+/// The file cannot be read, or is not valid.
+pub fn settings() -> Result<Option<Web>, String> {
+    if Path::new(SETTINGS).try_exists().is_ok_and(|exists| !exists) {
+        return Ok(None);
+    }
+    let text = config_file::read(Path::new(SETTINGS))?;
+    Web::parse(&text, SETTINGS).map(Some).map_err(|error| error.to_string())
+}
+
+/// The user that the program runs as.
+///
+/// # Errors
+/// This machine has no such user.
+pub fn user() -> Result<User, String> {
+    User::from_name(USER).ok().flatten().ok_or_else(|| {
+        format!(
+            "the user {USER} does not exist. The packages of Palisade create it. Without a package, run `useradd --system --user-group --groups palisade {USER}`"
+        )
+    })
+}
+
+/// The unit starts the program as its user. Another service manager may start it as root.
+fn give_up_root() -> Result<(), String> {
+    if !unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let user = user()?;
+    let name = CString::new(USER).map_err(|error| error.to_string())?;
+    unistd::initgroups(&name, user.gid)
+        .and_then(|()| unistd::setgid(user.gid))
+        .and_then(|()| unistd::setuid(user.uid))
+        .map_err(|error| format!("cannot become the user {USER}: {error}"))
+}

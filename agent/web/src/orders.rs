@@ -1,0 +1,323 @@
+//! The orders that were given here, and how they reach an agent.
+//!
+//! Decides: whether an order is complete, and who has approved it. Never: whether it is carried out. The agent checks the tokens or the
+//! signatures, and how many operators an order needs. Its journal is the record; this list is lost at a restart.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use palisade_agent::incident;
+use palisade_agent::order::Wanted;
+use palisade_agent::remote_orders::written::{Written, split};
+use palisade_agent::remote_orders::{COUNTS_MAX, OrderAnswer};
+use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
+use palisade_core::config::Verb;
+use palisade_core::record::Event;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::access::Visitor;
+use crate::refusal::{Reason, Refusal};
+use crate::source::{Source, agent, broker};
+use crate::{App, locked, random_id};
+
+/// The most orders that are kept. One that is younger than [`COUNTS_MAX`] is never dropped.
+const ORDERS_MAX: usize = 200;
+/// A host answers a signed order within this time, if it has received it.
+const ANSWER_TIME: Duration = Duration::from_secs(15);
+/// The most records that are shown as the steps of an order.
+const STEPS_MAX: usize = 40;
+
+/// An order as a visitor writes it: by its parts, or as the text that `palisade order make` has signed.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct NewOrder {
+    pub(crate) order: String,
+    pub(crate) about: String,
+    pub(crate) length_ms: u64,
+    pub(crate) reason: String,
+    pub(crate) signed: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    /// A second operator has to approve it.
+    Waiting,
+    Sent,
+    Accepted,
+    Rejected,
+    /// No second operator has approved it in time.
+    Expired,
+    /// No answer came, so it may have been carried out.
+    Unknown,
+}
+
+#[derive(Clone)]
+pub(crate) struct Order {
+    pub(crate) id: String,
+    pub(crate) cluster: String,
+    pub(crate) wanted: Wanted,
+    /// The names of the tokens.
+    pub(crate) by: Vec<String>,
+    pub(crate) time: SystemTime,
+    pub(crate) stage: Stage,
+    /// The answer of the agent.
+    pub(crate) message: String,
+    given: Instant,
+    /// How many records of the cluster had arrived before.
+    records_before: u64,
+    /// The token of the first operator, while the order waits for a second one.
+    token: Option<Zeroizing<String>>,
+    /// The nonce of a signed order, or the `Idempotency-Key` of a request.
+    key: Option<String>,
+}
+
+/// A journal record that has followed an order.
+#[derive(Serialize)]
+pub(crate) struct OrderStep {
+    pub(crate) time: String,
+    pub(crate) host: String,
+    pub(crate) text: String,
+}
+
+/// The newest first.
+#[derive(Default)]
+pub(crate) struct Orders(VecDeque<Order>);
+
+impl Orders {
+    pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut Order> {
+        for order in &mut self.0 {
+            let age = order.given.elapsed();
+            if order.stage == Stage::Waiting && age > COUNTS_MAX {
+                order.end(Stage::Expired, "no second operator has approved the order in time");
+            } else if order.stage == Stage::Sent && age > ANSWER_TIME {
+                order.end(
+                    Stage::Unknown,
+                    "the host has not answered. It may be down, or its cluster.toml may have no [orders]. Check whether it has carried out the order",
+                );
+            }
+        }
+        self.0.iter_mut()
+    }
+
+    pub(crate) fn find(&mut self, id: &str) -> Result<&mut Order, Refusal> {
+        self.all().find(|order| order.id == id).ok_or_else(|| {
+            Reason::NotFound
+                .because("this server does not know this order. `palisade why` on a host shows all orders")
+        })
+    }
+
+    /// Only the first answer counts, because a host rejects an order that arrives twice.
+    pub(crate) fn take_answer(&mut self, cluster: &str, answer: OrderAnswer) {
+        let is_asked =
+            |order: &&mut Order| order.cluster == cluster && order.key.as_ref() == Some(&answer.nonce);
+        let is_open = |order: &&mut Order| [Stage::Sent, Stage::Unknown].contains(&order.stage);
+        if let Some(order) = self.all().filter(is_open).find(is_asked) {
+            order.end(if answer.accepted { Stage::Accepted } else { Stage::Rejected }, answer.message);
+        }
+    }
+
+    fn add(&mut self, order: Order) -> Result<(), Refusal> {
+        // An operator may sign a rejected order too, and send it again.
+        let is_same = |known: &&mut Order| known.key == order.key && known.stage != Stage::Rejected;
+        if let Some(first) = self.all().filter(|known| known.key.is_some()).find(is_same) {
+            return Err(
+                Reason::Replayed.because(format!("this order was sent before, and has the id {}", first.id))
+            );
+        }
+        if self.0.len() >= ORDERS_MAX
+            && self.0.pop_back_if(|oldest| oldest.given.elapsed() > COUNTS_MAX).is_none()
+        {
+            return Err(
+                Reason::TooManyOrders.because("too many orders. Wait, or use the command line of a host")
+            );
+        }
+        self.0.push_front(order);
+        Ok(())
+    }
+}
+
+impl Order {
+    fn end(&mut self, stage: Stage, message: impl Into<String>) {
+        (self.stage, self.message, self.token) = (stage, message.into(), None);
+    }
+
+    /// The order in words, such as `fence b`.
+    pub(crate) fn words(&self) -> String {
+        self.wanted.verb.words.replace("{}", &self.wanted.name)
+    }
+
+    /// The records of all hosts about its subject, since it was given.
+    pub(crate) fn steps(&self, app: &App) -> Vec<OrderStep> {
+        if [Stage::Waiting, Stage::Rejected, Stage::Expired].contains(&self.stage) {
+            return Vec::new();
+        }
+        let journals =
+            locked(&app.clusters).all.get(&self.cluster).map(|one| one.records.after(self.records_before));
+        let name = self.wanted.name.as_str();
+        let is_about = |event: &Event| {
+            matches!(event, Event::Operator(record) if record.order == Some(self.wanted.verb))
+                || event.hosts().contains(&name)
+                || event.workload().is_some_and(|workload| workload.name == name)
+        };
+        let lines = incident::merge(journals.unwrap_or_default()).into_iter().map(|moment| moment.entry);
+        let lines = lines.filter(|line| incident::event(line).as_ref().is_some_and(is_about)).take(STEPS_MAX);
+        lines.map(|line| OrderStep { text: line.sentence(), time: line.time, host: line.host }).collect()
+    }
+}
+
+/// The order of this name. Those that cannot be signed need a person on a host, and cannot be given here either.
+pub(crate) fn verb(name: &str) -> Result<Verb, Refusal> {
+    let known = Verb::from_afar();
+    known.iter().find(|(known, _)| *known == name).map(|(_, verb)| *verb).ok_or_else(|| {
+        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+        Reason::NotValid.because(format!("`order` must be one of {}", known.join(", ")))
+    })
+}
+
+/// Gives an order, and returns its id.
+pub(crate) async fn give(
+    app: &Arc<App>,
+    visitor: &Visitor,
+    new: NewOrder,
+    key: Option<String>,
+) -> Result<String, Refusal> {
+    visitor.may_operate()?;
+    let not_valid = |why: &str| Reason::NotValid.because(why);
+    match &app.source {
+        Source::Agent(_) if !new.signed.is_empty() => Err(not_valid(
+            "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
+        )),
+        Source::Agent(socket) => {
+            let NewOrder { order, about, length_ms, reason, .. } = new;
+            let wanted = Wanted { verb: verb(&order)?, name: about, to: String::new(), length_ms, reason };
+            let id = begin(app, visitor, None, wanted, key)?;
+            send(app, socket, &id, vec![visitor.token.clone()]).await;
+            Ok(id)
+        }
+        Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
+            "hosts accept only signed orders from the broker. Put the output of `palisade order make` into `signed`",
+        )),
+        Source::Broker(outbox) => {
+            // Browsers send the lines of a form with CRLF.
+            let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
+            let Written { cluster, verb, about, length_ms, reason, nonce, .. } =
+                Written::parse(split(&message).0).map_err(|line| {
+                    not_valid(&format!(
+                        "line {line} of the signed order is not valid. Make it with `palisade order make`"
+                    ))
+                })?;
+            if let Some(trouble) = &locked(&app.clusters).trouble {
+                return Err(Reason::Unavailable.because(format!("the order was not sent, because {trouble}")));
+            }
+            let place = outbox
+                .try_reserve()
+                .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
+            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, reason };
+            let id = begin(app, visitor, Some(&cluster), wanted, Some(nonce))?;
+            place.send(broker::Outgoing { cluster, message });
+            Ok(id)
+        }
+    }
+}
+
+/// A second operator agrees to an order that waits.
+pub(crate) async fn approve(app: &Arc<App>, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
+    visitor.may_operate()?;
+    let first = {
+        let mut orders = locked(&app.orders);
+        let order = orders.find(id)?;
+        if order.stage == Stage::Waiting && order.by.contains(&visitor.name) {
+            return Err(Reason::Rejected.because(format!(
+                "{} has given this order, so another operator must approve it",
+                visitor.name
+            )));
+        }
+        let first = order
+            .token
+            .take()
+            .ok_or_else(|| Reason::Replayed.because("this order does not wait for an approval"))?;
+        order.by.push(visitor.name.clone());
+        (order.stage, order.given) = (Stage::Sent, Instant::now());
+        first
+    };
+    if let Source::Agent(socket) = &app.source {
+        send(app, socket, id, vec![first, visitor.token.clone()]).await;
+    }
+    Ok(())
+}
+
+/// The protection that an order would take away. Empty if the agent cannot tell.
+pub(crate) async fn losses(app: &App, visitor: &Visitor, wanted: &Wanted) -> Vec<String> {
+    let Source::Agent(socket) = &app.source else { return Vec::new() };
+    let body = body(wanted, std::slice::from_ref(&visitor.token));
+    let answer = agent::ask(socket, &format!("{}{LOSSES}", wanted.verb.path), Some(&body)).await.ok();
+    let told = answer.and_then(|answer| serde_json::from_slice::<Losses>(&answer.body).ok());
+    told.map(|told| told.losses).unwrap_or_default()
+}
+
+fn begin(
+    app: &App,
+    visitor: &Visitor,
+    cluster: Option<&str>,
+    wanted: Wanted,
+    key: Option<String>,
+) -> Result<String, Refusal> {
+    let wanted = wanted.checked().map_err(|why| Reason::NotValid.because(why))?;
+    let (id, given) = (random_id()?, Instant::now());
+    let known = locked(&app.clusters)
+        .view(cluster, given)
+        .map(|view| (view.name.to_owned(), view.cluster.records.arrived()));
+    let (cluster, records_before) = known?;
+    let order = Order {
+        id: id.clone(),
+        cluster,
+        wanted,
+        by: vec![visitor.name.clone()],
+        time: SystemTime::now(),
+        stage: Stage::Sent,
+        message: String::new(),
+        given,
+        records_before,
+        token: None,
+        key,
+    };
+    tracing::info!("{} gives the order {id} to {}: {}", visitor.name, order.cluster, order.words());
+    locked(&app.orders).add(order)?;
+    Ok(id)
+}
+
+fn body(wanted: &Wanted, tokens: &[Zeroizing<String>]) -> Zeroizing<Vec<u8>> {
+    let tokens = tokens.iter().map(|token| token.as_str().to_owned()).collect();
+    let body =
+        OrderBody { length_ms: wanted.length_ms, tokens, ..OrderBody::new(&wanted.name, &wanted.reason) };
+    Zeroizing::new(serde_json::to_vec(&body).unwrap_or_default())
+}
+
+/// Asks the agent in a task of its own, which notes the answer also if the visitor has gone.
+async fn send(app: &Arc<App>, socket: &Path, id: &str, mut tokens: Vec<Zeroizing<String>>) {
+    let Ok(wanted) = locked(&app.orders).find(id).map(|order| order.wanted.clone()) else { return };
+    let (app, socket, id) = (Arc::clone(app), socket.to_owned(), id.to_owned());
+    let task = tokio::spawn(async move {
+        let answer = agent::ask(&socket, wanted.verb.path, Some(&body(&wanted, &tokens))).await;
+        let (stage, message) = match answer {
+            Ok(answer) => match serde_json::from_slice::<Outcome>(&answer.body) {
+                Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
+                Ok(refused) => (Stage::Rejected, refused.message()),
+                Err(_) if answer.status == NEEDS_OPERATOR => (Stage::Waiting, agent::error_of(&answer)),
+                Err(_) if answer.status < 500 => (Stage::Rejected, agent::error_of(&answer)),
+                Err(_) => (Stage::Unknown, agent::error_of(&answer)),
+            },
+            Err(error) if error.is_unsent() => (Stage::Rejected, error.to_string()),
+            Err(error) => (Stage::Unknown, error.to_string()),
+        };
+        if let Ok(order) = locked(&app.orders).find(&id) {
+            order.end(stage, message);
+            order.token = tokens.pop().filter(|_| stage == Stage::Waiting);
+        }
+    });
+    drop(task.await);
+}

@@ -1,0 +1,198 @@
+//! The page: its addresses, and the frame around each of them. `DESIGN.md` has the rules of its look.
+//!
+//! The templates escape every value, so names and the texts of devices stay text.
+
+mod cluster;
+mod fleet;
+mod incident;
+mod live;
+mod login;
+mod order;
+mod parts;
+mod tables;
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use axum::Router;
+use axum::extract::{FromRequestParts, Query};
+use axum::http::header;
+use axum::http::request::Parts;
+use axum::response::{Html, IntoResponse, Response};
+use axum::routing::{get, post};
+use maud::{DOCTYPE, Markup, html};
+
+use crate::access::Visitor;
+use crate::api::Which;
+use crate::refusal::{Reason, Refusal};
+use crate::view::{State, View};
+use crate::{App, gate, locked};
+pub(crate) use parts::rfc3339;
+use parts::{clock, prose};
+
+/// The addresses that need no login. None of them tells anything about a cluster.
+pub(crate) const PUBLIC: [&str; 3] = ["/login", "/page.css", "/page.js"];
+
+pub(crate) fn routes() -> Router<Arc<App>> {
+    let file = |kind: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
+    Router::new()
+        .route("/", get(home))
+        .route("/incidents", get(incident::list))
+        .route("/incidents/{id}", get(incident::one))
+        .route("/orders", get(order::list).post(order::give))
+        .route("/orders/new", get(order::ask))
+        .route("/orders/{id}", get(order::one).post(order::approve))
+        .route("/login", get(login::ask).post(login::log_in))
+        .route("/logout", post(login::log_out))
+        .route("/page.css", file("text/css; charset=utf-8", include_str!("../assets/page.css")))
+        .route("/page.js", file("text/javascript; charset=utf-8", include_str!("../assets/page.js")))
+}
+
+/// One request of a browser that has logged in.
+struct Visit {
+    app: Arc<App>,
+    visitor: Visitor,
+    /// The cluster that the address names.
+    cluster: Option<String>,
+    /// The script of a page asks for its updates.
+    wants_updates: bool,
+}
+
+impl FromRequestParts<Arc<App>> for Visit {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(head: &mut Parts, app: &Arc<App>) -> Result<Self, Refusal> {
+        let visitor = head.extensions.get::<Visitor>().ok_or_else(|| Reason::NoToken.because("log in"))?;
+        let which = Query::<Which>::try_from_uri(&head.uri);
+        Ok(Self {
+            app: Arc::clone(app),
+            visitor: visitor.clone(),
+            cluster: which.map_err(|error| Reason::NotValid.because(error.body_text()))?.0.cluster,
+            wants_updates: gate::text(&head.headers, "accept") == Some("text/event-stream"),
+        })
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tab {
+    Now,
+    Incidents,
+    Orders,
+}
+
+struct Page {
+    /// It begins with the verdict, for browser tabs.
+    title: String,
+    /// The line at the top: where the reader is, and whose word this is.
+    top: Markup,
+    main: Markup,
+}
+
+async fn home(visit: Visit, Query(filter): Query<fleet::Filter>) -> Result<Response, Refusal> {
+    if visit.app.source.is_fleet() && visit.cluster.is_none() {
+        live::respond(visit, live::SLOW, move |visit| Ok(fleet::page(visit, &filter)))
+    } else {
+        live::respond(visit, live::QUICK, cluster::page)
+    }
+}
+
+impl Visit {
+    /// A page about one cluster. `content` gives the beginning of its title, and its main part.
+    fn page(
+        &self,
+        tab: Tab,
+        content: impl FnOnce(&View<'_>, Option<&str>) -> Result<(String, Markup), Refusal>,
+    ) -> Result<Page, Refusal> {
+        let clusters = locked(&self.app.clusters);
+        let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
+        let (title, main) = content(&view, clusters.trouble.as_deref())?;
+        let tabs = [
+            (Tab::Now, "/", "Now"),
+            (Tab::Incidents, "/incidents", "Incidents"),
+            (Tab::Orders, "/orders", "Orders"),
+        ];
+        let top = html! {
+            @if self.app.source.is_fleet() { a href="/" { "All clusters" } " " span.quiet { "/" } " " }
+            strong { (view.name) }
+            nav aria-label=(view.name) {
+                @for (each, path, name) in tabs { a href=(self.link(path)) aria-current=[(each == tab).then_some("page")] { (name) } }
+            }
+            span.quiet {
+                @if let Some(report) = view.report {
+                    @let quorum = if report.status.quorate { "a" } else { "no" };
+                    @if view.state == State::Unknown { "last seen by host " (report.status.host) }
+                    @else { "seen by host " (report.status.host) ", which has " (quorum) " quorum," }
+                    " at " time { (clock(report.age_ms(view.now))) " UTC" }
+                }
+            }
+        };
+        Ok(Page { title: format!("{title} · {}", view.name), top, main })
+    }
+
+    /// An address of this cluster. The name of a cluster that has reported needs no escape.
+    fn link(&self, path: &str) -> String {
+        let joint = if path.contains('?') { '&' } else { '?' };
+        self.cluster.as_ref().map_or_else(|| path.to_owned(), |name| format!("{path}{joint}cluster={name}"))
+    }
+
+    fn body(&self, page: &Page, is_live: bool) -> Markup {
+        html! {
+            header.top { a.skip href="#main" { "Skip to the content" } (page.top) }
+            main #main { (page.main) }
+            footer.foot {
+                form method="post" action="/logout" {
+                    "Logged in as " (self.visitor.name) ", with the role " (self.visitor.role) "." button { "Log out" }
+                }
+            }
+            @if is_live { div.beat role="alert" { p { "No update for 30 s. All that this page shows is unknown now." } } }
+        }
+    }
+
+    /// A page that does not change while it is read.
+    fn still(&self, page: &Page) -> Response {
+        document(&page.title, &self.body(page, false), false)
+    }
+}
+
+fn document(title: &str, body: &Markup, is_live: bool) -> Response {
+    let whole = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width";
+                title { (title) }
+                link rel="icon" href="data:,";
+                link rel="stylesheet" href="/page.css";
+                @if is_live {
+                    script src="/page.js" defer {}
+                    noscript { meta http-equiv="refresh" content="10"; }
+                }
+            }
+            body { (body) }
+        }
+    };
+    Html(whole.into_string()).into_response()
+}
+
+/// The page for a refusal. Its reader may be a stranger.
+pub(crate) fn refused(refusal: &Refusal) -> Response {
+    let Refusal { reason, detail } = refusal;
+    if *reason == Reason::NoToken {
+        return login::form(None);
+    }
+    if [Reason::WrongToken, Reason::Expired, Reason::TooManyLogins].contains(reason) {
+        return login::form(Some(detail));
+    }
+    let title = reason.status().canonical_reason().unwrap_or("Refused");
+    let body = html! {
+        header.top { a href="/" { "To the start page" } }
+        main { section.verdict { h1 { (title) } p { (prose(detail)) } } }
+    };
+    document(title, &body, false)
+}
+
+/// The time since a moment by another host's clock.
+fn ms_since(time: SystemTime) -> u64 {
+    time.elapsed().map_or(0, |ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+}

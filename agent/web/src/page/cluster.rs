@@ -1,0 +1,133 @@
+//! One cluster now: the verdict first, then why, what happens, and what helps.
+
+use maud::{Markup, html};
+use palisade_client::all_of;
+use palisade_client::verdict::outlook;
+
+use super::parts::{class, label, lasting, length, prose};
+use super::{Page, Tab, Visit, incident, ms_since, tables};
+use crate::incidents::Incident;
+use crate::refusal::{Reason, Refusal};
+use crate::view::{Finding, State, View};
+
+/// For so long after its last record, the steps of an incident stay on this page.
+const RECENT_MS: u64 = 600_000;
+/// The incidents that this page lists.
+const LISTED: usize = 3;
+
+pub(super) fn page(visit: &Visit) -> Result<Page, Refusal> {
+    let page = visit.page(Tab::Now, |view, trouble| Ok((view.title(), content(visit, view, trouble))));
+    page.or_else(|refusal| {
+        if refusal.reason != Reason::Unavailable {
+            return Err(refusal);
+        }
+        let main = html! {
+            section.verdict.gone data-now { h1 { span role="status" { "Unknown" } } p { (prose(&refusal.detail)) } }
+        };
+        Ok(Page { title: "Unknown".to_owned(), top: html! { strong { "Palisade" } span {} }, main })
+    })
+}
+
+fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>) -> Markup {
+    let incidents = view.incidents();
+    let awaited =
+        view.report.iter().flat_map(|report| &report.status.workloads).flat_map(|one| &one.waits_for);
+    let awaited: Vec<&String> = awaited.filter(|_| view.state == State::Down).collect();
+    // The newest incident of a host is the one that goes on.
+    let running =
+        incidents.iter().find(|one| one.account.workload.is_none() && awaited.contains(&&one.account.host));
+    let is_recent = |one: &&Incident| one.last.is_some_and(|last| ms_since(last) < RECENT_MS);
+    // The command that helps must not stand below a long list of steps.
+    let needs_operator = view.findings.first().is_some_and(|worst| worst.problem.remedy.is_some());
+    let (running, recent) = match running {
+        Some(_) if !needs_operator => (running, None),
+        Some(_) | None => (None, running.or_else(|| incidents.iter().find(is_recent))),
+    };
+    html! {
+        section class={ "verdict " (class(view.state)) } data-now {
+            h1 { span role="status" { (headline(view)) } (lasting(view.for_ms())) }
+            (explanation(view, running))
+            @if let Some(trouble) = trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
+        }
+        div.grid {
+            (alarms(view))
+            @if let Some(recent) = recent {
+                section {
+                    h2 { "Last incident" }
+                    p { (incident::link(visit, recent)) }
+                    (incident::steps(&recent.account, None))
+                }
+            }
+            @if let Some(report) = view.report {
+                (tables::all(view, report))
+                div.half {
+                    (tables::quorum(view, report))
+                    section { h2 { "Incidents" } (incident::links(visit, incidents.iter().take(LISTED))) }
+                }
+            }
+        }
+    }
+}
+
+fn headline(view: &View<'_>) -> String {
+    match (view.report, view.down.as_slice()) {
+        (_, []) | (None, _) => view.title(),
+        (Some(report), _) if !report.status.quorate => format!("Host {} has no quorum", report.status.host),
+        (_, [one]) => format!("{one} is down"),
+        (_, several) => format!("{} are down", all_of(several)),
+    }
+}
+
+fn explanation(view: &View<'_>, running: Option<&Incident>) -> Markup {
+    let down: Vec<&Finding<'_>> =
+        view.findings.iter().filter(|finding| finding.state == State::Down).collect();
+    let alone = |finding: &Finding<'_>| finding.problem.what == headline(view);
+    html! {
+        @match view.state {
+            State::Well | State::Planned => { p { @if let Some(report) = view.report { (outlook(&report.status)) } } }
+            State::Alarm => { p { "No workload is down, but the next incident may end badly." } }
+            State::Unknown => { p { "No host of " (view.name) " reports. " (prose(&view.last_word())) } }
+            State::Down => {
+                @for (at, finding) in down.iter().enumerate() {
+                    @let problem = &finding.problem;
+                    @let running = running.filter(|_| at == 0);
+                    @if !alone(finding) { h2 { (problem.what) } }
+                    dl.facts {
+                        @if let Some(why) = &problem.why { dt { "Why" } dd { (prose(why)) } }
+                        @if let Some(running) = running {
+                            dt { "Now" }
+                            dd { "Seconds since the last contact:" (incident::steps(&running.account, problem.now.as_deref())) }
+                        } @else if let Some(now) = &problem.now { dt { "Now" } dd { (prose(now)) } }
+                        @if let Some(remedy) = &problem.remedy { dt { "You can" } dd { (prose(remedy)) } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn alarms(view: &View<'_>) -> Markup {
+    let mut alarms = view.findings.iter().filter(|finding| finding.state != State::Down).peekable();
+    html! {
+        @if alarms.peek().is_some() {
+            section {
+                h2 { "Alarms " small { "and planned work" } }
+                ul.list.pair {
+                    @for Finding { state, problem, reported_by } in alarms {
+                        li {
+                            span {
+                                (label(*state, if *state == State::Planned { "planned" } else { "alarm" }))
+                                @if let Some(ms) = problem.for_ms { " for " (length(ms)) }
+                                @if !reported_by.is_empty() { span.quiet { " reported by " (all_of(reported_by)) } }
+                            }
+                            span {
+                                (prose(&problem.what))
+                                @for more in [&problem.why, &problem.now, &problem.remedy].into_iter().flatten() { ". " (prose(more)) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! All clusters: one line each, the worst first. Those that are well are folded up.
+
+use std::time::Instant;
+
+use maud::html;
+use serde::Deserialize;
+
+use super::parts::{ago, class, clock, label, length, prose, value};
+use super::{Page, Visit};
+use crate::locked;
+use crate::view::{State, View};
+
+/// The most lines of clusters that are not well, and the most characters of the text in each. They keep the page within 200 KB.
+const LINES_MAX: usize = 250;
+const TEXT_MAX: usize = 120;
+/// The most names of clusters that are well.
+const NAMES_MAX: usize = 1000;
+
+#[derive(Deserialize)]
+pub(super) struct Filter {
+    #[serde(default)]
+    name: String,
+}
+
+pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
+    let (clusters, now) = (locked(&visit.app.clusters), Instant::now());
+    let views = clusters.views(&filter.name, now);
+    let (ill, well) = views.split_at(views.partition_point(|view| view.state != State::Well));
+    let count = |state| views.iter().filter(|view| view.state == state).count();
+    let worst = views.first().map_or(State::Unknown, |view| view.state);
+    let of_all = format!("{} of {} clusters", count(worst), views.len());
+    let headline = match worst {
+        _ if views.is_empty() && !clusters.all.is_empty() => "No cluster has such a name".to_owned(),
+        _ if views.is_empty() => "No cluster has reported yet".to_owned(),
+        State::Down => format!("DOWN: {of_all}"),
+        State::Unknown => format!("Unknown: {of_all}"),
+        State::Alarm => format!("Alarms in {of_all}"),
+        State::Planned => format!("Planned work in {of_all}"),
+        State::Well => "All is well".to_owned(),
+    };
+    let counts = [
+        (State::Down, "down"),
+        (State::Unknown, "unknown"),
+        (State::Alarm, "with alarms"),
+        (State::Planned, "with planned work"),
+        (State::Well, "well"),
+    ];
+    let counts = counts.iter().filter(|(state, _)| count(*state) > 0);
+    let counts: Vec<String> = counts.map(|(state, words)| format!("{} {words}", count(*state))).collect();
+    let oldest_ms = well.iter().filter_map(|view| Some(view.report?.age_ms(now))).max();
+    let main = html! {
+        section class={ "verdict " (class(worst)) } data-now {
+            h1 { span role="status" { (headline) } }
+            p {
+                (counts.join(", "))
+                @if oldest_ms.is_some() { span.quiet { " · oldest report of those that are well: " (ago(oldest_ms)) } }
+            }
+            @if let Some(trouble) = &clusters.trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
+        }
+        form.find method="get" role="search" {
+            label for="name" { "Name contains" }
+            input #name name="name" type="search" value=(filter.name) autocomplete="off" spellcheck="false";
+        }
+        section {
+            @if !ill.is_empty() {
+                ul.fleet aria-label="Clusters that are not well, the worst first" {
+                    @for view in ill.iter().take(LINES_MAX) {
+                        li {
+                            span { (value(true, &label(view.state, word(view.state)))) }
+                            a href={ "/?cluster=" (view.name) } { (view.name) }
+                            span { (summary(view)) }
+                            span { (view.for_ms().map(length).unwrap_or_default()) }
+                        }
+                    }
+                }
+            }
+            @if ill.len() > LINES_MAX { p { (ill.len() - LINES_MAX) " more clusters are not well. To find one, type a part of its name." } }
+        }
+        @if !well.is_empty() {
+            details open[!filter.name.is_empty()] {
+                summary { (value(true, &html! { "well: " (well.len()) })) }
+                ul.names { @for view in well.iter().take(NAMES_MAX) { li { a href={ "/?cluster=" (view.name) } { (view.name) } } } }
+                @if well.len() > NAMES_MAX { p { "To find one of the others, type a part of its name." } }
+            }
+        }
+    };
+    let top = html! { strong { "All clusters" } span.quiet { "from the telemetry broker, at " time { (clock(0)) " UTC" } } };
+    Page { title: format!("{headline} · All clusters"), top, main }
+}
+
+fn word(state: State) -> &'static str {
+    match state {
+        State::Well => "well",
+        State::Planned => "planned",
+        State::Alarm => "alarm",
+        State::Unknown => "unknown",
+        State::Down => "down",
+    }
+}
+
+fn summary(view: &View<'_>) -> String {
+    let whole = view.findings.first().map_or_else(
+        || view.last_word(),
+        |worst| {
+            [Some(&*worst.problem.what), worst.problem.why.as_deref()]
+                .into_iter()
+                .flatten()
+                .collect::<Vec<_>>()
+                .join(": ")
+        },
+    );
+    let cut = if whole.chars().count() > TEXT_MAX { "…" } else { "" };
+    whole.chars().take(TEXT_MAX).filter(|char| *char != '`').chain(cut.chars()).collect()
+}

@@ -1,0 +1,130 @@
+//! Incidents: their list, and one of them with its time line.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use palisade_agent::incident::{Account, Step};
+use palisade_client::all_of;
+
+use super::parts::{date, prose, seconds, table, text};
+use super::{Tab, Visit, live};
+use crate::incidents::{Incident, Milestone};
+use crate::refusal::Refusal;
+
+/// The most steps on the page of a cluster. Those that say least are left out.
+const STEPS_MAX: usize = 12;
+
+pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
+    live::respond(visit, live::SLOW, |visit| {
+        visit.page(Tab::Incidents, |view, _| {
+            let known = match visit.app.source.is_fleet() {
+                true => "This server knows the newest incidents that have happened while it was connected to the broker.",
+                false => "This server knows the newest incidents in the journals of the hosts.",
+            };
+            let main = html! {
+                section.verdict { h1 { "Incidents" } p { (known) " " (prose("For older ones, run `palisade why` on a host.")) } }
+                section { (links(visit, view.incidents().iter())) }
+            };
+            Ok(("Incidents".to_owned(), main))
+        })
+    })
+}
+
+pub(super) async fn one(visit: Visit, Path(id): Path<String>) -> Result<Response, Refusal> {
+    live::respond(visit, live::QUICK, move |visit| {
+        visit.page(Tab::Incidents, |view, _| {
+            let incident = view.incident(&id)?;
+            let title = format!("Incident of {}", incident.subject());
+            let main = content(&title, incident, !visit.app.source.is_fleet());
+            Ok((title, main))
+        })
+    })
+}
+
+/// `has_numbers`: the steps have the numbers of their records in the journals. Telemetry does not tell these.
+fn content(title: &str, incident: &Incident, has_numbers: bool) -> Markup {
+    let account = &incident.account;
+    let row = |step: &Step| {
+        let record =
+            step.n.filter(|_| has_numbers).map_or_else(|| step.by.clone(), |n| format!("{}:{n}", step.by));
+        vec![text(seconds(step.at_ms)), text(seconds(step.after_ms)), text(record), sentence(step)]
+    };
+    let rows: Vec<_> = account.steps.iter().map(row).collect();
+    html! {
+        section.verdict {
+            h1 { (title) @if let Some(since) = &account.since { " " small { (date(since)) } } }
+            p { (prose(&account.headline)) }
+        }
+        (bars(&incident.milestones))
+        div.grid {
+            @if !account.not_done.is_empty() {
+                section { h2 { "Not done, and why" } ul.list { @for line in &account.not_done { li { (prose(line)) } } } }
+            }
+            section {
+                h2 { "Time line " small { "from the journals of " (all_of(&account.told_by)) ", whose clocks may differ" } }
+                (table("Time line", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
+            }
+            @if account.workload.is_none() {
+                section {
+                    h2 { "Fence certificate" }
+                    p { (prose(&format!("To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.", account.host))) }
+                }
+            }
+        }
+    }
+}
+
+/// What took how long. Each bar begins where the one above it ends.
+fn bars(milestones: &[Milestone]) -> Markup {
+    let whole = milestones.iter().map(|one| one.at_ms).max().unwrap_or(0).max(1);
+    let begins = [0].into_iter().chain(milestones.iter().map(|one| one.at_ms));
+    html! {
+        @if !milestones.is_empty() {
+            ol.fall aria-label="What took how long" {
+                @for (one, begin) in milestones.iter().zip(begins) {
+                    li {
+                        b { (seconds(one.at_ms)) " s" }
+                        span { strong { (one.what) } " " (one.detail) }
+                        svg viewBox={ "0 0 " (whole) " 1" } preserveAspectRatio="none" aria-hidden="true" {
+                            rect x=(begin) width=((one.at_ms - begin).max(0)) height="1" {}
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn sentence(step: &Step) -> Markup {
+    html! { (prose(&step.text)) @if step.times > 1 { span.quiet { " (" (step.times) " times)" } } }
+}
+
+/// The steps of an incident, and what the cluster does now. The last step is always shown.
+pub(super) fn steps(account: &Account, now: Option<&str>) -> Markup {
+    let mut kept: Vec<(usize, &Step)> =
+        account.steps.iter().filter(|step| step.at_ms >= 0).enumerate().collect();
+    let last = kept.len().saturating_sub(1);
+    kept.sort_by_key(|(at, step)| (*at != last, std::cmp::Reverse(step.weight)));
+    kept.truncate(STEPS_MAX);
+    kept.sort_by_key(|(at, _)| *at);
+    html! {
+        ol.steps aria-label="Steps, in seconds" {
+            @for (_, step) in kept { li { span { (seconds(step.at_ms)) } span { (sentence(step)) } } }
+            @if let Some(now) = now { li.now { span { "now" } span { (prose(now)) } } }
+        }
+    }
+}
+
+pub(super) fn link(visit: &Visit, incident: &Incident) -> Markup {
+    let since = incident.account.since.as_deref().map_or_else(|| "time unknown".to_owned(), date);
+    html! { a href=(visit.link(&format!("/incidents/{}", incident.id))) { (since) } " " (prose(&incident.account.headline)) }
+}
+
+pub(super) fn links<'a>(visit: &Visit, incidents: impl ExactSizeIterator<Item = &'a Incident>) -> Markup {
+    html! {
+        ul.list {
+            @if incidents.len() == 0 { li.quiet { "None is known" } }
+            @for incident in incidents { li { (link(visit, incident)) } }
+        }
+    }
+}

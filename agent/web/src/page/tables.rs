@@ -1,0 +1,286 @@
+//! The tables of a cluster. Their rows keep their places, whatever happens.
+
+use maud::{Markup, html};
+use palisade_agent::readiness::Readiness;
+use palisade_client::status::{CopyStatus, FencePathStatus, HostStatus, WorkloadStatus};
+use palisade_client::verdict::could_start_on;
+use palisade_client::{all_of, span};
+
+use super::parts::{ago, label, length, names, prose, seen, table, text, value};
+use crate::clusters::Report;
+use crate::view::{Backup, State, View};
+
+/// What a host has said about itself is unknown after so long without a heartbeat.
+const HEARD_MS: u64 = 3000;
+
+/// The report that counts, at the time of the view.
+struct Shown<'a> {
+    view: &'a View<'a>,
+    report: &'a Report,
+    is_fresh: bool,
+    age_ms: u64,
+}
+
+impl<'a> Shown<'a> {
+    fn new(view: &'a View<'a>, report: &'a Report) -> Self {
+        Self { view, report, is_fresh: view.state != State::Unknown, age_ms: report.age_ms(view.now) }
+    }
+
+    /// A length of time in the report, which has grown since.
+    fn now(&self, ms: Option<u64>) -> Option<u64> {
+        ms.map(|ms| ms.saturating_add(self.age_ms))
+    }
+
+    fn heard_ms(&self, name: &str) -> Option<u64> {
+        let status = &self.report.status;
+        if name == status.host {
+            Some(0)
+        } else {
+            status.hosts.iter().find(|host| host.name == name)?.heard_ms
+        }
+    }
+
+    fn hears(&self, host: &str) -> bool {
+        self.is_fresh && self.heard_ms(host).is_some_and(|ms| ms < HEARD_MS)
+    }
+
+    fn host(&self, host: &HostStatus) -> Vec<Markup> {
+        let status = &self.report.status;
+        let weight = match host.state.as_str() {
+            "member" => State::Well,
+            "maintenance" => State::Planned,
+            "joining" | "left" | "away" => State::Alarm,
+            _ => State::Down,
+        };
+        let state = html! {
+            (label(weight, &host.state))
+            @if status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
+            @if host.drained { " " (label(State::Planned, "drained")) }
+            @if let Some(left) = host.maintenance_ms { " " @if left == 0 { "overdue" } @else { (length(left)) " left" } }
+        };
+        let runs = status
+            .workloads
+            .iter()
+            .filter(|one| one.on.contains(&host.name) && !one.not_yet_on.contains(&host.name));
+        let runs: Vec<&str> = runs.map(|one| one.name.as_str()).collect();
+        let is_awaited = status.workloads.iter().any(|one| one.waits_for.contains(&host.name));
+        let runs = match is_awaited && !host.last_ran.is_empty() {
+            true => format!("{}, perhaps", all_of(&host.last_ran)),
+            false => names(&runs, "nothing"),
+        };
+        let health = host.health.as_deref().map_or_else(
+            || label(State::Unknown, "unknown"),
+            |health| {
+                value(
+                    self.hears(&host.name),
+                    &label(if health == "healthy" { State::Well } else { State::Alarm }, health),
+                )
+            },
+        );
+        let (state, runs) = (value(self.is_fresh, &state), value(self.is_fresh, &text(runs)));
+        vec![text(&host.name), state, runs, health, seen(self.now(self.heard_ms(&host.name)))]
+    }
+
+    fn workload(&self, workload: &WorkloadStatus) -> Vec<Markup> {
+        let status = &self.report.status;
+        let running: Vec<&String> =
+            workload.on.iter().filter(|host| !workload.not_yet_on.contains(host)).collect();
+        let there = running.first().and_then(|host| self.view.fresh(host));
+        let there =
+            there.and_then(|report| report.status.workloads.iter().find(|one| one.name == workload.name));
+        let lost = status.hosts.iter().filter(|host| workload.waits_for.contains(&host.name));
+        let perhaps: Vec<&str> =
+            lost.filter(|host| host.last_ran.contains(&workload.name)).map(|host| &*host.name).collect();
+        let hangs = there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == "hangs");
+        let state = html! {
+            @if hangs { (label(State::Down, "does not answer")) " on " (all_of(&running)) }
+            @else if !running.is_empty() { "running on " (all_of(&running)) }
+            @else if workload.desired != "running" { (label(State::Planned, "stopped")) }
+            // A host without a quorum may be the one that is cut off.
+            @else if !status.quorate { (label(State::Unknown, "unknown")) }
+            @else {
+                (label(State::Down, "down"))
+                @if !perhaps.is_empty() { " perhaps still on " (all_of(&perhaps)) }
+                @else if !workload.claimed_on.is_empty() { " starting on " (all_of(&workload.claimed_on)) }
+            }
+        };
+        let others = match could_start_on(workload) {
+            None => label(State::Unknown, "unknown"),
+            Some(hosts) if hosts.is_empty() || workload.waits_for.is_empty() => {
+                text(names(&hosts, "no other host"))
+            }
+            Some(hosts) => {
+                text(format!("{}, after the fence of {}", hosts.join(", "), all_of(&workload.waits_for)))
+            }
+        };
+        let addresses: Vec<String> =
+            workload.addresses.iter().map(|address| address.ip.to_string()).collect();
+        let lasts =
+            workload.down_for_ms.or_else(|| there?.addresses.first()?.held_ms).filter(|_| self.is_fresh);
+        let heard = running
+            .first()
+            .copied()
+            .or(workload.waits_for.first())
+            .map_or(Some(0), |host| self.heard_ms(host));
+        vec![
+            text(&workload.name),
+            value(self.is_fresh, &state),
+            value(self.is_fresh, &others),
+            text(names(&addresses, "none")),
+            text(self.now(lasts).map(length).unwrap_or_default()),
+            seen(self.now(heard)),
+        ]
+    }
+
+    fn copy(&self, workload: &str, copy: &CopyStatus) -> Vec<Markup> {
+        let is_known = copy.state != "unknown";
+        let weight =
+            if ["primary", "standby"].contains(&copy.state.as_str()) { State::Well } else { State::Alarm };
+        let role =
+            html! { (label(if is_known { weight } else { State::Unknown }, &copy.state)) " on " (copy.host) };
+        let complete = if copy.complete { text("yes") } else { label(State::Alarm, "no") };
+        vec![
+            text(workload),
+            value(self.is_fresh, &role),
+            value(is_known && self.hears(&copy.host), &complete),
+            copy.behind_bytes.map_or_else(
+                || text(""),
+                |bytes| value(self.is_fresh, &text(format!("{} MiB", bytes >> 20))),
+            ),
+            seen(self.now(self.heard_ms(&copy.host))),
+        ]
+    }
+
+    fn backup(&self, backup: &Backup<'_>) -> Vec<Markup> {
+        let Backup { name, report, save, prove } = backup;
+        let (is_fresh, age_ms) = (report.is_fresh(self.view.now), report.age_ms(self.view.now));
+        let now = |ms: Option<u64>| ms.map(|ms| ms.saturating_add(age_ms));
+        let jobs = || [Some(save), prove.as_ref()].into_iter().flatten();
+        let trouble = jobs().find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
+        let state = html! {
+            @if let Some(why) = &save.not_here { (label(State::Planned, "not made")) " " (why) }
+            @else if let Some(trouble) = trouble { (label(State::Alarm, "alarm")) " " (prose(trouble)) }
+            @else if let Some(progress) = &save.progress { (progress.step) " on " (report.status.host) }
+            @else { "made on " (report.status.host) }
+        };
+        let proof = prove.and_then(|job| job.proof.as_ref());
+        let proven = prove.map_or_else(|| "not configured".to_owned(), |job| ago(now(job.succeeded_ms)));
+        vec![
+            text(name),
+            value(is_fresh, &text(proven)),
+            text(proof.map(|proof| span(proof.recovery_ms)).unwrap_or_default()),
+            value(is_fresh, &state),
+            text(ago(now(save.succeeded_ms))),
+        ]
+    }
+
+    fn path(&self, path: &FencePathStatus) -> Vec<Markup> {
+        let answer = match (&path.error, path.proven_ms) {
+            (Some(error), _) => html! { (label(State::Alarm, "fails")) " " (prose(error)) },
+            (None, Some(_)) => text("works"),
+            (None, None) => label(State::Unknown, "not tested"),
+        };
+        let tested = seen(self.now(path.tested_ms.or(path.proven_ms)));
+        vec![text(&path.fences), text(&path.device), value(self.is_fresh, &answer), tested]
+    }
+
+    fn section(&self, name: &str, summary: &str, columns: &[(&str, &str)], rows: &[Vec<Markup>]) -> Markup {
+        let is_wide = columns.len() > 4;
+        html! {
+            @if !rows.is_empty() {
+                section.half[!is_wide] {
+                    h2 { (name) @if !summary.is_empty() { " " small { (value(self.is_fresh, &text(summary))) } } }
+                    (table(name, if is_wide { "fold" } else { "" }, columns, rows))
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
+    let (shown, status) = (Shown::new(view, report), &report.status);
+    let hosts: Vec<_> = status.hosts.iter().map(|host| shown.host(host)).collect();
+    let workloads: Vec<_> = status.workloads.iter().map(|workload| shown.workload(workload)).collect();
+    let copies = status
+        .workloads
+        .iter()
+        .flat_map(|one| view.copies(one).into_iter().map(move |copy| (&one.name, copy)));
+    let copies: Vec<_> = copies.map(|(name, copy)| shown.copy(name, &copy)).collect();
+    let backups: Vec<_> = view.backups().iter().map(|backup| shown.backup(backup)).collect();
+    let paths: Vec<_> = status.fence_paths.iter().map(|path| shown.path(path)).collect();
+    let members = status.hosts.iter().filter(|host| host.state == "member").count();
+    let running = status
+        .workloads
+        .iter()
+        .filter(|one| one.on.iter().any(|host| !one.not_yet_on.contains(host)))
+        .count();
+    let failing = status.fence_paths.iter().filter(|path| path.error.is_some()).count();
+    html! {
+        (shown.section(
+            "Hosts",
+            &format!("members: {members} of {}", hosts.len()),
+            &[("Host", ""), ("State", ""), ("Runs", ""), ("Health", ""), ("Seen", "n")],
+            &hosts,
+        ))
+        (shown.section(
+            "Workloads",
+            &format!("running: {running} of {}", workloads.len()),
+            &[("Workload", ""), ("State", ""), ("Can also run on", ""), ("Address", "w"), ("For", "n"), ("Seen", "n")],
+            &workloads,
+        ))
+        (shown.section(
+            "Data copies",
+            "",
+            &[("Data", ""), ("Copy", ""), ("Has every acknowledged write", ""), ("Behind", ""), ("Seen", "n")],
+            &copies,
+        ))
+        (shown.section(
+            "Backups",
+            "",
+            &[("Backup of", ""), ("Last proven restore", ""), ("It took", ""), ("State", ""), ("Newest", "n")],
+            &backups,
+        ))
+        (shown.section(
+            "Fence paths",
+            &format!("failing: {failing} of {}", paths.len()),
+            &[("Fences", ""), ("Device", ""), ("Last answer", ""), ("Tested", "n")],
+            &paths,
+        ))
+    }
+}
+
+pub(super) fn quorum(view: &View<'_>, report: &Report) -> Markup {
+    let (shown, status) = (Shown::new(view, report), &report.status);
+    let votes = html! {
+        @if !status.quorate { (label(State::Down, "no quorum")) " " }
+        (status.view.len()) " of " (status.electorate.len()) " votes"
+        @if status.witness.granting { " and the witness" }
+        @match status.quorum_margin() {
+            ..0 => {}
+            0 => { ". The cluster cannot lose another host" }
+            1 => { ". The cluster can lose 1 more host" }
+            more => { ". The cluster can lose " (more) " more hosts" }
+        }
+    };
+    let witness = html! {
+        @if !status.witness.configured { "none" }
+        @else if status.witness.is_silent() { (label(State::Alarm, "does not answer")) }
+        @else if status.witness.proven_ms.is_some() { "answered " (ago(shown.now(status.witness.proven_ms))) }
+        @else { "no answer yet" }
+    };
+    let Readiness { score, parts } = Readiness::of(status);
+    let readiness = html! {
+        (score) " of 100, as host " (status.host) " sees it"
+        @for (at, why) in parts.iter().filter_map(|part| part.why.as_ref()).enumerate() { (if at == 0 { ": " } else { "; " }) (why) }
+    };
+    html! {
+        section {
+            h2 { "Quorum and readiness" }
+            dl.facts {
+                @for (name, fact) in [("Quorum", votes), ("Witness", witness), ("Readiness", readiness)] {
+                    dt { (name) } dd { (value(shown.is_fresh, &fact)) }
+                }
+            }
+        }
+    }
+}

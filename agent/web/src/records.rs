@@ -1,0 +1,63 @@
+//! The newest journal records of the hosts of one cluster.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, VecDeque};
+
+use palisade_agent::journal::Line;
+
+use crate::incidents::Incident;
+
+#[derive(Default)]
+pub(crate) struct Records {
+    /// By the name of the host.
+    journals: BTreeMap<String, Journal>,
+    /// How many records have arrived.
+    arrived: u64,
+    /// The incidents that these records tell, once a visitor has asked for them.
+    pub(crate) incidents: OnceCell<Vec<Incident>>,
+}
+
+/// Records are kept as JSON text, which takes a tenth of the memory of a parsed record.
+#[derive(Default)]
+struct Journal {
+    /// The oldest first, each with its place among all arrivals.
+    lines: VecDeque<(u64, Box<str>)>,
+    bytes: usize,
+}
+
+impl Records {
+    /// Keeps at most `bytes_max`. The host with the most records loses its oldest ones.
+    pub(crate) fn add(&mut self, line: &Line, bytes_max: usize) {
+        let Ok(text) = serde_json::to_string(line) else { return };
+        self.arrived += 1;
+        self.incidents.take();
+        let journal = self.journals.entry(line.host.clone()).or_default();
+        journal.bytes += text.len();
+        journal.lines.push_back((self.arrived, text.into()));
+        while self.journals.values().map(|journal| journal.bytes).sum::<usize>() > bytes_max
+            && let Some(largest) = self.journals.values_mut().max_by_key(|journal| journal.bytes)
+            && let Some((_, oldest)) = largest.lines.pop_front()
+        {
+            largest.bytes -= oldest.len();
+        }
+    }
+
+    /// The journal of this host has begun anew.
+    pub(crate) fn forget(&mut self, host: &str) {
+        self.journals.remove(host);
+        self.incidents.take();
+    }
+
+    pub(crate) fn arrived(&self) -> u64 {
+        self.arrived
+    }
+
+    /// The records of each host that came after the first `arrived` ones.
+    pub(crate) fn after(&self, arrived: u64) -> Vec<Vec<Line>> {
+        let parsed = |journal: &Journal| {
+            let wanted = journal.lines.iter().filter(|(place, _)| *place > arrived);
+            wanted.filter_map(|(_, text)| serde_json::from_str(text).ok()).collect()
+        };
+        self.journals.values().map(parsed).collect()
+    }
+}

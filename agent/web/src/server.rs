@@ -1,0 +1,141 @@
+//! Connections: how many, from where, and for how long.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tower_service::Service as _;
+
+use crate::refusal::Reason;
+use crate::{App, gate, locked};
+
+/// Connections at once. Each takes up to 100 KiB.
+const CONNECTIONS: usize = 128;
+/// Connections of one client. A browser opens up to six, and several people may share an address.
+pub(crate) const CONNECTIONS_OF_CLIENT: usize = 24;
+/// For the TLS handshake, for the head of a request, and for its body.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+/// The end of a connection, also if its client reads nothing. A live page connects again.
+const LIFETIME: Duration = Duration::from_secs(600);
+/// The head of a request.
+const HEAD_MAX: usize = 16 * 1024;
+/// After a failed accept: no file descriptor is free, and none becomes free by asking.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+/// The first byte of a TLS handshake (RFC 8446, section 5.1).
+const HANDSHAKE: u8 = 22;
+
+/// Where a connection comes from. An IPv6 network counts as one client, because one machine can use all of its addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Client(pub(crate) IpAddr);
+
+impl Client {
+    fn at(address: IpAddr) -> Self {
+        Self(match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address @ IpAddr::V4(_) => address,
+        })
+    }
+}
+
+/// An open connection, which is counted until it is dropped.
+struct Place {
+    client: Client,
+    open: Arc<Mutex<BTreeMap<Client, usize>>>,
+}
+
+impl Place {
+    fn take(client: Client, open: &Arc<Mutex<BTreeMap<Client, usize>>>) -> Option<Self> {
+        let mut counts = locked(open);
+        let own = counts.get(&client).copied().unwrap_or(0);
+        if own >= CONNECTIONS_OF_CLIENT || counts.values().sum::<usize>() >= CONNECTIONS {
+            return None;
+        }
+        counts.insert(client, own + 1);
+        Some(Self { client, open: Arc::clone(open) })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut counts = locked(&self.open);
+        if let Some(own) = counts.remove(&self.client).filter(|own| *own > 1) {
+            counts.insert(self.client, own - 1);
+        }
+    }
+}
+
+pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Arc<App>) {
+    let (tls, routes, open) = (TlsAcceptor::from(tls), gate::routes(&app), Arc::default());
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("cannot accept a connection: {error}");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let client = Client::at(from.ip());
+        let Some(place) = Place::take(client, &open) else {
+            locked(&app.refusals).note(client, &Reason::TooManyConnections.because("too many connections"));
+            continue;
+        };
+        let (conversation, app) = (converse(stream, client, tls.clone(), routes.clone()), Arc::clone(&app));
+        tokio::spawn(async move {
+            if let Ok(Err(reason)) = timeout(LIFETIME, conversation).await {
+                locked(&app.refusals)
+                    .note(client, &reason.because("the connection was closed without an answer"));
+            }
+            drop(place);
+        });
+    }
+}
+
+/// Answers the requests of one connection. A client that goes away, or does not trust the certificate, is not an error.
+async fn converse(stream: TcpStream, client: Client, tls: TlsAcceptor, routes: Router) -> Result<(), Reason> {
+    let handshake = async {
+        let mut first = [0];
+        stream.set_nodelay(true)?;
+        if stream.peek(&mut first).await? > 0 && first != [HANDSHAKE] {
+            return point_to_https(stream).await.map(|()| None);
+        }
+        tls.accept(stream).await.map(Some)
+    };
+    let Ok(Some(stream)) = timeout(PATIENCE, handshake).await.map_err(|_| Reason::TooSlow)? else {
+        return Ok(());
+    };
+    let has_asked = AtomicBool::new(false);
+    let service = service_fn(|mut request| {
+        has_asked.store(true, Ordering::Relaxed);
+        request.extensions_mut().insert(client);
+        routes.clone().call(request)
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).max_buf_size(HEAD_MAX);
+    match http.serve_connection(TokioIo::new(stream), service).await {
+        // An idle connection ends by the same time-out.
+        Err(error) if error.is_timeout() && !has_asked.load(Ordering::Relaxed) => Err(Reason::TooSlow),
+        Err(error) if error.is_parse_too_large() => Err(Reason::TooLarge),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Browsers try `http://` if the user types no scheme.
+async fn point_to_https(mut stream: TcpStream) -> std::io::Result<()> {
+    const BODY: &str = "Begin the address with https://\n";
+    // Unread bytes would make the kernel reset the connection, and the answer would be lost.
+    let _request = stream.read(&mut vec![0; HEAD_MAX]).await?;
+    let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
+    stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{BODY}", BODY.len()).as_bytes()).await
+}

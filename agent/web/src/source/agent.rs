@@ -1,0 +1,193 @@
+//! One cluster, by the socket of this host's agent. The agent passes on the questions for the other hosts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use palisade_agent::incident::story::Story;
+use palisade_client::{ClientError, Response, Status};
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::clusters::Report;
+use crate::{App, locked};
+
+/// How often this host is asked, and each other host while something happens.
+const POLL: Duration = Duration::from_millis(250);
+/// The longest time between two answers of this host that is normal.
+const OWN_INTERVAL: Duration = Duration::from_secs(1);
+/// How often another host is asked while nothing happens.
+const OTHER_INTERVAL: Duration = Duration::from_secs(2);
+/// For so long after a record, more records are expected on all hosts.
+const AFTER_RECORD: Duration = Duration::from_secs(10);
+/// A host that was not heard for longer is not asked: the question would hold a connection of the agent in vain.
+const HEARD_MS: u64 = 1000;
+/// Questions for other hosts at once. The agent has twelve connections for all users.
+const FORWARDED: usize = 4;
+/// Longer than the agent takes to give up on another host.
+const TIMEOUT: Duration = Duration::from_secs(12);
+/// The longest answer that is read.
+const ANSWER_MAX: u64 = 8 << 20;
+/// The records of all hosts that are kept: more than a thousand.
+const RECORD_BYTES: usize = 512 * 1024;
+
+/// The data that the tasks of all hosts share.
+struct Asker {
+    socket: PathBuf,
+    app: Arc<App>,
+    forwarded: Semaphore,
+    own: Mutex<Own>,
+}
+
+/// The last news of this host.
+#[derive(Default)]
+struct Own {
+    cluster: Option<String>,
+    /// The other hosts that it hears.
+    heard: Vec<String>,
+    last_record: Option<Instant>,
+}
+
+/// The state and the journal of a host are read by separate tasks, because a disk may hang.
+struct Tasks([JoinHandle<()>; 2]);
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        self.0.iter().for_each(JoinHandle::abort);
+    }
+}
+
+pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
+    let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
+    tokio::spawn(Arc::clone(&asker).follow_journal(None));
+    let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
+    loop {
+        let asked = Instant::now();
+        match get::<Status>(&asker.socket, "/v1/status").await {
+            Ok(status) => {
+                let names =
+                    || status.hosts.iter().map(|host| &host.name).filter(|name| **name != status.host);
+                others.retain(|known, _| names().any(|name| name == known));
+                for name in names() {
+                    others.entry(name.clone()).or_insert_with(|| {
+                        let state = tokio::spawn(Arc::clone(&asker).follow_state(name.clone()));
+                        Tasks([state, tokio::spawn(Arc::clone(&asker).follow_journal(Some(name.clone())))])
+                    });
+                }
+                asker.take_own(status, asked);
+            }
+            Err(why) => locked(&asker.app.clusters).trouble = Some(why),
+        }
+        sleep(POLL).await;
+    }
+}
+
+impl Asker {
+    fn take_own(&self, status: Status, asked: Instant) {
+        let heard = status.hosts.iter().filter(|host| host.heard_ms.is_some_and(|ms| ms < HEARD_MS));
+        {
+            let mut own = locked(&self.own);
+            own.heard = heard.map(|host| host.name.clone()).collect();
+            own.cluster = Some(status.cluster.clone());
+        }
+        let mut clusters = locked(&self.app.clusters);
+        clusters.trouble = None;
+        clusters.all.retain(|name, _| *name == status.cluster);
+        let reports = &mut clusters.all.entry(status.cluster.clone()).or_default().reports;
+        reports.retain(|name, _| status.hosts.iter().any(|host| host.name == *name));
+        reports.insert(status.host.clone(), Report::new(status, OWN_INTERVAL, asked));
+    }
+
+    /// Waits until it is time to ask a host again. `None` is this host.
+    async fn pause(&self, host: Option<&str>, asked: Option<Instant>) {
+        loop {
+            sleep(POLL).await;
+            let own = locked(&self.own);
+            let is_busy = own.last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
+            let is_due = is_busy || asked.is_none_or(|asked| asked.elapsed() + POLL > OTHER_INTERVAL);
+            if own.cluster.is_some()
+                && host.is_none_or(|host| is_due && own.heard.iter().any(|one| one == host))
+            {
+                return;
+            }
+        }
+    }
+
+    async fn get_at<T: DeserializeOwned>(&self, host: Option<&str>, path: &str) -> Option<T> {
+        let Some(host) = host else { return get(&self.socket, path).await.ok() };
+        let _place = self.forwarded.acquire().await;
+        get(&self.socket, &format!("{path}&at={host}")).await.ok()
+    }
+
+    async fn follow_state(self: Arc<Self>, host: String) {
+        let mut last = None;
+        loop {
+            self.pause(Some(&host), last).await;
+            let asked = *last.insert(Instant::now());
+            if let Some(status) = self.get_at::<Status>(Some(&host), "/v1/status?").await
+                && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&status.cluster)
+            {
+                cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
+            }
+        }
+    }
+
+    async fn follow_journal(self: Arc<Self>, host: Option<String>) {
+        let (mut asked, mut last) = (None, None::<palisade_agent::journal::Line>);
+        loop {
+            self.pause(host.as_deref(), asked).await;
+            asked = Some(Instant::now());
+            let path = format!("/v1/records?from={}", last.as_ref().map_or(0, |last| last.n));
+            let Some(Story { mut entries, .. }) = self.get_at(host.as_deref(), &path).await else { continue };
+            let Some(name) = locked(&self.own).cluster.clone() else { continue };
+            // The answer begins with the last known record, unless more have followed it than one answer has.
+            let is_another_journal = last
+                .as_ref()
+                .is_some_and(|last| entries.first().is_none_or(|first| first.n == last.n && first != last));
+            entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
+            if !entries.is_empty() {
+                locked(&self.own).last_record = Some(Instant::now());
+            }
+            let mut clusters = locked(&self.app.clusters);
+            let Some(cluster) = clusters.all.get_mut(&name) else { continue };
+            if let Some(old) = last.take_if(|_| is_another_journal) {
+                cluster.records.forget(&old.host);
+                continue;
+            }
+            entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
+            last = entries.pop().or(last);
+        }
+    }
+}
+
+async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, String> {
+    let answer = ask(socket, path, None).await.map_err(|error| error.to_string())?;
+    serde_json::from_slice(&answer.body).map_err(|_| error_of(&answer))
+}
+
+/// The sentence with which the agent has refused a request.
+pub(crate) fn error_of(answer: &Response) -> String {
+    let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let unreadable =
+        "the agent's answer cannot be read. If Palisade was upgraded, run `systemctl restart palisade`";
+    body.get("error").and_then(|error| error.as_str()).unwrap_or(unreadable).to_owned()
+}
+
+/// [`palisade_client::ask`], without a thread that waits.
+pub(crate) async fn ask(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<Response, ClientError> {
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket).await?;
+        stream.write_all(&zeroize::Zeroizing::new(palisade_client::request(path, body))).await?;
+        let mut whole = Vec::new();
+        stream.take(ANSWER_MAX).read_to_end(&mut whole).await?;
+        Ok(whole)
+    };
+    let whole = timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+    let whole = whole.map_err(|source| ClientError::Socket { path: socket.to_owned(), source })?;
+    palisade_client::parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+}

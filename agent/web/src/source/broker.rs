@@ -1,0 +1,217 @@
+//! Many clusters, by the telemetry broker.
+//!
+//! Each server subscribes to all clusters by itself. A shared subscription would give each server only a part of the reports, and none of
+//! the retained ones.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
+
+use palisade_agent::journal::Line;
+use palisade_agent::mqtt::{self, Session, Settings, Talk};
+use palisade_agent::order::is_name;
+use palisade_agent::remote_orders::OrderAnswer;
+use palisade_client::Status;
+use palisade_core::config::Telemetry;
+use rumqttc::{AsyncClient, Publish, QoS};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::clusters::Report;
+use crate::{App, locked, random_id};
+
+/// How often a host reports its state (TELEMETRY.md).
+const INTERVAL: Duration = Duration::from_secs(10);
+/// A retained report from further in the future was written by a wrong clock, so its age is unknown.
+const AHEAD_MAX: Duration = Duration::from_secs(5);
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// How often the state of the connection is copied to the page.
+const LOOK: Duration = Duration::from_millis(500);
+/// The size of all hosts' last reports together. 1,000 clusters of three hosts need a seventh of it.
+const STATE_BYTES: usize = 64 << 20;
+/// A host counts at least as much as a report of this size.
+const HOST_BYTES: usize = 4096;
+/// The records of one cluster that are kept: about two incidents.
+const RECORD_BYTES: usize = 64 * 1024;
+
+/// A signed order for the hosts of a cluster.
+pub(crate) struct Outgoing {
+    pub(crate) cluster: String,
+    pub(crate) message: String,
+}
+
+pub(super) fn settings(telemetry: &Telemetry) -> Result<Settings, String> {
+    Ok(Settings {
+        broker: telemetry.broker.clone(),
+        client_id: format!("palisade-web-{}", random_id().map_err(|refusal| refusal.detail)?),
+        access: palisade_agent::run::broker_access(telemetry)?,
+        keep_alive: KEEP_ALIVE,
+        last_will: None,
+        queue: 16,
+    })
+}
+
+pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, app: &App) {
+    let session = Session::default();
+    let broker = settings.broker.to_string();
+    let watch = async {
+        loop {
+            let trouble = session.trouble().map(|why| format!("the broker {broker} is unreachable: {why}"));
+            locked(&app.clusters).trouble = trouble;
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    tokio::select! {
+        () = mqtt::keep(settings, &session, outbox, Listener::new(app)) => {}
+        () = watch => {}
+    }
+}
+
+pub(crate) struct Listener<'a> {
+    app: &'a App,
+    /// By cluster and host.
+    hosts: BTreeMap<(String, String), Known>,
+    bytes: usize,
+    has_warned: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Known {
+    bytes: usize,
+    /// The time in the last report.
+    time_ms: u64,
+}
+
+/// The fields of a state message beside the status.
+#[derive(Deserialize)]
+struct Head {
+    agent: String,
+    #[serde(default)]
+    time_ms: u64,
+}
+
+#[derive(Deserialize)]
+struct EventMessage {
+    host: String,
+    life: String,
+    boot_us: u64,
+    time_ms: u64,
+    event: Value,
+}
+
+impl<'a> Listener<'a> {
+    pub(crate) fn new(app: &'a App) -> Self {
+        Self { app, hosts: BTreeMap::new(), bytes: 0, has_warned: false }
+    }
+
+    fn take_state(&mut self, cluster: &str, host: &str, publish: &Publish) -> Option<()> {
+        let key = (cluster.to_owned(), host.to_owned());
+        let before = self.hosts.get(&key).copied().unwrap_or_default();
+        if publish.payload.is_empty() {
+            // An operator has removed the retained report of a host that no longer exists.
+            self.bytes -= self.hosts.remove(&key)?.bytes;
+            let all = &mut locked(&self.app.clusters).all;
+            all.get_mut(cluster)?.reports.remove(host);
+            all.retain(|name, _| name != cluster || self.hosts.keys().any(|(known, _)| known == cluster));
+            return Some(());
+        }
+        let head: Head = serde_json::from_slice(&publish.payload).ok()?;
+        let is_gone = head.agent == "gone";
+        // The last will leaves the last report in its place.
+        let bytes = HOST_BYTES.max(if is_gone { before.bytes } else { publish.payload.len() });
+        if self.bytes - before.bytes + bytes > STATE_BYTES {
+            if !std::mem::replace(&mut self.has_warned, true) {
+                tracing::warn!(
+                    "the reports of all hosts take more than {} MiB. Further hosts are not shown",
+                    STATE_BYTES >> 20
+                );
+            }
+            return None;
+        }
+        let report = if is_gone { None } else { Some(report(cluster, host, head.time_ms, publish)?) };
+        self.bytes = self.bytes - before.bytes + bytes;
+        self.hosts.insert(key, Known { bytes, time_ms: head.time_ms });
+        let mut clusters = locked(&self.app.clusters);
+        let reports = &mut clusters.all.entry(cluster.to_owned()).or_default().reports;
+        match report {
+            // The broker repeats its last report after each connect, which makes the report no newer.
+            Some(_) if publish.retain && head.time_ms == before.time_ms => {}
+            Some(report) => drop(reports.insert(host.to_owned(), report)),
+            None => reports.get_mut(host)?.is_withdrawn = true,
+        }
+        Some(())
+    }
+
+    fn take_event(&self, cluster: &str, payload: &[u8]) -> Option<()> {
+        let EventMessage { host, life, boot_us, time_ms, event } = serde_json::from_slice(payload).ok()?;
+        self.hosts.get(&(cluster.to_owned(), host.clone()))?;
+        // An event does not tell the number of its record. Its time since the boot is unique too.
+        let line = Line {
+            n: boot_us,
+            time: crate::page::rfc3339(time_ms)?,
+            boot_ms: boot_us / 1000,
+            host,
+            life,
+            event,
+        };
+        locked(&self.app.clusters).all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
+        Some(())
+    }
+}
+
+fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Report> {
+    let status: Status = serde_json::from_slice(&publish.payload).ok()?;
+    // The broker's access list lets each host write only to its own topic.
+    if status.cluster != cluster || status.host != host {
+        return None;
+    }
+    let mut report = Report::new(status, INTERVAL, Instant::now());
+    if publish.retain {
+        let (now, written) = (SystemTime::UNIX_EPOCH.elapsed().ok()?, Duration::from_millis(time_ms));
+        report.age_then = now.saturating_sub(written);
+        report.is_withdrawn = written > now + AHEAD_MAX;
+    }
+    Some(report)
+}
+
+impl Talk for Listener<'_> {
+    type Out = Outgoing;
+
+    /// The longest message that an agent sends.
+    const HEARD_MAX: usize = 2 * palisade_agent::journal::MAX_EVENT_BYTES + 1024;
+
+    fn topic(&self) -> Option<&str> {
+        Some("palisade/+/host/+/state")
+    }
+
+    fn connected(&mut self, client: &AsyncClient) {
+        for topic in ["palisade/+/event", "palisade/+/host/+/order"] {
+            // The queue of a new connection has room.
+            drop(client.try_subscribe(topic, QoS::AtMostOnce));
+        }
+    }
+
+    fn say(&mut self, order: Outgoing, client: &AsyncClient) {
+        let topic = format!("palisade/{}/command", order.cluster);
+        // If it is lost, the order gets no answer, and says so.
+        drop(client.try_publish(topic, QoS::AtLeastOnce, false, order.message));
+    }
+
+    /// A message that is not valid changes nothing. So its host becomes unknown in time.
+    fn hear(&mut self, publish: Publish) {
+        let levels: Vec<&str> = publish.topic.split('/').collect();
+        if !levels.iter().all(|level| is_name(level)) {
+            return;
+        }
+        match levels.as_slice() {
+            [_, cluster, "host", host, "state"] => drop(self.take_state(cluster, host, &publish)),
+            [_, cluster, "event"] => drop(self.take_event(cluster, &publish.payload)),
+            [_, cluster, "host", _, "order"] => {
+                if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload) {
+                    locked(&self.app.orders).take_answer(cluster, answer);
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Messages of the broker, and the list of all clusters.
+
+use std::time::SystemTime;
+
+use palisade_agent::mqtt::Talk as _;
+use palisade_agent::testing::run;
+use rumqttc::{Publish, QoS};
+use serde_json::json;
+
+use super::*;
+use crate::source::broker::Listener;
+use crate::view::State;
+
+fn state_message(status: &Status, age_s: i64) -> String {
+    let now_ms = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    let mut message = json!(status);
+    message["agent"] = json!("running");
+    message["time_ms"] = json!(now_ms - age_s * 1000);
+    message.to_string()
+}
+
+fn publish(listener: &mut Listener<'_>, cluster: &str, host: &str, payload: &str, retain: bool) {
+    let topic = format!("palisade/{cluster}/host/{host}/state");
+    listener.hear(Publish { retain, ..Publish::new(topic, QoS::AtMostOnce, payload) });
+}
+
+#[test]
+fn only_a_recent_report_on_its_own_topic_counts() {
+    let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into());
+    let mut listener = Listener::new(&app);
+    let alone = |cluster: &str| Status { view: vec!["a".to_owned()], ..well(cluster, "a") };
+    let report = |cluster: &str, age_s| state_message(&alone(cluster), age_s);
+    let gone = r#"{"schema":1,"agent":"gone"}"#.to_owned();
+    for (cluster, messages, expected) in [
+        ("retained", vec![(report("retained", 20), true)], Some(State::Well)),
+        ("retained-for-long", vec![(report("retained-for-long", 31), true)], Some(State::Unknown)),
+        ("clock-ahead", vec![(report("clock-ahead", -60), true)], Some(State::Unknown)),
+        (
+            "live-with-a-wrong-clock",
+            vec![(report("live-with-a-wrong-clock", 3600), false)],
+            Some(State::Well),
+        ),
+        ("last-will", vec![(report("last-will", 0), false), (gone.clone(), false)], Some(State::Unknown)),
+        ("only-a-last-will", vec![(gone.clone(), true)], Some(State::Unknown)),
+        ("back", vec![(gone, true), (report("back", 0), false)], Some(State::Well)),
+        ("removed", vec![(report("removed", 0), true), (String::new(), false)], None),
+        ("in-the-name-of-another", vec![(report("retained", 0), false)], None),
+        ("garbage", vec![("{".to_owned(), false), (r#"{"agent":"running"}"#.to_owned(), false)], None),
+        ("<x>", vec![(report("<x>", 0), false)], None),
+    ] {
+        for (payload, retain) in messages {
+            publish(&mut listener, cluster, "a", &payload, retain);
+        }
+        let state = locked(&app.clusters).view(Some(cluster), Instant::now()).ok().map(|view| view.state);
+        assert_eq!(state, expected, "{cluster}");
+    }
+}
+
+#[test]
+fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
+    run(async {
+        let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let viewer = server.log_in("viewer").await;
+        let mut listener = Listener::new(&server.app);
+        for alarms in [0, 300, 1000] {
+            for at in 0..1000 {
+                let name = format!("customer-site-{at:04}");
+                let mut status = Status { view: vec!["a".to_owned()], ..well(&name, "a") };
+                status.alarms.extend((at < alarms).then(|| "a long sentence ".repeat(50)));
+                status.workloads[0].on.retain(|_| at != 777);
+                publish(&mut listener, &name, "a", &state_message(&status, 0), false);
+            }
+            let page = server.ask("GET /", &[&viewer], "").await.text;
+            assert!(page.len() < 200_000, "{alarms} alarms: {} bytes", page.len());
+            assert_eq!(between(&page, "<title>", " ·"), "DOWN: 1 of 1000 clusters");
+            assert_eq!(between(&page, "?cluster=", "\""), "customer-site-0777");
+        }
+        let found = server.ask("GET /?name=SITE-012", &[&viewer], "").await.text;
+        assert_eq!(found.matches("?cluster=").count(), 10);
+    });
+}

@@ -1,0 +1,202 @@
+//! How a cluster is, by the reports of all of its hosts. The worst part decides, and an old report never says that all is well.
+//!
+//! Decides: which host's report counts, and which problems the other reports add. Never: reads a clock.
+
+use std::time::Instant;
+
+use palisade_client::span;
+use palisade_client::status::{CopyStatus, WorkloadStatus};
+use palisade_client::verdict::{Condition, Problem};
+use palisade_core::config::BackupTask;
+use palisade_core::config::job::JobStatus;
+use serde::Serialize;
+
+use crate::clusters::{Cluster, Problems, Report};
+
+/// The worst comes last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum State {
+    Well,
+    /// An operator wanted it.
+    Planned,
+    /// It works, but needs a person.
+    Alarm,
+    Unknown,
+    Down,
+}
+
+/// One thing that is not well.
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding<'a> {
+    pub(crate) state: State,
+    #[serde(flatten)]
+    pub(crate) problem: Problem,
+    pub(crate) reported_by: Vec<&'a str>,
+}
+
+pub(crate) struct View<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) now: Instant,
+    pub(crate) state: State,
+    /// The report that counts. If the state is unknown, it is the last one.
+    pub(crate) report: Option<&'a Report>,
+    /// The worst first.
+    pub(crate) findings: Vec<Finding<'a>>,
+    /// The workloads that are down, or `quorum`.
+    pub(crate) down: Vec<&'a str>,
+}
+
+/// A backup, as the host that makes it reports it.
+pub(crate) struct Backup<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) report: &'a Report,
+    pub(crate) save: &'a JobStatus,
+    pub(crate) prove: Option<&'a JobStatus>,
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn of(name: &'a str, cluster: &'a Cluster, now: Instant) -> Self {
+        let last = cluster.reports.values().min_by_key(|report| report.age(now));
+        let (findings, down) = Default::default();
+        let mut view = Self { name, cluster, now, state: State::Unknown, report: last, findings, down };
+        let Some(report) = view.best_report() else { return view };
+        view.report = Some(report);
+        view.add(report, &report.of_cluster);
+        let status = &report.status;
+        for member in status.view.iter().filter(|member| status.quorate && **member != status.host) {
+            match view.fresh(member) {
+                Some(own) => view.add(own, &own.of_host),
+                None => view.add_silence(member),
+            }
+        }
+        view.findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
+        view.state = view.findings.first().map_or(State::Well, |worst| worst.state);
+        view
+    }
+
+    /// The report of this host, unless it is too old.
+    pub(crate) fn fresh(&self, host: &str) -> Option<&'a Report> {
+        self.cluster.reports.get(host).filter(|report| report.is_fresh(self.now))
+    }
+
+    /// The newest report of a host with a quorum, because an older one may be the last word of a dead host. The coordinator knows more about
+    /// a fence, so its report counts if it agrees.
+    fn best_report(&self) -> Option<&'a Report> {
+        let now = self.now;
+        let fresh = || self.cluster.reports.values().filter(move |report| report.is_fresh(now));
+        let lost_quorum_ms = |report: &Report| {
+            let status = &report.status;
+            let lost = status.no_quorum_for_ms.filter(|_| status.admitted && !status.quorate)?;
+            Some(lost.saturating_add(report.age_ms(now)))
+        };
+        // If a member has lost its quorum, earlier reports of a quorum say nothing about the present.
+        let last_loss_ms = fresh().filter_map(lost_quorum_ms).min().unwrap_or(u64::MAX);
+        let has_quorum = |report: &&Report| report.status.quorate && report.age_ms(now) < last_loss_ms;
+        let Some(newest) = fresh().filter(has_quorum).min_by_key(|report| report.age(now)) else {
+            return fresh().find(|report| !report.status.quorate);
+        };
+        let coordinator =
+            newest.status.coordinator.as_ref().and_then(|host| self.fresh(host)).filter(has_quorum);
+        let agrees = |other: &&Report| {
+            other.of_cluster.down == newest.of_cluster.down && other.status.view == newest.status.view
+        };
+        coordinator.filter(agrees).or(Some(newest))
+    }
+
+    fn add(&mut self, report: &'a Report, problems: &'a Problems) {
+        let host = report.status.host.as_str();
+        for (state, problem) in &problems.all {
+            match self.findings.iter_mut().find(|known| known.problem.what == problem.what) {
+                Some(known) => known.reported_by.push(host),
+                None => {
+                    let for_ms = problem.for_ms.map(|ms| ms.saturating_add(report.age_ms(self.now)));
+                    let problem = Problem { for_ms, ..problem.clone() };
+                    self.findings.push(Finding { state: *state, problem, reported_by: vec![host] });
+                }
+            }
+        }
+        for name in &problems.down {
+            if !self.down.contains(&name.as_str()) {
+                self.down.push(name);
+            }
+        }
+    }
+
+    fn add_silence(&mut self, member: &str) {
+        let problem = Problem {
+            condition: Condition::Alarm,
+            what: format!("{member} is a member, but does not report, so its alarms are unknown"),
+            for_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
+            why: None,
+            now: None,
+            remedy: Some(format!("Run `palisade status` on {member}")),
+        };
+        self.findings.push(Finding { state: State::Alarm, problem, reported_by: Vec::new() });
+    }
+
+    /// The verdict in a few words.
+    pub(crate) fn title(&self) -> String {
+        match (self.state, self.findings.iter().filter(|finding| finding.state == State::Alarm).count()) {
+            (State::Well, _) => "All is well".to_owned(),
+            (State::Planned, _) => "Planned work".to_owned(),
+            (State::Alarm, 1) => "1 alarm".to_owned(),
+            (State::Alarm, many) => format!("{many} alarms"),
+            (State::Unknown, _) => "Unknown".to_owned(),
+            (State::Down, _) => format!("DOWN: {}", self.down.join(", ")),
+        }
+    }
+
+    /// For how long the cluster has been in this state, as far as this is known.
+    pub(crate) fn for_ms(&self) -> Option<u64> {
+        if self.state == State::Unknown {
+            return self.report.map(|last| last.age_ms(self.now));
+        }
+        let worst = self.findings.iter().filter(|finding| finding.state == self.state);
+        worst.filter_map(|finding| finding.problem.for_ms).max()
+    }
+
+    /// What the last report of a cluster said, whose state is unknown now.
+    pub(crate) fn last_word(&self) -> String {
+        let Some(last) = self.report else { return "No report is known".to_owned() };
+        let said = last.of_cluster.all.first().map_or("all was well", |(_, problem)| &problem.what);
+        format!("The last report is {} old: {said}", span(last.age_ms(self.now)))
+    }
+
+    /// The copies of a workload's data. Only the primary's host knows how far they are behind.
+    pub(crate) fn copies(&self, workload: &WorkloadStatus) -> Vec<CopyStatus> {
+        let mut copies = workload.copies.as_ref().map(|copies| copies.hosts.clone()).unwrap_or_default();
+        let primary =
+            copies.iter().find(|copy| copy.state == "primary").and_then(|copy| self.fresh(&copy.host));
+        let there =
+            primary.and_then(|report| report.status.workloads.iter().find(|one| one.name == workload.name));
+        let there = there.and_then(|there| there.copies.as_ref());
+        for copy in &mut copies {
+            copy.behind_bytes = there.and_then(|there| there.of(&copy.host)?.behind_bytes);
+        }
+        copies
+    }
+
+    /// The backups by their names. One that no host makes at present is listed with the reason.
+    pub(crate) fn backups(&self) -> Vec<Backup<'a>> {
+        let prefix = BackupTask::Save.job("");
+        let mut all = Vec::new();
+        for report in self.cluster.reports.values() {
+            for save in &report.status.jobs {
+                let Some(name) = save.name.strip_prefix(&prefix) else { continue };
+                let prove = report.status.jobs.iter().find(|job| job.name == BackupTask::Prove.job(name));
+                all.push(Backup { name, report, save, prove });
+            }
+        }
+        let is_made =
+            |backup: &Backup<'_>| backup.save.not_here.is_none() && backup.report.is_fresh(self.now);
+        // After a failover, the report of the dead host still says that it makes the backup.
+        all.sort_by_key(|backup| (backup.name, !is_made(backup), backup.save.not_here.is_some()));
+        all.dedup_by(|later, first| later.name == first.name && !is_made(later));
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! The verdict on a cluster, by the reports of its hosts.
+
+use std::time::Duration;
+
+use palisade_client::Status;
+use palisade_client::status::{AlarmStatus, CheckStatus};
+use palisade_core::record::{AlarmCode, Subject};
+
+use super::*;
+use crate::tests::well;
+
+/// A report with its age in seconds. Hosts report every 10 s.
+type Aged = (Status, u64);
+
+fn changed(host: &str, change: impl FnOnce(&mut Status)) -> Status {
+    let mut status = well("edge", host);
+    change(&mut status);
+    status
+}
+
+fn alarm(host: &str, code: AlarmCode) -> Status {
+    changed(host, |status| {
+        status.alarms.push(format!("{code:?}"));
+        status.alarm_codes.push(AlarmStatus { code, about: Subject::default(), for_ms: None });
+    })
+}
+
+/// Host a, the coordinator, has died with db.
+fn without_a(host: &str) -> Status {
+    changed(host, |status| {
+        status.view.remove(0);
+        status.coordinator = Some("b".to_owned());
+        status.hosts[0].state = "fencing".to_owned();
+        (status.workloads[0].on, status.workloads[0].waits_for) = (Vec::new(), vec!["a".to_owned()]);
+    })
+}
+
+fn without_quorum(host: &str, admitted: bool) -> Status {
+    changed(host, |status| {
+        (status.quorate, status.admitted, status.no_quorum_for_ms) = (false, admitted, Some(2000));
+    })
+}
+
+#[test]
+fn the_worst_part_decides_and_an_old_report_is_never_well() {
+    let fine = |host, age| (well("edge", host), age);
+    let hangs = changed("b", |status| {
+        status.workloads[0].check = Some(CheckStatus { state: "hangs".to_owned(), why: None });
+    });
+    let attentive = changed("a", |status| status.hosts[1].needs_attention = true);
+    let late = changed("c", |status| status.workloads[0].on.clear());
+    let cases: [(&str, Vec<Aged>, &str, &str); 12] = [
+        ("all report", vec![fine("a", 29), fine("b", 0), fine("c", 9)], "All is well", "a"),
+        ("all are silent", vec![fine("a", 31), fine("b", 30), fine("c", 99)], "Unknown", "b"),
+        ("a member is silent", vec![fine("a", 1), fine("b", 30), fine("c", 1)], "1 alarm", "a"),
+        ("a member has never reported", vec![fine("a", 1), fine("b", 1)], "1 alarm", "a"),
+        (
+            "an alarm on another host is told once",
+            vec![(attentive, 1), (alarm("b", AlarmCode::JournalFailed), 5), fine("c", 1)],
+            "1 alarm",
+            "a",
+        ),
+        (
+            "an operator wanted it",
+            ["a", "b", "c"].map(|host| (alarm(host, AlarmCode::HostDrained), 1)).to_vec(),
+            "Planned work",
+            "a",
+        ),
+        (
+            "only its own host knows that a service hangs",
+            vec![fine("a", 0), (hangs, 5), fine("c", 1)],
+            "DOWN: db",
+            "a",
+        ),
+        (
+            "a host has not seen the start yet",
+            vec![fine("a", 1), fine("b", 2), (late, 9)],
+            "All is well",
+            "a",
+        ),
+        (
+            "the last word of a dead coordinator",
+            vec![fine("a", 3), (without_a("b"), 2), (without_a("c"), 1)],
+            "DOWN: db",
+            "b",
+        ),
+        (
+            "the last words of two dead hosts",
+            vec![fine("a", 4), fine("b", 3), (without_quorum("c", true), 0)],
+            "DOWN: quorum",
+            "c",
+        ),
+        (
+            "a host that is cut off",
+            vec![(without_quorum("a", true), 0), (without_a("b"), 1), (without_a("c"), 1)],
+            "DOWN: db",
+            "b",
+        ),
+        (
+            "a host that boots",
+            vec![(without_quorum("a", false), 0), (without_a("b"), 8), (without_a("c"), 9)],
+            "DOWN: db",
+            "b",
+        ),
+    ];
+    let now = Instant::now();
+    for (case, reports, title, seen_by) in cases {
+        let mut cluster = Cluster::default();
+        for (status, age) in reports {
+            let (host, report) = (status.host.clone(), Report::new(status, Duration::from_secs(10), now));
+            cluster.reports.insert(host, Report { age_then: Duration::from_secs(age), ..report });
+        }
+        let view = View::of("edge", &cluster, now);
+        assert_eq!(
+            (&*view.title(), &*view.report.unwrap().status.host),
+            (title, seen_by),
+            "{case}: {:?}",
+            view.findings
+        );
+        assert_eq!(View::of("edge", &cluster, now + Duration::from_secs(30)).state, State::Unknown, "{case}");
+    }
+}
