@@ -166,7 +166,9 @@ waiting() {
     await shipped
     await previous
     # shellcheck disable=SC2046 # a list of names
-    step "scenarios" "$target/shipped/lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vx clock-wrong)
+    step "scenarios" "$target/shipped/lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*')
+    # A browser takes the processors that the hosts of other scenarios need.
+    step "scenarios: the page" "$target/shipped/lab" scenario --jobs 2 web-page web-fleet
     there scenarios
     step "copied databases" "$target/shipped/lab" databases --rounds 5
     step "units: duties" sh systemd/duties.sh "$target/shipped"

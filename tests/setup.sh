@@ -84,6 +84,10 @@ if [ "$what" = all ]; then
     # A library that is no command: hosts whose clock is wrong.
     [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" ] || missing="$missing libfaketime"
     need promtool prometheus
+    # The page, in a real browser.
+    need chromium chromium
+    need node nodejs
+    need npm npm
 fi
 if [ -n "$missing" ]; then
     echo "setup: installing$missing"
@@ -131,3 +135,4 @@ sh "$here/tool.sh" $tools
 if [ -x "$here/peers/install.sh" ]; then
     "$here/peers/install.sh" >/dev/null
 fi
+sh "$here/page/install.sh"

@@ -243,7 +243,8 @@ impl Lab {
         let machine = self.machine(host)?;
         let pid = machine.init_pid()?.to_string();
         // The command line of a host without packages lies in the host's folder.
-        let found = format!("PATH=$PATH:{}; {command}", machine.dir.display());
+        let tests = env!("CARGO_MANIFEST_DIR");
+        let found = format!("PATH=$PATH:{}; LAB_TESTS='{tests}'; {command}", machine.dir.display());
         let inside = [&INSIDE[..], &["--target", &pid, "--", "sh", "-c", &found]].concat();
         shell::call_within(COMMAND_LIMIT, "nsenter", &inside)
     }
