@@ -178,15 +178,19 @@ impl Database {
 }
 
 impl World {
-    /// A new agent reads what is on its disk.
-    pub(super) fn look_at_copy(&mut self, host: usize) {
-        let Some(copy) = self.database.as_mut().and_then(|database| database.copies.get_mut(host)) else {
-            return;
-        };
-        // It numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`Store::forget_numbers`).
-        if let Some((_, _, order)) = &mut copy.catching_up {
+    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`Store::forget_numbers`).
+    pub(super) fn forget_copy_orders(&mut self, host: usize) {
+        let copy = self.database.as_mut().and_then(|database| database.copies.get_mut(host));
+        if let Some((_, _, order)) = copy.and_then(|copy| copy.catching_up.as_mut()) {
             *order = 0;
         }
+    }
+
+    /// A new agent reads what is on its disk.
+    pub(super) fn look_at_copy(&mut self, host: usize) {
+        let Some(copy) = self.database.as_ref().and_then(|database| database.copies.get(host)) else {
+            return;
+        };
         let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
         self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
     }
