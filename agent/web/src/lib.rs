@@ -103,7 +103,7 @@ async fn serve() -> Result<std::convert::Infallible, String> {
             "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
         )
     })?;
-    // Without systemd, there is nobody to tell.
+    // The program also runs without systemd, so a failure does not matter.
     drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]));
     tracing::info!("listening on {listen}");
     let app = App::new(source, PathBuf::from(tokens::FILE));

@@ -225,7 +225,8 @@ impl Engine {
         let is_named = move |who: &Incarnation| {
             copy.is_some_and(|copy| copy.stored.complete.contains(who) || copy.known.complete.contains(who))
         };
-        // An agent that has restarted has no heartbeat of a host that is cut off, and no host tells its copies while it hears an older agent.
+        // SAFE-13: a successor without a notice may still have its copy. An agent that has restarted has no heartbeat of a host that is
+        // cut off, and no host tells its copies while it hears an older agent.
         let may_succeed = move |who: &Incarnation| {
             let names = |register: &CopyRegister| register.successors.contains(who.host);
             copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
