@@ -60,6 +60,8 @@ fn seeds_with_copies_lose_nothing() {
         807_090, 815_636, 867_618, 970_049,
         // A successor is cut off and taken out of the configuration, and the primary's agent restarts.
         1_277_047,
+        // The coordinator's agent crashes after it has powered a host off, and another host is lost within the budget's window.
+        2_779_378,
         // A question whether a copy has caught up is open when the primary loses its power. The next agent uses the same number.
         1_367_187,
     ];

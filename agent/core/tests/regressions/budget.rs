@@ -1,6 +1,6 @@
 //! The fence budget and the quarantine of flapping hosts (SAFE-8).
 
-use palisade_core::action::{Request, RequestRefused, WorkloadReport};
+use palisade_core::action::{Action, Request, RequestRefused, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{AlarmCode, Event};
 use palisade_ladder::{Command, Reading, Response};
@@ -177,6 +177,33 @@ fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
     assert!(bench.is_dead(c));
     let counted: Vec<_> = bench.saved.fences.iter().map(|(who, _)| *who).collect();
     assert_eq!(counted, [c]);
+}
+
+/// The agent crashes right after it has sent the off. The next agent finds the host off, as if somebody else had switched it off.
+#[test]
+pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for (reads, counts) in [(Reading::On, vec![c]), (Reading::Off, vec![])] {
+        let mut bench = Bench::new(3, "", &[b, c]);
+        bench.live(2_500, &[b, c]);
+        bench.live(1_300, &[b]);
+        let look = *bench.orders.last().unwrap();
+        bench.answer(&look, Response::Reads(reads));
+        assert_eq!(bench.offs(), [2]);
+
+        let is_off =
+            |action: &Action| matches!(action, Action::Device(order) if order.command == Command::Off);
+        let before = bench.done.iter().map(|(_, action)| action).take_while(|action| !is_off(action));
+        let saved = before.filter_map(|action| match action {
+            Action::Save(saved) => Some(saved.clone()),
+            _ => None,
+        });
+        let mut bench =
+            Bench::start(bench.cluster.clone(), SavedState::Found(saved.last().unwrap()), bench.now + 100);
+        bench.live(500, &[b]);
+        let counted: Vec<_> = bench.saved.fences.iter().map(|(who, _)| *who).collect();
+        assert_eq!(counted, counts, "the host read {reads:?} before the off");
+    }
 }
 
 /// STYLE 10: fences older than the window are not kept, on hosts that fence nobody either.

@@ -108,6 +108,10 @@ impl Engine {
     }
 
     fn dispatch(&mut self, purpose: Purpose, order: Order) {
+        if matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
+            // SAFE-8: the fence counts also if this process does not live to see its result.
+            self.save();
+        }
         if self.is_wall(order.device) && !matches!(purpose, Purpose::PeerFirewall(_)) {
             return self.order_walls(purpose, order);
         }
