@@ -10,7 +10,7 @@ AutoReqProv: no
 Requires: systemd
 Requires(post): coreutils, systemd
 Requires(preun): systemd
-Recommends: iputils
+Recommends: iputils, curl
 Suggests: palisade-witness, fence-agents-all, restic, pgbackrest, libvirt-client, podman, nftables, openssh-clients
 
 %description
@@ -91,6 +91,7 @@ fi
 /usr/lib/systemd/system/palisade.service
 /usr/lib/systemd/system/palisade-again.service
 /usr/lib/systemd/system/palisade-job@.service
+/usr/lib/systemd/system/palisade-plan@.service
 /usr/lib/systemd/system/palisade-jobs.service
 /usr/lib/systemd/system/palisade-web.service
 /usr/lib/sysusers.d/palisade.conf

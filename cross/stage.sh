@@ -85,7 +85,7 @@ agent() {
     put 755 "$out/$1/dist/palisade-agent" bin/palisade-agent
     put 755 "$out/$1/dist/palisade-jobs" bin/palisade-jobs
     put 755 "$out/$1/dist/palisade-web" bin/palisade-web
-    for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-web.service; do
+    for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-plan@.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done
     put 644 systemd/palisade.firewalld lib/firewalld/services/palisade.xml

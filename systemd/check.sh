@@ -48,7 +48,9 @@ for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.serv
     silent "$name: exposure at most $((most / 10)).$((most % 10))" "$(exposure "$name" "$most")"
 done
 
-silent "palisade-again.service: systemd accepts it without warnings" "$(verify palisade-again.service)"
+for name in palisade-again.service palisade-plan@.service; do
+    silent "$name: systemd accepts it without warnings" "$(verify "$name")"
+done
 
 for file in *.sysusers; do
     mkdir -p "$work/root/etc"

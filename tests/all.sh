@@ -171,6 +171,11 @@ waiting() {
     step "scenarios: the page" "$target/shipped/lab" scenario --jobs 2 web-page web-fleet
     there scenarios
     step "copied databases" "$target/shipped/lab" databases --rounds 5
+    [ -z "$deep" ] && drills=3 steps=3,6 || drills=100 steps=1,2,3,4,5,6,7,8,9,10
+    step "drills that are interrupted" "$target/shipped/lab" drills --count $drills
+    step "a plan whose host dies" "$target/shipped/lab" plans --steps $steps
+    # The name of each disaster has a colon.
+    step "disasters" "$target/shipped/lab" disasters "database: corrupted" partition ${deep:+:}
     step "units: duties" sh systemd/duties.sh "$target/shipped"
     await packed
     # shellcheck disable=SC2046 # a list of names; 25 services and Debian 13 take minutes to install, and an archive takes minutes to be due

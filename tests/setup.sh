@@ -88,6 +88,9 @@ if [ "$what" = all ]; then
     need chromium chromium
     need node nodejs
     need npm npm
+    # Notifications, by a real mail program to a real server.
+    need msmtp msmtp
+    [ -d /usr/lib/python3/dist-packages/aiosmtpd ] || missing="$missing python3-aiosmtpd"
 fi
 if [ -n "$missing" ]; then
     echo "setup: installing$missing"

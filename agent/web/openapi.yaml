@@ -3,7 +3,7 @@ info:
   title: Palisade
   version: "1"
   description: >-
-    The state of one cluster or of many, their incidents and backups, and orders. Each request needs a token from `palisade web token`.
+    The state of one cluster or of many, their incidents, backups, drills and plans, and orders. Each request needs a token from `palisade web token`.
     A later release may add fields, so ignore unknown ones. Fields that end in `_ms` are times in milliseconds.
   license: { name: Apache-2.0, identifier: Apache-2.0 }
 security:
@@ -51,6 +51,8 @@ paths:
                     properties:
                       score: { type: integer, minimum: 0, maximum: 100 }
                       parts: { type: array, items: { type: object } }
+                      last_drill: { type: [object, "null"], required: [number, time_ms, verdict] }
+                      last_proven_restore: { type: [object, "null"], required: [backup, time_ms] }
                   status:
                     type: [object, "null"]
                     description: The report of the host `seen_by`, with the fields of `palisade status --json` except `verdict`
@@ -122,6 +124,98 @@ paths:
         "404": { $ref: "#/components/responses/NotFound" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/drills:
+    get:
+      operationId: listDrills
+      summary: The drills of one cluster, the newest first
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The drills. A server for many clusters knows none
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [drills]
+                properties:
+                  drills: { type: array, items: { $ref: "#/components/schemas/Drill" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/drills/{id}:
+    get:
+      operationId: getDrill
+      summary: One drill, by its number
+      parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The drill
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Drill" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/plans:
+    get:
+      operationId: listPlans
+      summary: The plans of one cluster
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The plans. A server for many clusters knows none
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [plans]
+                properties:
+                  plans: { type: array, items: { $ref: "#/components/schemas/Plan" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/plans/{id}:
+    get:
+      operationId: getPlan
+      summary: One plan, by its name
+      parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The plan
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Plan" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/notifications:
+    get:
+      operationId: listNotifications
+      summary: The newest notifications of one cluster, the newest first
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The notifications. A server for many clusters knows none
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [notifications]
+                properties:
+                  notifications: { type: array, items: { $ref: "#/components/schemas/Notification" } }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
   /v1/orders:
     get:
       operationId: listOrders
@@ -145,7 +239,7 @@ paths:
       operationId: giveOrder
       summary: Give an order
       description: >-
-        Needs the role `operate`. A server on a host takes `order`, `about`, `length_ms` and `reason`. A server for many clusters takes only
+        Needs the role `operate`, or for the orders of drills the role `drill`. A server on a host takes `order`, `about`, `length_ms` and `reason`. A server for many clusters takes only
         `signed`.
       parameters:
         - name: Idempotency-Key
@@ -234,7 +328,7 @@ components:
       description: The token lacks the role
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     NotFound:
-      description: There is no such cluster, incident or order
+      description: There is no such cluster, incident, drill, plan or order
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooSlow:
       description: The body did not arrive within 5 s
@@ -327,14 +421,88 @@ components:
         age_ms: { type: integer }
         backup: { type: object, description: "The job that makes the backup, as in `jobs` of `palisade status --json`" }
         prove: { type: [object, "null"], description: The job that proves it by restoring }
+    DrillVerdict:
+      enum: [passed, no_data, failed, aborted]
+    Drill:
+      type: object
+      required: [number, fault, by, reason, stage, began_ms, ended_ms, verdict, aborted, failure, events, workloads]
+      properties:
+        number: { type: integer }
+        fault:
+          type: object
+          required: [kind, about]
+          properties:
+            kind: { enum: [host, link, workload] }
+            about: { type: string }
+        by: { type: string }
+        reason: { type: string }
+        stage: { enum: [ordered, preparing, fault, ending, ended] }
+        began_ms: { type: integer, description: Since 1970 }
+        ended_ms: { type: [integer, "null"] }
+        verdict: { oneOf: [$ref: "#/components/schemas/DrillVerdict", type: "null"] }
+        aborted: { type: [string, "null"], description: Why it was ended early }
+        failure: { type: [string, "null"], description: "What went wrong, apart from the workloads" }
+        events: { type: array, items: { type: object, required: [time_ms, text] } }
+        workloads:
+          type: array
+          items:
+            type: object
+            required: [name, verdict, recovery_ms, recovery_target_ms, loss_ms, loss_target_ms]
+            properties:
+              name: { type: string }
+              verdict: { $ref: "#/components/schemas/DrillVerdict" }
+              recovery_ms: { type: [integer, "null"], description: For how long its client got no answer }
+              recovery_target_ms: { type: [integer, "null"] }
+              loss_ms: { type: [integer, "null"], description: Only known for data that the hosts copy }
+              loss_target_ms: { type: [integer, "null"] }
+    Plan:
+      type: object
+      required: [name, about, steps, last_run]
+      properties:
+        name: { type: string }
+        about: { type: string }
+        steps: { type: array, items: { type: object, required: [words, command, done, undo] } }
+        last_run:
+          type: [object, "null"]
+          required: [number, by, reason, began_ms, state, host, at, undoes, steps]
+          properties:
+            state:
+              type: object
+              required: [is]
+              properties:
+                is: { enum: [running, asks, halted, done, undone, stopped] }
+                why: { type: string, description: "The question, the reason, or the operator who has ended it" }
+            at: { type: integer, description: "The place of the present step, from 0" }
+            steps:
+              type: array
+              items:
+                type: object
+                required: [words, state]
+                properties:
+                  state: { enum: [open, begun, failed, done, skipped, undoing, undone] }
+                  result: { type: string }
+    Notification:
+      type: object
+      required: [number, is_message, began_ms, items, acknowledged, deliveries]
+      properties:
+        number: { type: integer }
+        is_message: { type: boolean, description: False for an incident }
+        began_ms: { type: integer, description: Since 1970 }
+        items: { type: array, items: { type: object, required: [event, what, more, is_over] } }
+        acknowledged: { type: [array, "null"], description: Its first entry is the operator }
+        deliveries:
+          type: object
+          description: By the name of the channel
+          additionalProperties: { type: object, required: [count, has_failed, time_ms, answer] }
     NewOrder:
       type: object
       additionalProperties: false
       properties:
         order:
           type: string
-          enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start]
-        about: { type: string, maxLength: 64, description: The host or the workload. Not for `disarm` and `arm` }
+          enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start, acknowledge,
+            drill-host, drill-link, drill-workload, drill-stop, plan-run, plan-next, plan-again, plan-undo, plan-stop]
+        about: { type: string, maxLength: 64, description: "The host, the workload or the plan. Not for `disarm`, `arm`, `acknowledge` and `drill-stop`" }
         length_ms: { type: integer, minimum: 0, description: Only for `maintenance-on` and `disarm` }
         reason: { type: string, maxLength: 500, description: One line for the journal }
         signed: { type: string, description: The output of `palisade order make` }

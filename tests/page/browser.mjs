@@ -175,6 +175,53 @@ const acts = {
     await inspect(page);
   },
 
+  async "acknowledges"() {
+    const tab = await loggedIn("anna");
+    await shows(tab, "section:has(h2:text('Notifications'))", /Incident 1 to pager.*<i>paged<\/i>/);
+    await enter(tab, "a:text('Acknowledge')");
+    await enter(tab, "#reason", "on my way");
+    await shows(tab, "[role=status]", "accepted");
+    assert.match(shell("palisade notify list"), /acknowledged by anna \(web\)/);
+    await tab.context().close();
+  },
+
+  async "undoes-a-plan"() {
+    await enter(page, "nav a:text('Plans')");
+    await shows(page, "table", "power-down");
+    await inspect(page);
+    await enter(page, "a:text-is('tidy')");
+    await shows(page, "h1", "Plan tidy");
+    shell("palisade plan run tidy --reason test --yes --no-wait");
+    await shows(page, ".steps .now", "Is <b>all</b> tidy?");
+    assert.ok(fs.existsSync("/srv/tidy"));
+    await page.locator("a:text('Undo the plan')").waitFor();
+    await inspect(page);
+    await enter(page, "a:text('Undo the plan')");
+    await enter(page, "#reason", "no");
+    await shows(page, "[role=status]", "accepted");
+    await page.goto(`${address}plans/tidy`);
+    await shows(page, "[role=status]", "undone");
+    assert.ok(!fs.existsSync("/srv/tidy"));
+  },
+
+  async "drills"() {
+    fs.writeFileSync("/srv/carl", shell("palisade web token carl --role drill"));
+    const tab = await loggedIn("carl");
+    await enter(tab, "nav a:text('Orders')");
+    await shows(tab, "select", "drill");
+    assert.doesNotMatch(await tab.textContent("select"), /fence|disarm|plan/);
+    await choose(tab, "drill the crash of workload db");
+    await enter(tab, "#reason", "audit");
+    await shows(tab, "[role=status]", "accepted");
+    await enter(tab, "nav a:text('Drills')");
+    await enter(tab, "a:text('Drill 1')");
+    await shows(tab, "[role=status]", "passed");
+    await inspect(tab, "drill");
+    const status = shell(`curl -sk -H "Authorization: Bearer $(cat /srv/viewer)" ${address}v1/status`);
+    assert.match(status, /"last_drill":\{"number":1,/);
+    await tab.context().close();
+  },
+
   async "stops-db"() {
     await choose(page, "stop db");
     await inspect(page);

@@ -80,31 +80,36 @@ impl Backups {
             )));
         }
         self.check_here(&job)?;
-        let files = JobFiles(job.name());
-        // A run that began earlier may lack what the operator has changed since.
-        wait_for(&files, "is already running");
-        let read = || files.record().map_err(|error| failed("the result of the run", &error));
-        let before = read()?.begun;
-        let (ended, end) = mpsc::channel();
-        files
-            .ask()
-            .and_then(|()| start(job.name(), ended))
-            .map_err(|error| failed(format!("{} cannot start", job.name()), &error))?;
-        show_progress(&files, &end);
-        // The scheduler may have been first.
-        wait_for(&files, "is running");
-        let (record, log) = (read()?, unit(job.name()));
-        let end = record.last_end(files.runs()).filter(|_| record.begun != before);
-        let end = end.ok_or_else(|| {
-            Failure::failed(format!("{} has not run to its end. `journalctl -u {log}` shows why", job.name()))
-        })?;
-        if let Some(why) = end.failure {
-            return Err(Failure::failed(format!("{why}. `journalctl -u {log}` shows the log")));
-        }
-        let warning = end.warning.map(|warning| format!("warning: {warning}\n"));
-        print(&format!("{}\n{}", end.result, warning.unwrap_or_default()));
-        Ok(ExitCode::SUCCESS)
+        run_job(job.name(), || Ok(()))
     }
+}
+
+/// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.
+pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) -> Ended {
+    let files = JobFiles(job);
+    // A run that began earlier may lack what the operator has changed since.
+    wait_for(&files, "is already running");
+    let read = || files.record().map_err(|error| failed("the result of the run", &error));
+    let before = read()?.begun;
+    let (ended, end) = mpsc::channel();
+    prepare()
+        .and_then(|()| files.ask())
+        .and_then(|()| start(job, ended))
+        .map_err(|error| failed(format!("{} cannot start", job), &error))?;
+    show_progress(&files, &end);
+    // The scheduler may have been first.
+    wait_for(&files, "is running");
+    let (record, log) = (read()?, unit(job));
+    let end = record.last_end(files.runs()).filter(|_| record.begun != before);
+    let end = end.ok_or_else(|| {
+        Failure::failed(format!("{} has not run to its end. `journalctl -u {log}` shows why", job))
+    })?;
+    if let Some(why) = end.failure {
+        return Err(Failure::failed(format!("{why}. `journalctl -u {log}` shows the log")));
+    }
+    let warning = end.warning.map(|warning| format!("warning: {warning}\n"));
+    print(&format!("{}\n{}", end.result, warning.unwrap_or_default()));
+    Ok(ExitCode::SUCCESS)
 }
 
 fn wait_for(files: &JobFiles<'_>, state: &str) {

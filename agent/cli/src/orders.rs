@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::status::{Status, WorkloadStatus};
 use palisade_client::{LOSSES, Losses, OrderBody, SOCKET};
-use palisade_core::config::order::About;
+use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
 
 use super::command::{Ended, Failure, print};
@@ -82,13 +82,13 @@ pub(crate) fn losses(socket: &Path, verb: Verb, body: &OrderBody) -> Vec<String>
 
 pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
     let OrderBody { host: name, to, .. } = body;
-    let message = socket::give(socket, verb.path, body, |missing, known| match verb.about {
-        About::Workload(_) if to.is_empty() || missing != to => unknown_name("workload", name, known),
-        About::Workload(_) => unknown(to, known),
-        About::Host(_) | About::All(_) => unknown(name, known),
+    let message = socket::give(socket, verb.path, body, |missing, known| match verb.names() {
+        Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
+        Names::Workload => unknown(to, known),
+        Names::Host | Names::Plan | Names::Nothing => unknown(name, known),
     })?;
     print(&format!("{message}\n"));
-    if verb.warning.is_some() {
+    if verb.warning.is_some() && !verb.is_for_jobs() {
         print(&format!("To follow what happens, run `palisade why {name}`\n"));
     }
     Ok(ExitCode::SUCCESS)

@@ -54,12 +54,9 @@ pub(crate) fn status_at(socket: &Path, host: &str) -> Result<Status, Failure> {
 
 /// This command as the operator can type it on another host.
 fn typed(arguments: impl Iterator<Item = String>) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
-    let quoted = |word: String| match !word.is_empty() && word.bytes().all(plain) {
-        true => word,
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    };
-    std::iter::once("palisade".to_owned()).chain(arguments.map(quoted)).collect::<Vec<_>>().join(" ")
+    palisade_client::command_line(
+        &std::iter::once("palisade".to_owned()).chain(arguments).collect::<Vec<_>>(),
+    )
 }
 
 /// The agent's answer to one request, or the sentence that says why there is none.

@@ -4,7 +4,12 @@
 mod absent;
 mod ask;
 pub mod copies;
+pub mod drills;
 pub mod jobs;
+pub mod notes;
+pub mod notices;
+pub mod plans;
+pub mod readiness;
 pub mod verdict;
 mod words;
 
@@ -13,12 +18,16 @@ use serde::{Deserialize, Serialize};
 pub use absent::{CONFIG, NO_CLUSTER, NO_UNIT, has_unit, is_example};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
-pub use words::{all_of, span};
+pub use words::{all_of, command_line, seconds, span};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
 pub const LOSSES: &str = "/losses";
+/// With `?host=NAME`: what the loss of that host would lead to, as a [`status::Prediction`].
+pub const PREDICTION: &str = "/v1/prediction";
+/// With `?plan=NAME`: what this host lacks for that plan, as [`Losses`]. Without a plan: what it lacks for the fault of a drill.
+pub const LACKS: &str = "/v1/lacks";
 /// The HTTP status of an order whose token is valid, but which needs the token of a second operator.
 pub const NEEDS_OPERATOR: u16 = 428;
 

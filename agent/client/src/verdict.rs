@@ -5,6 +5,7 @@ mod alarms;
 mod outages;
 mod reboot;
 
+use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use crate::status::Status;
@@ -44,12 +45,37 @@ pub struct Problem {
     /// What a person can do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
+    /// What it is about. Only the program that has made the verdict knows this.
+    #[serde(skip)]
+    pub topic: Topic,
+}
+
+/// What a problem is about. Its words change while it lasts, and this does not.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Topic {
+    /// These workloads are down, or `quorum`.
+    Down(Vec<String>),
+    /// An alarm.
+    Alarm(AlarmCode, Subject),
+    /// This host is not connected.
+    Missing(String),
+    /// This probe of the reporting host fails.
+    Probe(String),
+    /// Anything else.
+    #[default]
+    Other,
 }
 
 impl Problem {
     fn alarm(what: impl Into<String>) -> Self {
         let (condition, what) = (Condition::Alarm, what.into());
-        Self { condition, what, for_ms: None, why: None, now: None, remedy: None }
+        Self { condition, what, for_ms: None, why: None, now: None, remedy: None, topic: Topic::Other }
+    }
+
+    /// Whether an operator has wanted it.
+    #[must_use]
+    pub fn is_planned(&self) -> bool {
+        matches!(self.topic, Topic::Alarm(AlarmCode::HostDrained | AlarmCode::HostInMaintenance, _))
     }
 
     fn down(what: impl Into<String>) -> Self {
@@ -75,7 +101,10 @@ impl Verdict {
         let outages = outages::all(status);
         let down: Vec<String> = outages.iter().flat_map(|outage| outage.names.clone()).collect();
         let mut problems = alarms::all(status, &outages);
-        problems.splice(0..0, outages.into_iter().map(|outage| outage.problem));
+        problems.splice(
+            0..0,
+            outages.into_iter().map(|outage| Problem { topic: Topic::Down(outage.names), ..outage.problem }),
+        );
         let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or(Condition::Well);
         let title = match (condition, problems.len()) {
             (Condition::Well, _) => "All is well".to_owned(),
@@ -84,6 +113,27 @@ impl Verdict {
             (Condition::Down, _) => format!("DOWN: {}", down.join(", ")),
         };
         Self { condition, title, problems }
+    }
+
+    /// The verdict without the alarms of the other hosts for which `has_own_report` is true. [`Self::of_host`] tells these.
+    #[must_use]
+    pub fn of_cluster(status: &Status, has_own_report: impl Fn(&str) -> bool) -> Self {
+        let mut told = status.clone();
+        for other in
+            told.hosts.iter_mut().filter(|host| host.name != status.host && has_own_report(&host.name))
+        {
+            (other.needs_attention, other.health) = (false, None);
+        }
+        Self::of(&told)
+    }
+
+    /// The verdict on the reporting host alone: its alarms, and its workloads that do not answer.
+    #[must_use]
+    pub fn of_host(status: &Status) -> Self {
+        let mut told = Status { quorate: true, ..status.clone() };
+        told.hosts.retain(|host| host.name == status.host);
+        told.workloads.retain(|workload| workload.check.is_some());
+        Self::of(&told)
     }
 }
 

@@ -33,3 +33,24 @@ fn joined<T: AsRef<str>>(names: &[T], last_word: &str) -> String {
         }
     }
 }
+
+/// A measured time, such as `1.42 s`.
+#[must_use]
+pub fn seconds(ms: u64) -> String {
+    if ms.is_multiple_of(1000) {
+        format!("{} s", ms / 1000)
+    } else {
+        format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
+    }
+}
+
+/// A command as an operator can type it into a shell.
+#[must_use]
+pub fn command_line(words: &[String]) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
+    let quoted = |word: &String| match !word.is_empty() && word.bytes().all(plain) {
+        true => word.clone(),
+        false => format!("'{}'", word.replace('\'', "'\\''")),
+    };
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}

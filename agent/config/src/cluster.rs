@@ -10,15 +10,19 @@ use toml::Spanned;
 
 use crate::backup::Backup;
 use crate::device::Device;
+use crate::drills::Drills;
 use crate::error::ConfigError;
 use crate::fencing::{AfterOff, Fencing, FencingMode};
 use crate::hazard::Hazard;
 use crate::health::Health;
 use crate::host::Host;
 use crate::machine::MachineId;
+use crate::notify::Channel;
 use crate::operator::Operator;
 use crate::orders::Orders;
+use crate::plan::Plan;
 use crate::probe::{Probe, ProbeId};
+use crate::reminders::Reminders;
 use crate::secret::{KeyRef, RawKey, keys};
 use crate::setting::{Setting, Table};
 use crate::source::{Source, Text, shown};
@@ -86,6 +90,14 @@ pub struct Cluster {
     pub workloads: Vec<Workload>,
     /// The backups, in the order of the file.
     pub backups: Vec<Backup>,
+    /// The channels for notifications.
+    pub channels: Vec<Channel>,
+    /// When drills may begin.
+    pub drills: Drills,
+    /// The plans of the file. [`Cluster::all_plans`] adds the shipped ones.
+    pub plans: Vec<Plan>,
+    /// How old secrets may become.
+    pub reminders: Reminders,
     /// Whose signature counts under a statement that a host is dead; when there is one, nobody else's word does.
     pub operators: Vec<Operator>,
     /// Whether orders from afar are taken, and how.
@@ -126,6 +138,10 @@ impl Cluster {
             storages: Vec::new(),
             workloads: Vec::new(),
             backups: Vec::new(),
+            channels: Vec::new(),
+            drills: Drills::default(),
+            plans: Vec::new(),
+            reminders: Reminders::default(),
             operators: Vec::new(),
             orders: None,
             health: Health::default(),

@@ -140,6 +140,13 @@ impl<'a> Edit<'a> {
         self.changes.push(change);
     }
 
+    /// Gives `keys` of the table `[cluster]` or `[witness]` another value, which is written as in the file.
+    pub fn set_keys(&mut self, table: &str, value: &str) {
+        if let Some(old) = self.root.get(table).and_then(|table| field(table, "keys")) {
+            self.changes.push((old.span(), value.to_owned()));
+        }
+    }
+
     /// The new text.
     #[must_use]
     pub fn text(&self) -> String {

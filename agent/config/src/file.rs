@@ -11,6 +11,7 @@ use crate::backup::{self, RawBackup};
 use crate::cluster::{Cluster, OnQuorumLoss, RawCluster};
 use crate::contradiction::Contradiction;
 use crate::device::{self, RawDevice};
+use crate::drills::RawDrills;
 use crate::error::{ConfigError, Excerpt};
 use crate::fencing::RawFencing;
 use crate::hazard::Hazard;
@@ -18,10 +19,13 @@ use crate::health::RawHealth;
 use crate::host::RawHost;
 use crate::limits::{contradictions, harms};
 use crate::metrics::RawMetrics;
+use crate::notify::{Channel, NotifyEvent, RawChannel};
 use crate::operator::RawOperator;
 use crate::orders::RawOrders;
 use crate::part::RawPart;
+use crate::plan::{CHECK_PLANS, Named, RawPlan};
 use crate::probe::{self, Has, RawProbe};
+use crate::reminders::RawReminders;
 use crate::source::Source;
 use crate::storage::RawStorage;
 use crate::telemetry::RawTelemetry;
@@ -57,6 +61,14 @@ pub(crate) struct RawFile {
     pub(crate) workload: Vec<Spanned<RawWorkload>>,
     #[serde(default)]
     pub(crate) backup: Vec<Spanned<RawBackup>>,
+    #[serde(default)]
+    pub(crate) notify: Vec<Spanned<RawChannel>>,
+    #[serde(default)]
+    pub(crate) drills: RawDrills,
+    #[serde(default)]
+    pub(crate) plan: Vec<Spanned<RawPlan>>,
+    #[serde(default)]
+    pub(crate) reminders: RawReminders,
     #[serde(default)]
     pub(crate) health: RawHealth,
     #[serde(default, rename = "probe")]
@@ -151,7 +163,16 @@ impl Cluster {
         let workloads = source.workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
         source.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
         let backups = source.backups(&raw.backup, &workloads)?;
-        let jobs = backup::jobs(&backups);
+        let channels = source.channels(&raw.notify)?;
+        let has_channel = channels.iter().any(|channel| channel.events.contains(&NotifyEvent::Plan));
+        let plans = source.plans(
+            &raw.plan,
+            &Named { hosts: &hosts, workloads: &workloads, backups: &backups, has_channel },
+        )?;
+        let reminders = source.reminders(&raw.reminders)?;
+        let mut jobs = backup::jobs(&backups);
+        jobs.extend(channels.iter().map(Channel::job));
+        jobs.extend(plans.first().map(|_| CHECK_PLANS).into_iter().chain(reminders.job()).map(str::to_owned));
         let has = Has {
             jobs: &jobs,
             storages: &storages,
@@ -198,6 +219,10 @@ impl Cluster {
             storages,
             workloads,
             backups,
+            channels,
+            drills: source.drills(&raw.drills)?,
+            plans,
+            reminders,
             operators,
             orders: orders.transpose()?,
             health,

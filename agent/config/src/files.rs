@@ -6,6 +6,7 @@ use crate::backup::Backup;
 use crate::broker::BrokerTls;
 use crate::cluster::Cluster;
 use crate::device::DeviceKind;
+use crate::notify::SentBy;
 use crate::secret::SecretRef;
 
 /// The mode of a secret, which only root may read.
@@ -43,6 +44,11 @@ pub fn secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
                     secret.iter().map(|secret| (format!("{what} of backup `{name}`"), secret, false)),
                 );
             }
+        }
+    }
+    for channel in &cluster.channels {
+        if let SentBy::SecretWebhook(secret) = &channel.by {
+            secrets.push((format!("webhook of channel `{}`", channel.name), secret, false));
         }
     }
     for device in &cluster.devices {

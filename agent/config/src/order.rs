@@ -33,6 +33,40 @@ pub enum About {
     Workload(fn(WorkloadId, Given) -> Request),
     /// The whole cluster.
     All(fn(Given) -> Request),
+    /// `palisade-jobs` carries the order out, and the engine never sees it.
+    Jobs(Names),
+}
+
+/// What the name in an order means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Names {
+    /// The order has no name.
+    Nothing,
+    /// A host.
+    Host,
+    /// A workload.
+    Workload,
+    /// A plan.
+    Plan,
+}
+
+impl Declaration {
+    /// What the name in this order means.
+    #[must_use]
+    pub fn names(&self) -> Names {
+        match self.about {
+            About::Host(_) => Names::Host,
+            About::Workload(_) => Names::Workload,
+            About::All(_) => Names::Nothing,
+            About::Jobs(names) => names,
+        }
+    }
+
+    /// Whether `palisade-jobs` carries the order out.
+    #[must_use]
+    pub fn is_for_jobs(&self) -> bool {
+        matches!(self.about, About::Jobs(_))
+    }
 }
 
 /// The rest of what an operator says.
@@ -206,9 +240,112 @@ orders! {
             Request::RebuildCopy { workload, on: to, reason, by }
         }))
     }
+    /// Stop repeating the notifications that were sent so far.
+    Acknowledge {
+        name: "acknowledge",
+        path: "/v1/acknowledge",
+        words: "acknowledge the notifications",
+        ..plain(About::Jobs(Names::Nothing))
+    }
+    /// Have a host fall silent and be fenced, as a drill.
+    DrillHost {
+        name: "drill-host",
+        path: "/v1/drill/host",
+        words: "drill the loss of host {}",
+        warning: Some("This drill silences host `{}`, and the cluster powers it off and on again. Its workloads are killed, and start elsewhere."),
+        ..plain(About::Jobs(Names::Host))
+    }
+    /// Have each link of a host lose its heartbeats in turn, as a drill.
+    DrillLink {
+        name: "drill-link",
+        path: "/v1/drill/link",
+        words: "drill the loss of each link of {}",
+        ..plain(About::Jobs(Names::Host))
+    }
+    /// Kill a workload, as a drill.
+    DrillWorkload {
+        name: "drill-workload",
+        path: "/v1/drill/workload",
+        words: "drill the crash of workload {}",
+        warning: Some("This drill kills workload `{}` without a shutdown. The cluster then starts it again."),
+        ..plain(About::Jobs(Names::Workload))
+    }
+    /// End the running drill, or dismiss the alarm about the last one.
+    DrillStop {
+        name: "drill-stop",
+        path: "/v1/drill/stop",
+        words: "end the drill",
+        ..plain(About::Jobs(Names::Nothing))
+    }
+    /// Begin a plan.
+    PlanRun {
+        name: "plan-run",
+        path: "/v1/plan/run",
+        words: "run plan {}",
+        ..plain(About::Jobs(Names::Plan))
+    }
+    /// Let a waiting plan go on after its step: the answer is yes, or the step is skipped.
+    PlanNext {
+        name: "plan-next",
+        path: "/v1/plan/next",
+        words: "go on with the next step of plan {}",
+        ..plain(About::Jobs(Names::Plan))
+    }
+    /// Let a waiting plan repeat its step.
+    PlanAgain {
+        name: "plan-again",
+        path: "/v1/plan/again",
+        words: "repeat the step of plan {}",
+        ..plain(About::Jobs(Names::Plan))
+    }
+    /// Let a waiting plan take its steps back.
+    PlanUndo {
+        name: "plan-undo",
+        path: "/v1/plan/undo",
+        words: "undo plan {}",
+        ..plain(About::Jobs(Names::Plan))
+    }
+    /// End a plan where it is.
+    PlanStop {
+        name: "plan-stop",
+        path: "/v1/plan/stop",
+        words: "end plan {}",
+        ..plain(About::Jobs(Names::Plan))
+    }
+    /// Tell one agent that a drill is about to lose a host. Not through the broker: a drill tells each member.
+    Exempt {
+        name: "drill-exempt",
+        path: "/v1/drill/exempt",
+        words: "do not count a fence of {}",
+        from_afar: false,
+        lasts: true,
+        ..plain(About::Host(|host, Given { length, reason, by, .. }| Request::Exempt { host, length, reason, by }))
+    }
+    /// Tell it that the drill is over.
+    EndExempt {
+        name: "drill-exempt-off",
+        path: "/v1/drill/exempt-off",
+        words: "count fences of {} again",
+        from_afar: false,
+        ..plain(About::Host(|host, Given { reason, by, .. }| Request::Exempt { host, length: Duration(0), reason, by }))
+    }
+    /// Kill a workload, which then starts again. Not through the broker: it is the fault of a drill.
+    Kill {
+        name: "workload-kill",
+        path: "/v1/workload/kill",
+        words: "kill {}",
+        from_afar: false,
+        ..plain(About::Workload(|workload, Given { reason, by, .. }| Request::Kill { workload, reason, by }))
+    }
 }
 
 impl Verb {
+    /// Whether the role `drill` may give it.
+    #[must_use]
+    pub fn is_drill(self) -> bool {
+        matches!(self, Self::DrillHost | Self::DrillLink | Self::DrillWorkload | Self::DrillStop)
+    }
+
     /// The orders that may arrive through the broker, by their names.
     #[must_use]
     pub fn from_afar() -> Vec<(&'static str, Self)> {
@@ -243,6 +380,10 @@ pub enum Request {
     AcceptLoss { workload: WorkloadId, loss: u64, reason: String, by: String },
     /// Remove the copy of a workload's data on a host, and make it anew. Without `on`, it is the host that takes the order.
     RebuildCopy { workload: WorkloadId, on: Option<HostId>, reason: String, by: String },
+    /// For `length`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
+    Exempt { host: HostId, length: Duration, reason: String, by: String },
+    /// Kill a workload on this host. The coordinator places it anew.
+    Kill { workload: WorkloadId, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -299,6 +440,13 @@ impl Request {
             Self::AcceptLoss { workload: id, reason, by, .. } => {
                 workload(Verb::AcceptLoss, id, given(reason, by))
             }
+            Self::Exempt { host: id, length: Duration(0), reason, by } => {
+                host(Verb::EndExempt, id, given(reason, by))
+            }
+            Self::Exempt { host: id, length, reason, by } => {
+                host(Verb::Exempt, id, Given { length: *length, ..given(reason, by) })
+            }
+            Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
             Self::RebuildCopy { workload: id, on, reason, by } => {
                 workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })
             }

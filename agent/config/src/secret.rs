@@ -86,7 +86,7 @@ impl Source<'_> {
         self.secret_of(raw.span(), raw.get_ref().file.as_ref(), raw.get_ref().credential.as_ref())
     }
 
-    fn secret_of(
+    pub(crate) fn secret_of(
         &self,
         span: Range<usize>,
         file: Option<&Text>,

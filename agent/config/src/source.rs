@@ -123,6 +123,15 @@ impl Source<'_> {
         text.map_or(Ok(default), |text| self.duration(text))
     }
 
+    /// A time that may be longer than a day.
+    pub(crate) fn long_time(&self, text: &Text) -> Result<Duration, ConfigError> {
+        let allowed = Duration::secs(60)..=Duration::secs(3650 * 24 * 3600);
+        duration(text.get_ref()).filter(|length| allowed.contains(length)).ok_or_else(|| {
+            let what = format!("`{}` is not a valid time here", shown(text.get_ref()));
+            self.error(text.span(), what, "write a time from \"1min\" to \"3650days\", such as \"30d\"")
+        })
+    }
+
     /// A size within a range, in bytes.
     pub(crate) fn size(&self, text: &Text, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
         let written = text.get_ref();
@@ -201,6 +210,24 @@ impl Source<'_> {
             };
             self.error(text.span(), what, help)
         })
+    }
+
+    /// One or more of the choices, in upper or lower case.
+    pub(crate) fn choices<T: Copy>(
+        &self,
+        list: &Spanned<Vec<Text>>,
+        what: &str,
+        choices: &[(&str, T)],
+    ) -> Result<Vec<T>, ConfigError> {
+        if list.get_ref().is_empty() {
+            return Err(self.error(
+                list.span(),
+                "the list is empty",
+                format!("write at least one {what}, or remove the setting"),
+            ));
+        }
+        let lower = |text: &Text| Spanned::new(text.span(), text.get_ref().to_ascii_lowercase());
+        list.get_ref().iter().map(|text| self.choice(&lower(text), what, choices)).collect()
     }
 
     /// The configured thing that a name refers to.

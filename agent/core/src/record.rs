@@ -26,7 +26,7 @@ pub use copies::{Copies, CopyChange};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};
 pub use health::{Alarm, AlarmCleared, Probe};
 pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Started};
-pub use operators::{Configuration, Desired, Maintained, Operator, Wished};
+pub use operators::{Configuration, Desired, Job, Maintained, Operator, Wished};
 pub use quorum::{Lost, SelfFenced, Standing, View, Witness};
 pub use reason::{Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, WithheldStep};
 pub use workloads::{
@@ -112,6 +112,7 @@ records! { $
     Configuration,
     Operator,
     Copies,
+    Job,
 }
 
 impl Deref for Event {

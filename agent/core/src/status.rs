@@ -1,6 +1,8 @@
 //! The output of `palisade status --json`: the cluster as the agent sees it. Names are the configured ones; times in ms.
 
 mod copies;
+mod drills;
+mod notes;
 mod restore;
 mod since;
 
@@ -13,6 +15,8 @@ use crate::health::Verdict;
 use crate::record::{AlarmCode, Subject};
 
 pub use copies::{CopiesStatus, CopyStatus};
+pub use drills::{Exempt, PredictedWorkload, Prediction};
+pub use notes::NoteHead;
 pub use restore::RestoredData;
 pub use since::Since;
 
@@ -77,6 +81,12 @@ pub struct Status {
     /// The jobs of this host, such as backups, as their probes last saw them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<crate::config::job::JobStatus>,
+    /// The state of drills, plans and notifications, as this host's notes have it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<NoteHead>,
+    /// The host whose fence belongs to a drill at present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exempt: Option<Exempt>,
 }
 
 impl Status {
@@ -101,6 +111,18 @@ impl Status {
     pub fn quorum_margin_without(&self, host: &str) -> i64 {
         let others = |names: &[String]| names.iter().filter(|name| *name != host).count();
         quorum_margin(others(&self.electorate), others(&self.view), self.witness_answers())
+    }
+
+    /// The host of this name.
+    #[must_use]
+    pub fn host_named(&self, name: &str) -> Option<&HostStatus> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// The workload of this name.
+    #[must_use]
+    pub fn workload_named(&self, name: &str) -> Option<&WorkloadStatus> {
+        self.workloads.iter().find(|workload| workload.name == name)
     }
 
     /// Whether the witness has answered lately.
@@ -134,6 +156,9 @@ pub struct HostStatus {
     /// `member`, `joining`, `suspect`, `fencing`, `isolated` (cut from storage or network, its power not yet proven off), `dead`,
     /// `left`, `away`, `unheard`, or `maintenance` once it is out for that.
     pub state: String,
+    /// For how long it has had this state; absent if that began before this host was a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_for_ms: Option<u64>,
     /// Whether an operator wants it to run nothing.
     #[serde(default)]
     pub drained: bool,
@@ -198,6 +223,9 @@ pub struct WorkloadStatus {
     /// For how long it has been down; absent if it is not, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_for_ms: Option<u64>,
+    /// For how long it has run on its present host; absent if it does not run, or if that began before this host was a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_for_ms: Option<u64>,
     /// `stopped`, `claimed`, `starting`, `running`, `stopping`, `failed`, or `unknown` where it cannot be told; on this host.
     pub here: String,
     /// Which of several parts starts on this host now.
@@ -242,6 +270,12 @@ pub struct AddressStatus {
 }
 
 impl WorkloadStatus {
+    /// The host that runs it.
+    #[must_use]
+    pub fn runs_on(&self) -> Option<&str> {
+        self.on.iter().find(|host| !self.not_yet_on.contains(host)).map(String::as_str)
+    }
+
     /// Whether it is to run, and no host that this one hears runs it.
     #[must_use]
     pub fn is_down(&self) -> bool {

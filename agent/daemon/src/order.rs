@@ -3,7 +3,7 @@
 //! Decides: whether an order is complete, and which request of the engine it is. Never: whether whoever gave it may.
 
 use palisade_core::config::Cluster;
-use palisade_core::config::order::{About, Given, Request, Verb};
+use palisade_core::config::order::{About, Given, Names, Request, Verb};
 use palisade_proto::{Duration, Time};
 
 use crate::api::Outcome;
@@ -66,16 +66,16 @@ impl Wanted {
     /// The fault of the order.
     pub fn checked(self) -> Result<Self, String> {
         let named = is_name(&self.name);
-        match self.verb.about {
-            About::All(_) if !self.name.is_empty() => {
+        match self.verb.names() {
+            Names::Nothing if !self.name.is_empty() => {
                 return Err("this order applies to all hosts: leave out the name".to_owned());
             }
-            About::Host(_) | About::Workload(_) if !named => {
+            Names::Host | Names::Workload | Names::Plan if !named => {
                 return Err(format!(
-                    "the name of the host or workload must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
+                    "the name of the host, workload or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
                 ));
             }
-            About::All(_) | About::Host(_) | About::Workload(_) => {}
+            Names::Nothing | Names::Host | Names::Workload | Names::Plan => {}
         }
         let takes_host = matches!(self.verb, Verb::Move | Verb::RebuildCopy);
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
@@ -118,6 +118,7 @@ impl Wanted {
             About::Host(request) => request(host(&name)?, given),
             About::Workload(request) => request(workload(&name)?, given),
             About::All(request) => request(given),
+            About::Jobs(_) => return Err(Outcome::refused("palisade-jobs has to carry out this order")),
         })
     }
 }

@@ -116,6 +116,10 @@ impl Orders {
         let (reply, answer) = oneshot::channel();
         let Said { wanted, by, order, text } = said;
         let sound = wanted.is_ok();
+        if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.verb.is_for_jobs()) {
+            return self
+                .counted(crate::api::jobs::order(wanted.clone(), by, text, &self.requests).await, sound);
+        }
         let request = ApiRequest::FromAfar(FromAfar { wanted, by, order, text, given, reply });
         if self.requests.try_send(request).is_err() {
             if sound {
@@ -132,6 +136,10 @@ impl Orders {
                 );
             }
         };
+        self.counted(outcome, sound)
+    }
+
+    fn counted(&self, outcome: Outcome, sound: bool) -> Result<String, String> {
         let accepted = matches!(outcome, Outcome::Accepted { .. });
         match accepted {
             true => self.counters.orders_taken.count(),

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
+use palisade_core::config::Verb;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -31,14 +32,25 @@ const TIME_MAX_S: u64 = 253_402_300_799;
 pub enum Role {
     /// Read everything.
     View,
-    /// Also give orders.
+    /// Also begin and end drills.
+    Drill,
+    /// Also give all other orders.
     Operate,
+}
+
+impl Role {
+    /// Whether it may give this order.
+    #[must_use]
+    pub fn may_give(self, verb: Verb) -> bool {
+        self == Self::Operate || (self == Self::Drill && verb.is_drill())
+    }
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::View => "view",
+            Self::Drill => "drill",
             Self::Operate => "operate",
         })
     }
@@ -49,7 +61,10 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_meant = |role: &Self| role.to_string().eq_ignore_ascii_case(text);
-        [Self::View, Self::Operate].into_iter().find(is_meant).ok_or("the roles are view and operate")
+        [Self::View, Self::Drill, Self::Operate]
+            .into_iter()
+            .find(is_meant)
+            .ok_or("the roles are view, drill and operate")
     }
 }
 

@@ -21,19 +21,19 @@ use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, S
 
 use crate::job::{Job, RunsHere, Stopped, Succeeded, where_it_runs};
 use crate::run::Run;
+use crate::secrets::CREDENTIALS;
 use database::Database;
 pub use tool::Snapshot;
 use tool::Tool;
-use tool::secrets::CREDENTIALS;
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";
 const JOURNAL: &str = "/var/lib/palisade/journal";
 
 /// The jobs of all backups of the cluster, as this host has to run them.
-pub(crate) fn jobs(cluster: &Cluster, host: &str) -> Vec<Box<dyn Job>> {
+pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let of_backup = |backup: &Backup| {
-        let here = BackupHere::new(cluster, backup, host);
+        let here = BackupHere::new(cluster, backup, &status.host);
         backup.tasks().map(move |task| Box::new(here.job(task)) as Box<dyn Job>)
     };
     cluster.backups.iter().flat_map(of_backup).collect()

@@ -12,10 +12,13 @@ use crate::run::Run;
 /// It runs whenever there is something to remove. So this is only for how long its warning stands.
 const HOUR: Duration = Duration::from_secs(3600);
 
-struct CleanUp;
+struct CleanUp {
+    /// Only a cluster with backups has a probe that expects regular runs.
+    has_probe: bool,
+}
 
-pub(crate) fn jobs(_: &Cluster, _: &str) -> Vec<Box<dyn Job>> {
-    vec![Box::new(CleanUp)]
+pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
+    vec![Box::new(CleanUp { has_probe: !cluster.backups.is_empty() })]
 }
 
 impl Job for CleanUp {
@@ -36,7 +39,7 @@ impl Job for CleanUp {
     }
 
     fn begins(&self, is_due: bool) -> bool {
-        is_due || !interrupted().is_empty()
+        (is_due && self.has_probe) || !interrupted().is_empty()
     }
 
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {

@@ -7,7 +7,10 @@ use palisade_client::Status;
 
 use crate::run::Run;
 
-/// Something that this host does regularly. When it runs, how it is ended, and who learns of its result is the same for all jobs.
+/// The interval of a job that runs only when there is work for it.
+pub(crate) const ON_DEMAND: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Something that this host does regularly, or on demand. When it runs, how it is ended, and who learns of its result is the same for all jobs.
 pub trait Job {
     /// Its name in messages and files: letters, digits, dots, underscores and hyphens.
     fn name(&self) -> &str;
@@ -24,6 +27,11 @@ pub trait Job {
     /// Whether a run should begin now. `is_due`: its time has come.
     fn begins(&self, is_due: bool) -> bool {
         is_due
+    }
+
+    /// A job that has not succeeded does not start twice within this time, for example if its program ends before it can leave a result.
+    fn pause(&self) -> Duration {
+        Duration::from_secs(50)
     }
 
     /// Does the work, once.
@@ -86,7 +94,7 @@ impl fmt::Display for Stopped {
 /// For a job that runs where this workload runs.
 pub(crate) fn where_it_runs(name: &str, status: &Status) -> RunsHere {
     // The agent has not taken over the new configuration yet.
-    let Some(workload) = status.workloads.iter().find(|workload| workload.name == *name) else {
+    let Some(workload) = status.workload_named(name) else {
         return RunsHere::Unknown;
     };
     let elsewhere = workload.on.iter().find(|host| **host != status.host);

@@ -36,6 +36,8 @@ pub(crate) enum Leftover {
     Swap(Swap),
     /// A restore has stopped this workload.
     Stopped(String),
+    /// The firewall rules of a drill. They have no effect after their time-out.
+    DrillRules,
 }
 
 impl Leftover {
@@ -45,6 +47,7 @@ impl Leftover {
             Self::Path(path) => remove(path)?,
             Self::Guest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::end_backup(name)?,
+            Self::DrillRules => crate::drill::fault::remove_rules()?,
             Self::Swap(swap) => swap.undo()?,
             Self::Stopped(name) => {
                 return Ok(Some(format!(

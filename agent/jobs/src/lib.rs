@@ -1,37 +1,47 @@
-//! The program `palisade-jobs`: everything on a host that may be late, such as backups. It never fences a host or starts a workload, and no
-//! other program waits for it. The agent learns of a job only by the files that each run leaves (`palisade_client::jobs`).
+//! The program `palisade-jobs`: everything on a host that may be late, such as backups, notifications, drills and plans. It changes the
+//! cluster only by the orders that an operator can give, and no fence waits for it. The agent learns of a job by the files that each run
+//! leaves (`palisade_client::jobs`), and by the heads of the notes.
 
+mod agent;
 pub mod backup;
 mod cause;
 mod clean_up;
 mod disks;
+pub mod drill;
 mod job;
 mod leftovers;
+pub mod notes;
+pub mod notify;
+mod old_secrets;
+mod orders;
+pub mod plan;
 mod program;
 mod recorded;
 mod run;
 mod scheduler;
+mod secrets;
 pub mod start;
 pub mod time;
 
 use std::path::Path;
 use std::process::ExitCode;
 
-use palisade_client::{CONFIG, SOCKET, Status};
+use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
 
 pub use job::{Job, RunsHere, Stopped, Succeeded};
 pub use run::Run;
 
-/// The jobs of one kind that a cluster has on the named host.
-type JobsOfKind = fn(&Cluster, &str) -> Vec<Box<dyn Job>>;
+/// The jobs of one kind that a cluster has on the host whose status this is.
+type JobsOfKind = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
 
 /// Every kind of job.
-const KINDS: &[JobsOfKind] = &[backup::jobs, clean_up::jobs];
+const KINDS: &[JobsOfKind] =
+    &[backup::jobs, notify::jobs, drill::jobs, plan::jobs, old_secrets::jobs, clean_up::jobs];
 
-/// Every job of this cluster on the named host.
-fn jobs(cluster: &Cluster, host: &str) -> Vec<Box<dyn Job>> {
-    KINDS.iter().flat_map(|of_kind| of_kind(cluster, host)).collect()
+/// Every job of this cluster on the host whose status this is.
+fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
+    KINDS.iter().flat_map(|of_kind| of_kind(cluster, status)).collect()
 }
 
 /// Without arguments, the program starts each job at its time. `run NAME` runs one job now.
@@ -62,16 +72,18 @@ fn configuration() -> Result<Cluster, String> {
     Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG).map_err(|error| error.to_string())
 }
 
-/// The state of the cluster, as this host's agent sees it.
-fn status() -> Result<Status, String> {
-    status_by("/v1/status")
-}
-
-fn status_by(route: &str) -> Result<Status, String> {
-    let answer = palisade_client::ask(Path::new(SOCKET), route, None).map_err(|error| error.to_string())?;
-    serde_json::from_slice(&answer.body).map_err(|error| {
-        format!("the agent's answer cannot be read: {error}. If Palisade was upgraded, run `systemctl restart palisade`")
-    })
+/// At most `max` bytes of a text, in one line. Texts of devices, programs and servers go through this before they are stored or sent.
+fn one_line(text: &str, max: usize) -> String {
+    let words: Vec<&str> = text
+        .split(|letter: char| letter.is_whitespace() || letter.is_control())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let mut line = words.join(" ");
+    if line.len() > max {
+        line.truncate(line.floor_char_boundary(max.saturating_sub(3)));
+        line.push_str("...");
+    }
+    line
 }
 
 /// An error about a file, with its name.

@@ -1,7 +1,9 @@
 //! A program that a job runs: read line by line, and ended with everything that it has started.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
@@ -56,16 +58,30 @@ pub(crate) fn of_words(words: &[String]) -> Command {
     command
 }
 
+/// The file of a program, which is looked for in PATH unless it has a slash.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    let is_program = |path: &PathBuf| match path.metadata() {
+        Ok(file) => file.is_file() && file.mode() & 0o111 != 0,
+        // The scheduler may not enter the folders of other users.
+        Err(error) => error.kind() == ErrorKind::PermissionDenied && program.contains('/'),
+    };
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .chain([PathBuf::from("/usr/sbin")])
+        .map(|folder| folder.join(program))
+        .find(is_program)
+}
+
 pub(crate) fn name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
 /// Starts a program in a process group of its own, so that its children can be ended with it. It dies with this process.
-pub(crate) fn spawn(command: &mut Command) -> Result<Child, String> {
+pub(crate) fn spawn(command: &mut Command, input: Stdio) -> Result<Child, String> {
     // SAFETY: `prctl` is a single system call, which may be made between `fork` and `exec`.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
     let name = name(command);
-    command.process_group(0).stdin(Stdio::null()).spawn().map_err(|error| {
+    command.process_group(0).stdin(input).spawn().map_err(|error| {
         format!("cannot run {name}: {error}. Install it on every host that can run this job")
     })
 }
@@ -78,11 +94,12 @@ enum Line {
 /// Runs a program until it ends, or until `may_go_on` says that it must not.
 pub(crate) fn run(
     command: &mut Command,
+    input: Stdio,
     may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
     line: &mut dyn FnMut(&str),
 ) -> Result<Ended, Stopped> {
     let name = name(command);
-    let mut child = spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+    let mut child = spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()), input)?;
     let (sender, lines) = mpsc::sync_channel(LINES_MAX);
     if let (Some(output), Some(errors)) = (child.stdout.take(), child.stderr.take()) {
         let other = sender.clone();
@@ -178,7 +195,9 @@ mod tests {
     fn lines_and_errors_are_passed_on_and_children_end_with_the_program() {
         let mut lines = Vec::new();
         let script = "echo one; echo two; echo why >&2; sleep 1000 & echo $!; exit 3";
-        let ended = run(&mut shell(script), &mut || Ok(()), &mut |line| lines.push(line.to_owned())).unwrap();
+        let ended =
+            run(&mut shell(script), Stdio::null(), &mut || Ok(()), &mut |line| lines.push(line.to_owned()))
+                .unwrap();
         assert_eq!((ended.status.code(), ended.errors), (Some(3), vec!["why".to_owned()]));
         assert_eq!(lines[..2], ["one", "two"]);
         is_gone(&lines[2]);
@@ -192,8 +211,9 @@ mod tests {
             false => Err(Stopped::Failed("late".to_owned())),
         };
         let script = "sleep 1000 & echo $!; wait";
-        let ended =
-            run(&mut shell(script), &mut may_go_on, &mut |line| child.replace(line.to_owned()).clear());
+        let ended = run(&mut shell(script), Stdio::null(), &mut may_go_on, &mut |line| {
+            child.replace(line.to_owned()).clear()
+        });
         assert!(matches!(ended, Err(Stopped::Failed(why)) if why == "late"));
         is_gone(&child.borrow());
     }

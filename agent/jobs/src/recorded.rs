@@ -4,14 +4,15 @@ use std::time::Instant;
 
 use palisade_client::jobs::{Moment, RunEnd, ms};
 
+use crate::agent::status;
 use crate::job::{RunsHere, Stopped};
 use crate::run::Run;
-use crate::{cause, configuration, jobs, status};
+use crate::{cause, configuration, jobs};
 
 /// Runs the job of this name to its end.
 pub(crate) fn run(name: &str) -> Result<(), String> {
     let (cluster, status) = (configuration()?, status()?);
-    let jobs = jobs(&cluster, &status.host);
+    let jobs = jobs(&cluster, &status);
     let Some(job) = jobs.iter().find(|job| job.name() == name) else {
         let known: Vec<&str> = jobs.iter().map(|job| job.name()).collect();
         return Err(format!("there is no job `{name}`. The jobs of this cluster: {}", known.join(", ")));

@@ -2,9 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
-use std::process::Command;
+use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{JobFiles, JobMemory, Progress};
 use palisade_client::span;
 
@@ -19,6 +21,9 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const QUESTION: Duration = Duration::from_secs(90);
 /// The most bytes of an answer (SAFE-12).
 const ANSWER_MAX: usize = 64 << 20;
+/// So many of the last lines of a program are kept for a record, with so many bytes each.
+const LINES_MAX: usize = 4;
+const LINE_MAX: usize = 200;
 
 /// A run of a job, or of a command such as `palisade restore`. Only one run has the same name at a time.
 pub struct Run<'a> {
@@ -91,7 +96,38 @@ impl<'a> Run<'a> {
         line: &mut dyn FnMut(&str),
         look: &mut dyn FnMut() -> Result<(), Stopped>,
     ) -> Result<Ended, Stopped> {
-        program::run(self.marked(command), &mut || self.may_go_on().and_then(|()| look()), line)
+        program::run(
+            self.marked(command),
+            Stdio::null(),
+            &mut || self.may_go_on().and_then(|()| look()),
+            line,
+        )
+    }
+
+    /// Runs a program with this standard input, for at most `limit`. Returns how it ended, and the last lines of its standard output.
+    pub(crate) fn within(
+        &self,
+        limit: Duration,
+        command: &mut Command,
+        input: &[u8],
+    ) -> Result<(Ended, Vec<String>), Stopped> {
+        let (begun, name) = (Instant::now(), program::name(command));
+        // A file in memory: the program may read as late as it likes, and a secret in it reaches no disk (SAFE-6).
+        let file = memfd_create("input", MFdFlags::MFD_CLOEXEC).map(File::from).map_err(std::io::Error::from);
+        let file = file
+            .and_then(|file| file.write_all_at(input, 0).map(|()| file))
+            .map_err(|error| format!("the input of {name}: {error}"))?;
+        let mut in_time = || match begun.elapsed() < limit {
+            true => self.may_go_on(),
+            false => Err(format!("{name} was ended after {}", span(palisade_client::jobs::ms(limit))).into()),
+        };
+        let mut lines = Vec::new();
+        let mut keep = |line: &str| {
+            lines.extend(Some(crate::one_line(line, LINE_MAX)).filter(|line| !line.is_empty()));
+            lines.drain(..lines.len().saturating_sub(LINES_MAX));
+        };
+        let ended = program::run(self.marked(command), file.into(), &mut in_time, &mut keep)?;
+        Ok((ended, lines))
     }
 
     /// Runs a program that has to succeed.
@@ -202,7 +238,7 @@ impl<'a> Run<'a> {
         }
         self.looked.set(Instant::now());
         // An agent that restarts does not answer, and changes nothing.
-        match crate::status().map(|status| job.runs_here(&status)) {
+        match crate::agent::status().map(|status| job.runs_here(&status)) {
             Ok(RunsHere::No(why)) => Err(Stopped::NotHere(why)),
             Ok(RunsHere::Yes | RunsHere::Unknown) | Err(_) => Ok(()),
         }

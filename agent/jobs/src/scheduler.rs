@@ -1,4 +1,4 @@
-//! Starts each job at its time, and does nothing else.
+//! Starts each job at its time, or when a note or the state of the cluster calls for it. It runs no program of a job by itself.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,17 +6,19 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use palisade_client::CONFIG;
-use palisade_client::jobs::{JobFiles, JobPlan, JobRecord, Moment, become_scheduler, interrupted, ms};
+use palisade_client::jobs::{JobFiles, JobPlan, JobRecord, Moment, become_scheduler, ms};
+use palisade_client::notes::JOBS_SOCKET;
+use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
 
+use crate::agent::status;
 use crate::start::start;
-use crate::{Job, RunsHere, configuration, jobs, status};
+use crate::{Job, RunsHere, configuration, drill, jobs, notes, notify, orders};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
 const LOOK: Duration = Duration::from_secs(5);
-/// A job that has not succeeded does not start twice within this time, for example if its program ends before it can leave a result.
-const PAUSE: Duration = Duration::from_secs(50);
+/// How often the notes of the members are compared while the members stay the same.
+const CATCH_UP: Duration = Duration::from_secs(300);
 /// A job that failed runs again after this time, if its next run is not sooner.
 const AGAIN: Duration = Duration::from_secs(600);
 
@@ -26,32 +28,63 @@ pub(crate) fn run() -> Result<(), String> {
     let Some(_for_ever) = lock else {
         return Err("another process already starts the jobs of this host".to_owned());
     };
-    let mut file = Watched::default();
+    let (wake, news) = mpsc::sync_channel(1);
+    orders::serve(wake).map_err(|error| format!("{JOBS_SOCKET}: {error}"))?;
+    let (mut file, mut members, mut watch) =
+        (Watched::default(), Members::default(), notify::Watch::default());
     let mut started = BTreeMap::new();
-    let (ended, ends) = mpsc::channel();
     loop {
+        // Without its agent, a host cannot know what it has to run.
         if let Some(cluster) = file.cluster()
-            && (!cluster.backups.is_empty() || !interrupted().is_empty())
-            // Without its agent, a host cannot know what it has to run.
-            && let Ok(status) = status()
+            && let Ok(status) = members.status()
         {
-            for job in jobs(cluster, &status.host) {
-                let not_here = match job.runs_here(&status) {
-                    RunsHere::Yes => None,
-                    RunsHere::No(why) => Some(why),
-                    RunsHere::Unknown => continue,
-                };
-                if is_wanted(job.as_ref(), not_here, &started) {
-                    started.insert(job.name().to_owned(), Instant::now());
-                    if let Err(error) = start(job.name(), ended.clone()) {
-                        eprintln!("palisade-jobs: {} cannot start: {error}", job.name());
-                    }
-                }
+            for trouble in [watch.look(cluster, &status), drill::schedule::look(cluster, &status)]
+                .into_iter()
+                .filter_map(Result::err)
+            {
+                eprintln!("palisade-jobs: {trouble}");
+            }
+            start_jobs(cluster, &status, &mut started);
+        }
+        // The end of a run does not make the scheduler look at once. A changed note does.
+        let _ = news.recv_timeout(LOOK);
+    }
+}
+
+fn start_jobs(cluster: &Cluster, status: &Status, started: &mut BTreeMap<String, Instant>) {
+    for job in jobs(cluster, status) {
+        let not_here = match job.runs_here(status) {
+            RunsHere::Yes => None,
+            RunsHere::No(why) => Some(why),
+            RunsHere::Unknown => continue,
+        };
+        if is_wanted(job.as_ref(), not_here, started) {
+            started.insert(job.name().to_owned(), Instant::now());
+            if let Err(error) = start(job.name(), mpsc::channel().0) {
+                eprintln!("palisade-jobs: {} cannot start: {error}", job.name());
             }
         }
-        // The end of a run does not make the scheduler look at once.
-        let next = Instant::now() + LOOK;
-        while ends.recv_timeout(next.saturating_duration_since(Instant::now())).is_ok() {}
+    }
+}
+
+/// The members whose notes this host has fetched.
+#[derive(Default)]
+struct Members {
+    lives: Vec<Option<String>>,
+    next: Option<Instant>,
+}
+
+impl Members {
+    /// The status, after this host has fetched the notes that it may have missed.
+    fn status(&mut self) -> Result<Status, String> {
+        let now = status()?;
+        let lives: Vec<_> = now.view.iter().map(|host| now.host_named(host)?.incarnation.clone()).collect();
+        if lives == self.lives && self.next.is_some_and(|next| Instant::now() < next) {
+            return Ok(now);
+        }
+        let pause = if notes::catch_up(&now) { CATCH_UP } else { CATCH_UP / 10 };
+        (self.lives, self.next) = (lives, Some(Instant::now() + pause));
+        status()
     }
 }
 
@@ -69,7 +102,7 @@ fn is_wanted(job: &dyn Job, not_here: Option<String>, started: &BTreeMap<String,
         let succeeded = files.record().ok().and_then(|record| Moment::now().since(&record.succeeded?));
         succeeded.is_some_and(|ago| ago <= at.elapsed())
     };
-    let is_new = started.get(job.name()).is_some_and(|at| at.elapsed() < PAUSE && !has_succeeded(at));
+    let is_new = started.get(job.name()).is_some_and(|at| at.elapsed() < job.pause() && !has_succeeded(at));
     // The lock before the record: a run that ends in between has a result there. A record that cannot be read is replaced by the next run.
     plan.not_here.is_none()
         && !is_new

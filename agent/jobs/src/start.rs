@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::Sender;
 
+use palisade_client::notes::NoteHead;
+
 /// Whether systemd runs this host (sd_booted(3)).
 const SYSTEMD: &str = "/run/systemd/system";
 /// The program of this crate.
@@ -41,5 +43,9 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
 /// The unit of a job's runs, whose log tells more.
 #[must_use]
 pub fn unit(job: &str) -> String {
-    format!("palisade-job@{job}.service")
+    match job.strip_prefix(NoteHead::PLAN) {
+        // The programs of a plan may do all that an operator may.
+        Some(plan) => format!("palisade-plan@{plan}.service"),
+        None => format!("palisade-job@{job}.service"),
+    }
 }

@@ -32,6 +32,32 @@ pub fn shown(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time.max(SystemTime::UNIX_EPOCH)).to_string()
 }
 
+/// The present moment, in ms since 1970.
+#[must_use]
+pub fn now_ms() -> u64 {
+    palisade_client::jobs::ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// A moment in ms since 1970, for people.
+#[must_use]
+pub fn shown_ms(time_ms: u64) -> String {
+    /// The end of the year 9999, which is the last one that RFC 3339 can write.
+    const LAST_MS: u64 = 253_402_300_799_999;
+    shown(SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)))
+}
+
+/// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
+pub(crate) fn local(time_ms: u64) -> Option<(u8, u16)> {
+    let time = (time_ms / 1000).try_into().ok()?;
+    let mut parts = std::mem::MaybeUninit::<nix::libc::tm>::uninit();
+    // SAFETY: both pointers are valid for the call, and `parts` is read only if the call has filled it.
+    let parts = unsafe { nix::libc::localtime_r(&raw const time, parts.as_mut_ptr()).as_ref() }?;
+    Some((
+        u8::try_from((parts.tm_wday + 6) % 7).ok()?,
+        u16::try_from(parts.tm_hour * 60 + parts.tm_min).ok()?,
+    ))
+}
+
 /// The seconds from 1970 to a moment.
 pub(crate) fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()

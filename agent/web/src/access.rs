@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_agent::tokens::{Rejected, Role, Tokens, hash};
+use palisade_core::config::Verb;
 use zeroize::Zeroizing;
 
 use crate::random_id;
@@ -38,13 +39,22 @@ pub(crate) struct Visitor {
 }
 
 impl Visitor {
-    pub(crate) fn may_operate(&self) -> Result<(), Refusal> {
+    /// Whether the visitor may give any order at all.
+    pub(crate) fn may_order(&self) -> Result<(), Refusal> {
+        if self.role == Role::View { self.may_give(Verb::Fence) } else { Ok(()) }
+    }
+
+    pub(crate) fn may_give(&self, verb: Verb) -> Result<(), Refusal> {
         let Self { name, role, .. } = self;
-        if *role == Role::Operate {
+        if role.may_give(verb) {
             return Ok(());
         }
-        Err(Reason::WrongRole
-            .because(format!("the token of {name} has the role {role}, and orders need the role operate")))
+        let needed = if verb.is_drill() {
+            "drills need the role drill or operate"
+        } else {
+            "orders need the role operate"
+        };
+        Err(Reason::WrongRole.because(format!("the token of {name} has the role {role}, and {needed}")))
     }
 }
 

@@ -8,7 +8,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use palisade_agent::readiness::Readiness;
+use palisade_client::plans::PlanText;
+use palisade_client::readiness::Readiness;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -47,6 +48,11 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/v1/incidents", get(incidents))
         .route("/v1/incidents/{id}", get(incident))
         .route("/v1/backups", get(backups))
+        .route("/v1/drills", get(drills))
+        .route("/v1/drills/{id}", get(drill))
+        .route("/v1/plans", get(plans))
+        .route("/v1/plans/{id}", get(plan))
+        .route("/v1/notifications", get(notifications))
         .route("/v1/orders", get(all_orders).post(give))
         .route("/v1/orders/{id}", get(one_order))
         .route("/v1/orders/{id}/approvals", post(approve))
@@ -112,6 +118,38 @@ async fn backups(State(app): Shared, Query(which): Query<Which>) -> Answer {
             })
         });
         Ok(json!({ "backups": all.collect::<Vec<_>>() }))
+    })
+}
+
+async fn drills(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| {
+        Ok(json!({ "drills": view.cluster.notes.drills.values().rev().collect::<Vec<_>>() }))
+    })
+}
+
+async fn drill(State(app): Shared, Path(number): Path<String>, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| Ok(json!(view.drill(&number)?)))
+}
+
+fn with_run(plan: &PlanText, view: &View<'_>) -> Value {
+    json!({ "name": plan.name, "about": plan.about, "steps": plan.steps, "last_run": view.cluster.notes.runs.get(&plan.name) })
+}
+
+async fn plans(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| {
+        Ok(
+            json!({ "plans": view.cluster.notes.plans.iter().map(|plan| with_run(plan, view)).collect::<Vec<_>>() }),
+        )
+    })
+}
+
+async fn plan(State(app): Shared, Path(name): Path<String>, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| Ok(with_run(view.plan(&name)?, view)))
+}
+
+async fn notifications(State(app): Shared, Query(which): Query<Which>) -> Answer {
+    about(&app, &which, |view| {
+        Ok(json!({ "notifications": view.cluster.notes.notices.all.iter().rev().collect::<Vec<_>>() }))
     })
 }
 

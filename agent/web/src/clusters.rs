@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::verdict::{Condition, Problem, Verdict};
-use palisade_core::record::AlarmCode;
+use palisade_client::drills::Drill;
+use palisade_client::notices::Notices;
+use palisade_client::plans::{PlanRun, PlanText};
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 
 use crate::records::Records;
 use crate::refusal::{Reason, Refusal};
@@ -39,16 +41,8 @@ pub(crate) struct Problems {
 
 impl Report {
     pub(crate) fn new(status: Status, interval: Duration, received: Instant) -> Self {
-        let mut told = status.clone();
-        // The report of the other host says what is wrong there.
-        for other in told.hosts.iter_mut().filter(|host| host.name != status.host) {
-            (other.needs_attention, other.health) = (false, None);
-        }
-        let of_cluster = Problems::of(&told);
-        told.quorate = true;
-        told.hosts.retain(|host| host.name == status.host);
-        told.workloads.retain(|workload| workload.check.is_some());
-        let of_host = Problems::of(&told);
+        let of_cluster = Problems::of(Verdict::of_cluster(&status, |_| true));
+        let of_host = Problems::of(Verdict::of_host(&status));
         Self {
             status,
             of_cluster,
@@ -74,22 +68,18 @@ impl Report {
 }
 
 impl Problems {
-    fn of(status: &Status) -> Self {
-        let Verdict { title, problems, .. } = Verdict::of(status);
-        let is_planned = |problem: &Problem| {
-            let mut alarms = status.alarms.iter().zip(&status.alarm_codes);
-            let wanted = [AlarmCode::HostDrained, AlarmCode::HostInMaintenance];
-            alarms.any(|(what, alarm)| *what == problem.what && wanted.contains(&alarm.code))
-        };
+    fn of(Verdict { problems, .. }: Verdict) -> Self {
         let state = |problem: &Problem| match problem.condition {
             Condition::Down => State::Down,
-            Condition::Alarm if is_planned(problem) => State::Planned,
+            Condition::Alarm if problem.is_planned() => State::Planned,
             Condition::Alarm => State::Alarm,
             Condition::Well => State::Well,
         };
-        let down = title.strip_prefix("DOWN: ").into_iter().flat_map(|names| names.split(", "));
+        let down = problems
+            .iter()
+            .filter_map(|problem| if let Topic::Down(names) = &problem.topic { Some(names) } else { None });
         Self {
-            down: down.map(str::to_owned).collect(),
+            down: down.flatten().cloned().collect(),
             all: problems.into_iter().map(|problem| (state(&problem), problem)).collect(),
         }
     }
@@ -100,6 +90,17 @@ pub(crate) struct Cluster {
     /// By the name of the host.
     pub(crate) reports: BTreeMap<String, Report>,
     pub(crate) records: Records,
+    pub(crate) notes: Notes,
+}
+
+/// The drills, plans and notifications of a cluster. Only the agent's socket tells them. The broker has just the heads in the reports.
+#[derive(Default)]
+pub(crate) struct Notes {
+    pub(crate) drills: BTreeMap<u32, Drill>,
+    pub(crate) plans: Vec<PlanText>,
+    /// The last run of each plan.
+    pub(crate) runs: BTreeMap<String, PlanRun>,
+    pub(crate) notices: Notices,
 }
 
 #[derive(Default)]

@@ -1,10 +1,11 @@
 //! The incidents of a cluster, as `palisade why` tells them, and how long their parts took.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use palisade_agent::incident::{self, Account, Moment, Names, Needs, Step};
 use palisade_client::{Status, all_of};
-use palisade_core::record::{Event, WorkloadState};
+use palisade_core::record::{Event, Workload, WorkloadReason, WorkloadState};
 use serde::Serialize;
 
 use crate::refusal::{Reason, Refusal};
@@ -49,7 +50,9 @@ impl<'a> View<'a> {
             let moments = incident::merge(records.after(0));
             let names = self.report.map(|report| names(&report.status)).unwrap_or_default();
             let accounts = incident::newest(&moments, &names, INCIDENTS_MAX).into_iter().rev();
-            accounts.map(|account| told(account, &moments)).collect()
+            accounts
+                .map(|account| told(account, &moments, self.report.map(|report| &report.status)))
+                .collect()
         })
     }
 
@@ -73,20 +76,20 @@ fn names(status: &Status) -> Names {
     }
 }
 
-fn told(account: Account, moments: &[Moment]) -> Incident {
+fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incident {
     let own: Vec<&Moment> = account.moments.iter().filter_map(|at| moments.get(*at)).collect();
     let time: String =
         account.since.iter().flat_map(|time| time.chars().take(19)).filter(char::is_ascii_digit).collect();
     Incident {
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
-        milestones: milestones(&account, &own),
+        milestones: milestones(&account, &own, status),
         last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.entry.time).ok()),
         account,
     }
 }
 
 /// Empty unless a host was lost.
-fn milestones(account: &Account, moments: &[&Moment]) -> Vec<Milestone> {
+fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -> Vec<Milestone> {
     let event = |step: &Step| {
         let moment =
             moments.iter().find(|moment| moment.entry.host == step.by && Some(moment.entry.n) == step.n)?;
@@ -103,12 +106,43 @@ fn milestones(account: &Account, moments: &[&Moment]) -> Vec<Milestone> {
         let is_isolated = matches!(&event, Event::Isolated(isolated) if isolated.victim.host == *host);
         (is_dead || is_isolated).then(|| by(step, if is_dead { "Proven dead" } else { "Isolated" }))
     }));
-    let runs = |event: &Event| matches!(event, Event::Workload(workload) if workload.state == WorkloadState::Running);
-    let starts: Vec<&Step> = steps.filter(|(_, event)| runs(event)).map(|(step, _)| step).collect();
-    let mut hosts: Vec<&str> = starts.iter().map(|step| step.by.as_str()).collect();
-    hosts.sort_unstable();
-    hosts.dedup();
-    let detail = format!("on {}", all_of(&hosts));
-    all.extend(starts.last().map(|last| Milestone { at_ms: last.at_ms, what: "Workloads back", detail }));
+    let runs =
+        |(step, event)| if let Event::Workload(workload) = event { Some((step, workload)) } else { None };
+    let runs: Vec<(&Step, Workload)> =
+        steps.filter_map(runs).filter(|(_, workload)| workload.state == WorkloadState::Running).collect();
+    let starts = || {
+        runs.iter()
+            .filter(|(_, workload)| workload.reason != Some(WorkloadReason::Answers))
+            .map(|(step, _)| *step)
+    };
+    let hosts: BTreeSet<&str> = starts().map(|step| step.by.as_str()).collect();
+    let detail = format!("on {}", all_of(&Vec::from_iter(hosts)));
+    all.extend(starts().next_back().map(|last| Milestone {
+        at_ms: last.at_ms,
+        what: "Workloads back",
+        detail,
+    }));
+    all.extend(clients_back(&runs, status));
     all
+}
+
+/// When the last workload with an address or a check could be reached: at the first answer to its check, or else once its address was
+/// announced. Absent while a check has no answer.
+fn clients_back(runs: &[(&Step, Workload)], status: Option<&Status>) -> Option<Milestone> {
+    let last: BTreeMap<&str, _> =
+        runs.iter().map(|(step, run)| (run.workload.name.as_str(), (step.at_ms, &run.reason))).collect();
+    let (mut at_ms, mut places) = (None, Vec::new());
+    for (name, (time_ms, reason)) in last {
+        let address = status
+            .and_then(|status| status.workload_named(name)?.addresses.first())
+            .map(|address| address.ip.to_string());
+        let place = match reason {
+            Some(WorkloadReason::NotAnswered) => return None,
+            Some(WorkloadReason::Answers) => Some(address.unwrap_or_else(|| name.to_owned())),
+            Some(_) | None => address,
+        };
+        at_ms = at_ms.max(place.as_ref().map(|_| time_ms));
+        places.extend(place);
+    }
+    Some(Milestone { at_ms: at_ms?, what: "Clients back", detail: format!("at {}", all_of(&places)) })
 }

@@ -14,6 +14,7 @@ mod gate;
 mod incidents;
 mod orders;
 mod page;
+pub mod paper;
 mod records;
 mod refusal;
 mod server;

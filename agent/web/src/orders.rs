@@ -12,6 +12,7 @@ use palisade_agent::incident;
 use palisade_agent::order::Wanted;
 use palisade_agent::remote_orders::written::{Written, split};
 use palisade_agent::remote_orders::{COUNTS_MAX, OrderAnswer};
+use palisade_client::notes::NoteHead;
 use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
 use palisade_core::config::Verb;
 use palisade_core::record::Event;
@@ -158,14 +159,28 @@ impl Order {
         let journals =
             locked(&app.clusters).all.get(&self.cluster).map(|one| one.records.after(self.records_before));
         let name = self.wanted.name.as_str();
+        let is_its_note = |note: &str| match self.wanted.verb.is_drill() {
+            true => note.starts_with(NoteHead::DRILL),
+            false => note.strip_prefix(NoteHead::PLAN) == Some(name),
+        };
         let is_about = |event: &Event| {
             matches!(event, Event::Operator(record) if record.order == Some(self.wanted.verb))
+                || matches!(event, Event::Job(job) if self.wanted.verb.is_for_jobs() && is_its_note(&job.note))
                 || event.hosts().contains(&name)
                 || event.workload().is_some_and(|workload| workload.name == name)
         };
         let lines = incident::merge(journals.unwrap_or_default()).into_iter().map(|moment| moment.entry);
-        let lines = lines.filter(|line| incident::event(line).as_ref().is_some_and(is_about)).take(STEPS_MAX);
-        lines.map(|line| OrderStep { text: line.sentence(), time: line.time, host: line.host }).collect()
+        let mut lines: Vec<_> =
+            lines.filter(|line| incident::event(line).as_ref().is_some_and(is_about)).collect();
+        // Every member records a step of a drill or a plan.
+        lines.dedup_by(|next, first| {
+            next.event == first.event && matches!(incident::event(next), Some(Event::Job(_)))
+        });
+        lines
+            .into_iter()
+            .take(STEPS_MAX)
+            .map(|line| OrderStep { text: line.sentence(), time: line.time, host: line.host })
+            .collect()
     }
 }
 
@@ -185,7 +200,7 @@ pub(crate) async fn give(
     new: NewOrder,
     key: Option<String>,
 ) -> Result<String, Refusal> {
-    visitor.may_operate()?;
+    visitor.may_order()?;
     let not_valid = |why: &str| Reason::NotValid.because(why);
     match &app.source {
         Source::Agent(_) if !new.signed.is_empty() => Err(not_valid(
@@ -226,10 +241,11 @@ pub(crate) async fn give(
 
 /// A second operator agrees to an order that waits.
 pub(crate) async fn approve(app: &Arc<App>, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
-    visitor.may_operate()?;
+    visitor.may_order()?;
     let first = {
         let mut orders = locked(&app.orders);
         let order = orders.find(id)?;
+        visitor.may_give(order.wanted.verb)?;
         if order.stage == Stage::Waiting && order.by.contains(&visitor.name) {
             return Err(Reason::Rejected.because(format!(
                 "{} has given this order, so another operator must approve it",
@@ -266,6 +282,7 @@ fn begin(
     wanted: Wanted,
     key: Option<String>,
 ) -> Result<String, Refusal> {
+    visitor.may_give(wanted.verb)?;
     let wanted = wanted.checked().map_err(|why| Reason::NotValid.because(why))?;
     let (id, given) = (random_id()?, Instant::now());
     let known = locked(&app.clusters)

@@ -3,12 +3,14 @@
 //! The templates escape every value, so names and the texts of devices stay text.
 
 mod cluster;
+pub(crate) mod drill;
 mod fleet;
 mod incident;
 mod live;
 mod login;
 mod order;
 mod parts;
+pub(crate) mod plan;
 mod tables;
 
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use axum::http::request::Parts;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
+use palisade_core::config::Verb;
 
 use crate::access::Visitor;
 use crate::api::Which;
@@ -39,6 +42,10 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/", get(home))
         .route("/incidents", get(incident::list))
         .route("/incidents/{id}", get(incident::one))
+        .route("/drills", get(drill::list))
+        .route("/drills/{number}", get(drill::one))
+        .route("/plans", get(plan::list))
+        .route("/plans/{name}", get(plan::one))
         .route("/orders", get(order::list).post(order::give))
         .route("/orders/new", get(order::ask))
         .route("/orders/{id}", get(order::one).post(order::approve))
@@ -77,6 +84,8 @@ impl FromRequestParts<Arc<App>> for Visit {
 enum Tab {
     Now,
     Incidents,
+    Drills,
+    Plans,
     Orders,
 }
 
@@ -109,6 +118,8 @@ impl Visit {
         let tabs = [
             (Tab::Now, "/", "Now"),
             (Tab::Incidents, "/incidents", "Incidents"),
+            (Tab::Drills, "/drills", "Drills"),
+            (Tab::Plans, "/plans", "Plans"),
             (Tab::Orders, "/orders", "Orders"),
         ];
         let top = html! {
@@ -133,6 +144,11 @@ impl Visit {
     fn link(&self, path: &str) -> String {
         let joint = if path.contains('?') { '&' } else { '?' };
         self.cluster.as_ref().map_or_else(|| path.to_owned(), |name| format!("{path}{joint}cluster={name}"))
+    }
+
+    /// A link to the page that asks before an order, if the visitor may give it.
+    fn order_link(&self, verb: Verb, about: &str, words: &str) -> Markup {
+        html! { @if self.visitor.role.may_give(verb) { a href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
     }
 
     fn body(&self, page: &Page, is_live: bool) -> Markup {

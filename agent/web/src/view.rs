@@ -4,14 +4,17 @@
 
 use std::time::Instant;
 
+use palisade_client::drills::Drill;
+use palisade_client::plans::PlanText;
 use palisade_client::span;
-use palisade_client::status::{CopyStatus, WorkloadStatus};
-use palisade_client::verdict::{Condition, Problem};
+use palisade_client::status::{CopyStatus, NoteHead, WorkloadStatus};
+use palisade_client::verdict::{Condition, Problem, Topic};
 use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
 
 use crate::clusters::{Cluster, Problems, Report};
+use crate::refusal::{Reason, Refusal};
 
 /// The worst comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -132,6 +135,7 @@ impl<'a> View<'a> {
             why: None,
             now: None,
             remedy: Some(format!("Run `palisade status` on {member}")),
+            topic: Topic::Other,
         };
         self.findings.push(Finding { state: State::Alarm, problem, reported_by: Vec::new() });
     }
@@ -162,6 +166,27 @@ impl<'a> View<'a> {
         let Some(last) = self.report else { return "No report is known".to_owned() };
         let said = last.of_cluster.all.first().map_or("all was well", |(_, problem)| &problem.what);
         format!("The last report is {} old: {said}", span(last.age_ms(self.now)))
+    }
+
+    /// The heads of the notes in the report that counts.
+    pub(crate) fn heads(&self) -> &'a [NoteHead] {
+        self.report.map_or(&[], |report| &report.status.notes)
+    }
+
+    pub(crate) fn drill(&self, number: &str) -> Result<&'a Drill, Refusal> {
+        let drill = number.parse().ok().and_then(|number| self.cluster.notes.drills.get(&number));
+        drill.ok_or_else(|| {
+            Reason::NotFound
+                .because("this server does not know this drill. Run `palisade drill report` on a host")
+        })
+    }
+
+    pub(crate) fn plan(&self, name: &str) -> Result<&'a PlanText, Refusal> {
+        let plan = self.cluster.notes.plans.iter().find(|plan| plan.name == name);
+        plan.ok_or_else(|| {
+            Reason::NotFound
+                .because("this server does not know this plan. Run `palisade plan list` on a host")
+        })
     }
 
     /// The copies of a workload's data. Only the primary's host knows how far they are behind.

@@ -9,7 +9,8 @@ use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
 use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, workload};
 use palisade_tests::measure::{
-    backups, bench, clients, databases, demo, hangs, pacemaker, quiet, scsi, throughput,
+    backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi,
+    throughput,
 };
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::{guests, machines};
@@ -88,6 +89,29 @@ enum Command {
         /// Plays faults that the cluster has to repair alone instead.
         #[arg(long, conflicts_with = "deaths")]
         hangs: bool,
+    },
+    /// Drills in a row, whose programs are killed at random moments.
+    Drills {
+        /// How many.
+        #[arg(long, default_value_t = 3)]
+        count: usize,
+        /// Repeats the choices of a run.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Measures so many real losses with and without a drill instead.
+        #[arg(long, conflicts_with_all = ["count", "seed"])]
+        losses: Option<usize>,
+    },
+    /// A plan of ten steps, whose host dies in one step of each run.
+    Plans {
+        /// The steps in which it dies.
+        #[arg(long, value_delimiter = ',', default_value = "1,2,3,4,5,6,7,8,9,10", value_parser = clap::value_parser!(u8).range(1..=10))]
+        steps: Vec<u8>,
+    },
+    /// Plays the disasters of MEASURED.md, and prints their table.
+    Disasters {
+        /// Only those whose name contains one of these texts.
+        only: Vec<String>,
     },
     /// Leaves a cluster alone with every core loaded and counts suspicions.
     Quiet {
@@ -201,6 +225,12 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,
         Command::Databases { rounds, seed, budget, .. } => databases::rounds(rounds, seed, budget)?,
+        Command::Drills { losses: Some(times), .. } => drills::real_losses(times)?,
+        Command::Drills { count, seed, .. } => drills::interrupted(count, seed)?,
+        Command::Plans { steps } => {
+            plans::interrupted(&steps.into_iter().map(usize::from).collect::<Vec<_>>())?
+        }
+        Command::Disasters { only } => disasters::run(&only)?,
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
         Command::Bench { agent: true, .. } => return Ok(code(bench::eight()? & bench::parts()?)),

@@ -22,6 +22,15 @@ pub fn status(machine: &Machine) -> Result<Value> {
     serde_json::from_str(body).during(format!("{}: status: {body}", machine.name))
 }
 
+/// The content of a note of `palisade-jobs`, such as a drill.
+///
+/// # Errors
+/// The agent does not answer, or has no such note.
+pub fn note(machine: &Machine, name: &str) -> Result<Value> {
+    let answer: Value = serde_json::from_str(&ask(machine, &format!("/v1/notes/{name}"))?).during(name)?;
+    answer.get("content").cloned().during(name)
+}
+
 /// One sample of the agent's Prometheus metrics; the name with its labels, as it stands there.
 ///
 /// # Errors

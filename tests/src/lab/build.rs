@@ -128,6 +128,7 @@ impl Lab {
             shared: self.dir.join("shared"),
             clock: self.hardware.clock.get(host).cloned(),
             folders: self.hardware.folders.clone(),
+            jobs: self.hardware.jobs,
             image: image.transpose()?,
         };
         machine.save()?;
@@ -186,6 +187,7 @@ impl Lab {
                 shared: self.dir.join("shared"),
                 clock: None,
                 folders: Vec::new(),
+                jobs: false,
                 image: Some(machines::image(systemd, machines::WITNESS)?),
             };
             machines::lay_out_witness(&machine.dir, &served)?;

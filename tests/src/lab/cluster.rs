@@ -221,5 +221,5 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
             settings
         );
     }
-    Ok(file)
+    Ok(file + &hardware.tables)
 }

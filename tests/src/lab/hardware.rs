@@ -40,6 +40,12 @@ pub struct Hardware {
     /// Whether a broker and central monitoring stand beside the hosts, which tell it all.
     #[serde(default)]
     pub telemetry: bool,
+    /// Whether each host keeps `palisade-jobs` running, as its unit does.
+    #[serde(default)]
+    pub jobs: bool,
+    /// Appended to the cluster file as it stands.
+    #[serde(default)]
+    pub tables: String,
     /// Timing profile of the cluster.
     #[serde(default = "default_profile")]
     pub profile: String,
@@ -266,6 +272,8 @@ impl Hardware {
             links: 1,
             witness,
             telemetry: false,
+            jobs: false,
+            tables: String::new(),
             profile: profile.into(),
             cluster: toml::Table::new(),
             timing: toml::Table::new(),

@@ -24,6 +24,9 @@ use super::trouble::{Context, Result};
 /// As `RestartSec=` in the shipped unit: how long after a crash the agent starts again.
 const RESTART_AFTER: Duration = Duration::from_millis(100);
 
+/// As systemd sets it for a service.
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
 /// Where the hosts' fence agent finds the namespace of the bridges.
 pub(super) const SWITCH: &str = "/mnt/switch";
 
@@ -40,7 +43,18 @@ pub(super) const LAID_OUT: &str = "/run/lab-laid-out";
 pub fn main(dir: &Path) -> Result<()> {
     let machine = Machine::load(dir)?;
     lay_out(&machine)?;
+    if machine.jobs {
+        keep_jobs_running(&machine)?;
+    }
     supervise(&machine)
+}
+
+/// As the shipped unit does. [`supervise`] reaps the shell.
+fn keep_jobs_running(machine: &Machine) -> Result<()> {
+    let again = "while :; do \"$0/palisade-jobs\" >>\"$0/jobs.log\" 2>&1; sleep 1; done";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", again]).arg(&machine.dir).stdin(Stdio::null()).process_group(0);
+    shell.env_clear().env("PATH", PATH).current_dir("/").spawn().map(drop).during("starting palisade-jobs")
 }
 
 fn lay_out(machine: &Machine) -> Result<()> {
@@ -156,7 +170,7 @@ fn start_if_wanted(machine: &Machine, ours: &SigSet) -> Result<Option<Child>> {
     let mut shell = Command::new("sh");
     shell.args(["-c", &join]).stdin(Stdio::null());
     shell.stdout(log.try_clone().during("agent.log")?).stderr(log).process_group(0);
-    shell.env_clear().env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+    shell.env_clear().env("PATH", PATH);
     shell.env("RUST_BACKTRACE", "1").current_dir("/");
     if let Some(clock) = &machine.clock {
         // The hosts share one kernel, and so one clock; only what the wall clock says is faked.

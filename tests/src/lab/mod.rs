@@ -341,6 +341,8 @@ impl Lab {
             for line in tail(&log.lines().collect::<Vec<_>>()) {
                 out.push_str(&format!("{line}\n"));
             }
+            let jobs = fs::read_to_string(machine.dir.join("jobs.log")).unwrap_or_default();
+            out.extend(tail(&jobs.lines().collect::<Vec<_>>()).iter().map(|line| format!("{line}\n")));
         }
         let log = fs::read_to_string(self.dir.join("witness/witness.log")).unwrap_or_default();
         out.push_str(&format!("--- witness\n{log}"));

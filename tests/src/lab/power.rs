@@ -51,6 +51,9 @@ pub struct Machine {
     /// Folders of its own, which outlive a loss of power.
     #[serde(default)]
     pub folders: Vec<String>,
+    /// Whether it keeps `palisade-jobs` running.
+    #[serde(default)]
+    pub jobs: bool,
     /// Present: it boots systemd, from a disk of its own over this image. Otherwise the lab's own first process keeps an agent running.
     pub image: Option<PathBuf>,
 }
@@ -129,6 +132,13 @@ impl Machine {
         let flush: String =
             (1..=self.links).map(|link| format!("address flush dev eth{link} secondary\n")).collect();
         shell::feed("ip", &["-n", &self.netns, "-batch", "-"], &flush)?;
+        if self.jobs {
+            // So do the rules of a drill.
+            let tables = ["inet", "bridge"].map(|family| {
+                format!("add table {family} palisade_drill\ndelete table {family} palisade_drill\n")
+            });
+            shell::feed("ip", &["netns", "exec", &self.netns, "nft", "-f", "-"], &tables.concat())?;
+        }
         self.plug("up")?;
         if let Some(ip) = &self.ipv6 {
             // A link that goes down loses its IPv6 addresses.

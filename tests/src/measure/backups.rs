@@ -111,7 +111,7 @@ pub fn speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
 }
 
 /// Two hosts with the first backups. `sizes` is for the script `host`.
-fn begin(sizes: &str) -> Result<Lab> {
+pub(super) fn begin(sizes: &str) -> Result<Lab> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("backups");
     let lab = Lab::build(&Hardware::read(&folder.join("hardware.toml"))?)?;
     for host in &lab.hardware.hosts {
@@ -139,7 +139,7 @@ fn does(lab: &Lab, words: &str) -> Result<()> {
     lab.shell("a", &format!("/etc/palisade/host {words}"))
 }
 
-fn timed(lab: &Lab, words: &str) -> Result<Duration> {
+pub(super) fn timed(lab: &Lab, words: &str) -> Result<Duration> {
     let begun = Instant::now();
     does(lab, words).map(|()| begun.elapsed())
 }

@@ -16,7 +16,7 @@ const ADDRESS: &str = "10.77.1.50";
 /// For everything to be well again. Replacing a whole copy on a busy machine takes the longest.
 pub(super) const WELL: Duration = Duration::from_secs(90);
 
-const LARGEST_BUDGET: u8 = 31;
+pub(super) const LARGEST_BUDGET: u8 = 31;
 
 /// A hanging database is noticed in this time.
 const NOTICED: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ const OTHER_PASSWORD: &str = "timeout 5 runuser -u postgres -- psql -c \"alter r
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub(super) enum Fault {
     PrimaryDies,
     StandbyDies,
     BothDie,
@@ -88,6 +88,10 @@ impl Random {
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
         (self.0 >> 11) % end
+    }
+
+    pub(super) fn one_of<'a, T>(&mut self, all: &'a [T]) -> Result<&'a T> {
+        all.get(usize::try_from(self.below(all.len() as u64)).unwrap_or(0)).during("a random choice")
     }
 }
 
@@ -149,7 +153,7 @@ pub fn deaths(times: usize) -> Result<()> {
 }
 
 /// What the databases say, for the person who reads about a failure.
-fn story(lab: &Lab) -> String {
+pub(super) fn story(lab: &Lab) -> String {
     let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/15/main/palisade-copy.json; echo; \
         tail -n 2 /etc/postgresql/15/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
     let mut story = lab.dump();
@@ -201,7 +205,10 @@ pub(super) fn folder() -> PathBuf {
 
 /// With a `budget` for fences, no host is quarantined either.
 pub(super) fn begin(budget: Option<u8>) -> Result<(Lab, Writers)> {
-    let mut hardware = Hardware::read(&folder().join("hardware.toml"))?;
+    begin_on(Hardware::read(&folder().join("hardware.toml"))?, budget)
+}
+
+pub(super) fn begin_on(mut hardware: Hardware, budget: Option<u8>) -> Result<(Lab, Writers)> {
     if let Some(budget) = budget {
         hardware.fencing.insert("budget".to_owned(), budget.into());
         hardware.fencing.insert("quarantine_after".to_owned(), 0.into());
@@ -223,7 +230,7 @@ fn set_up(lab: &mut Lab) -> Result<Writers> {
 }
 
 /// The host with the primary, and the other one.
-fn roles(lab: &Lab) -> Result<(String, String)> {
+pub(super) fn roles(lab: &Lab) -> Result<(String, String)> {
     let primary = lab.runs_on(WORKLOAD).first().cloned().during("a host that runs the database")?;
     let other = lab.hardware.hosts.iter().find(|host| **host != primary).cloned().during("another host")?;
     Ok((primary, other))
@@ -232,8 +239,7 @@ fn roles(lab: &Lab) -> Result<(String, String)> {
 fn play(lab: &mut Lab, writers: &Writers, random: &mut Random) -> Result<Vec<Fault>> {
     let mut faults = Vec::new();
     for _ in 0..=random.below(3) {
-        let at = usize::try_from(random.below(FAULTS.len() as u64)).unwrap_or(0);
-        let fault = FAULTS.get(at).copied().unwrap_or(Fault::PrimaryDies);
+        let fault = *random.one_of(&FAULTS)?;
         // The lab would wait for ever for its own command.
         let writes = matches!(fault, Fault::DiskFills | Fault::RebuildOnFullDisk | Fault::StandbyIsPromoted);
         if writes && faults.iter().any(|fault| matches!(fault, Fault::DiskHangs)) {
@@ -259,7 +265,7 @@ fn says_whom_it_waits_for(lab: &Lab, host: &str, other: &str) -> Result<()> {
     lab.wait_until(WELL, "the reason why nobody starts", |lab| lab.shell(host, &says))
 }
 
-fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()> {
+pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()> {
     match fault {
         Fault::PrimaryDies => lab.machine(primary)?.switch_off(),
         Fault::StandbyDies => lab.machine(other)?.switch_off(),
@@ -297,7 +303,7 @@ fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()>
 }
 
 /// Everything is repaired, and both copies have every write again.
-fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
+pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
     lab.network.heal(None)?;
     for host in &lab.hardware.hosts {
         let machine = lab.machine(host)?;

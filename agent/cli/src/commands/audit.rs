@@ -11,11 +11,13 @@ use clap::{Args, Subcommand};
 use palisade_agent::certificate::{self, BYTES_MAX, Shown, Word, cross};
 use palisade_agent::incident::{self, Account};
 use palisade_agent::journal::{self, Broken, ChainError, Line, LineHash};
+use palisade_agent::text::plain;
 use palisade_core::config::{Cluster, Operator};
 use palisade_core::record::{self, Event};
 
 use crate::command::{Ended, Failure, print, write_new};
 use crate::commands::why;
+use crate::drills;
 use crate::files::{CONFIG, JOURNAL, configuration};
 
 /// So many records before an incident may stand in its certificate, so that it shows who was counted and what stood.
@@ -86,6 +88,52 @@ fn export(options: &ExportOptions) -> Ended {
         ))
     })?;
     let journal_of = entries.iter().find(|entry| entry.n == first).map_or("", |entry| entry.host.as_str());
+    certify(
+        &Part { about: &account.host, journal_of, headline: &account.headline, first, last },
+        journal,
+        config,
+        out.as_deref(),
+    )
+}
+
+/// Writes the certificate of the drill whose note has this name.
+pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
+    let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
+    let scanned = journal::scan(journal, |line| {
+        if let Some(job) = job_of(&line).filter(|job| job.note == note) {
+            first.get_or_insert(line.n);
+            end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
+    let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
+        Failure::failed("this host's journal does not have the end of the drill. Run this command on a host that was a member then")
+    })?;
+    certify(
+        &Part { about: note, journal_of: &host, headline: &headline, first, last },
+        journal,
+        Path::new(CONFIG),
+        Some(out),
+    )
+}
+
+fn job_of(line: &Line) -> Option<record::Job> {
+    incident::event(line)?.of_kind::<record::Job>().cloned()
+}
+
+/// The records of a journal that a certificate must have.
+struct Part<'a> {
+    /// The host, or the note of the drill.
+    about: &'a str,
+    journal_of: &'a str,
+    headline: &'a str,
+    first: u64,
+    last: u64,
+}
+
+fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -> Ended {
+    let Part { about, journal_of, headline, first, last } = *part;
     let copied = copy(journal, first)?;
     let held_until = copied.newest.0.min(first + copied.lines.len() as u64 - 1);
     if held_until < last {
@@ -96,16 +144,8 @@ fn export(options: &ExportOptions) -> Ended {
         )));
     }
     let made = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let bytes = certificate::make(
-        &account.host,
-        journal_of,
-        &account.headline,
-        &copied.lines,
-        first,
-        copied.newest,
-        &made,
-    )
-    .map_err(|error| Failure::failed(error.to_string()))?;
+    let bytes = certificate::make(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
+        .map_err(|error| Failure::failed(error.to_string()))?;
     // A certificate that would not pass the verification is not handed out.
     if let Err(flaw) = certificate::check(&bytes, &operators_here(config)) {
         return Err(Failure::failed(format!(
@@ -120,8 +160,7 @@ fn export(options: &ExportOptions) -> Ended {
         Some(path) => {
             write_new(path, &bytes)?;
             print(&format!(
-                "{}\nWrote the journal records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
-                account.headline,
+                "{headline}\nWrote the journal records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
                 path.display(),
                 path.display()
             ));
@@ -228,7 +267,12 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
     let last = entries.last().map_or(head.first, |entry| entry.n);
     let moments = incident::merge(vec![entries.clone()]);
     // From the records, and not as the head has it: the head is nobody's word.
-    let account = incident::of_host(&moments, &head.about, &incident::Names::default());
+    let report =
+        entries.iter().rev().filter_map(job_of).find_map(|job| job.report.filter(|_| job.note == head.about));
+    let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
+        Some(drill) => drills::report(&drill).lines().map(plain).collect::<Vec<_>>().join("\n  "),
+        None => incident::of_host(&moments, &head.about, &incident::Names::default()).headline,
+    };
     let missing = match shown.missing() {
         0 => "the newest record".to_owned(),
         count => format!("followed by {count} more"),
@@ -239,7 +283,7 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
         head.first,
         head.journal_of,
         head.made,
-        account.headline
+        told
     );
     words.iter().for_each(|word| text.push_str(&word_in_words(word)));
     text

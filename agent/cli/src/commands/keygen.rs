@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{ConfigOption, configuration};
+use crate::hosts::{Host, Hosts};
 
 /// Which key to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -113,7 +114,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn make(path: &Path) -> io::Result<()> {
+pub(crate) fn make(path: &Path) -> io::Result<()> {
     write(path, fresh()?.as_bytes())
 }
 
@@ -182,6 +183,25 @@ fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, Failure> {
          \n    ssh root@BOARD 'install -o palisade-witness -m 0600 /dev/stdin /etc/palisade-witness/clusters.d/{name}.toml \
          && systemctl reload-or-restart palisade-witness' <{path}\n"
     ))
+}
+
+/// Where the witness's machine has the file of a cluster.
+pub(crate) fn file_on_board(cluster: &str) -> String {
+    format!("/etc/palisade-witness/clusters.d/{cluster}.toml")
+}
+
+/// Installs the cluster's file on the witness's machine, and has the witness read it.
+pub(crate) fn install_on(hosts: &Hosts, board: &Host, cluster: &Cluster) -> Result<(), Failure> {
+    let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
+    let install = format!(
+        "install -o palisade-witness -m 0600 /dev/stdin '{}' && systemctl enable -q palisade-witness && \
+         systemctl reload-or-restart palisade-witness",
+        file_on_board(&cluster.name)
+    );
+    let done = hosts.run(board, &["sh", "-c", &install], text.as_bytes());
+    done.map(drop).map_err(|why| {
+        Failure::failed(format!("the witness was not set up: {why}. Run the same command again"))
+    })
 }
 
 /// The configuration of the witness for a cluster. Reads the keys that the configuration of the cluster names.

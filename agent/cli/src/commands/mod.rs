@@ -23,6 +23,9 @@ commands! {
     Copy(copy),
     Backup(backup),
     Restore(restore),
+    Drill(drill),
+    Plan(plan),
+    Notify(notify),
     Web(web),
     Why(why),
     Audit(audit),
@@ -36,6 +39,7 @@ commands! {
     Completions(completions),
     Man(man),
     Keygen(keygen),
+    RotateKeys(rotate_keys),
 }
 
 /// Guards a small cluster of hypervisors: powers off a lost host, checks that it is off, and restarts its workloads elsewhere.

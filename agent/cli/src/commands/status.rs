@@ -157,7 +157,7 @@ fn verdict(status: &Status, now: SystemTime, most: usize) -> Vec<String> {
 }
 
 fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, what, for_ms, why, now: does, remedy } = problem;
+    let Problem { condition, topic: _, what, for_ms, why, now: does, remedy } = problem;
     let lasts = for_ms.map(|ms| lasting(ms, now));
     let more = [why, does, remedy].into_iter().flatten();
     match condition {

@@ -4,8 +4,8 @@ use palisade_core::config::Policy;
 use palisade_core::health::Verdict as Grade;
 use palisade_core::record::AlarmCode;
 
-use super::Problem;
 use super::outages::Outage;
+use super::{Problem, Topic};
 use crate::status::{HostStatus, IllStatus, Status};
 use crate::words::{all_of, span};
 
@@ -28,20 +28,23 @@ pub(super) fn all(status: &Status, outages: &[Outage]) -> Vec<Problem> {
         }
         let mut problem = Problem::alarm(what.clone());
         problem.for_ms = alarm.and_then(|alarm| alarm.for_ms);
+        problem.topic = alarm.map(|alarm| Topic::Alarm(alarm.code, alarm.about.clone())).unwrap_or_default();
         if code == Some(AlarmCode::FencingDisarmed) {
             problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
         }
-        match code {
-            Some(AlarmCode::HostDrained | AlarmCode::HostInMaintenance) => wanted.push(problem),
-            Some(_) | None => problems.push(problem),
-        }
+        if problem.is_planned() { wanted.push(problem) } else { problems.push(problem) }
     }
     problems.extend(without_alarm(status, &has).into_iter().map(Problem::alarm));
     problems.extend(silent(status, &has).map(Problem::alarm));
     problems.extend(hosts(status, outages));
     // A single failed look at a probe does not count as a problem: the next one may succeed.
     let ills = status.ills.iter().filter(|ill| ill.verdict != Grade::Healthy);
-    problems.extend(ills.map(|ill| Problem::alarm(ill_in_words(ill))));
+    problems.extend(
+        ills.map(|ill| Problem {
+            topic: Topic::Probe(ill.probe.clone()),
+            ..Problem::alarm(ill_in_words(ill))
+        }),
+    );
     let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
     if let Some(itself) = itself.filter(|_| problems.is_empty() && outages.is_empty()) {
         // Its own probes and alarms say why. Without any of them its agent was held up.
@@ -107,7 +110,7 @@ fn hosts(status: &Status, outages: &[Outage]) -> Vec<Problem> {
     let missing = others().filter(|host| host.state != MEMBER && !is_told(host)).map(|host| {
         let mut problem =
             Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state));
-        problem.for_ms = host.heard_ms;
+        (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));
         problem
     });
     let ailing = others().filter(|host| host.state == MEMBER && (host.needs_attention || is_ill(host)));

@@ -2,6 +2,7 @@
 
 mod devices;
 mod hosts;
+mod jobs;
 mod timing;
 mod workloads;
 

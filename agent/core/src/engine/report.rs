@@ -266,6 +266,8 @@ impl Engine {
             alarms,
             alarm_codes,
             jobs: Vec::new(),
+            notes: Vec::new(),
+            exempt: self.exempt_status(now),
         }
     }
 
@@ -334,6 +336,7 @@ impl Engine {
             drained: self.is_drained(id),
             maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
             // Since when is not the engine's to say.
+            state_for_ms: None,
             drained_for_ms: None,
             maintenance_for_ms: None,
             unproven: lost.filter(|_| self.is_coordinator(now)).and_then(|who| self.why_unproven(who)),
@@ -407,6 +410,7 @@ impl Engine {
             can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
             // Since when is not the engine's to say.
             down_for_ms: None,
+            running_for_ms: None,
             here: match self.workloads.here().get(&id) {
                 // The start has failed, and the agent cannot end what it left.
                 Some(LocalWorkload::Unseen | LocalWorkload::Running | LocalWorkload::Starting) | None

@@ -124,13 +124,19 @@ pub enum AlarmCode {
     CopyMissing,
     /// The writes of a workload wait for a copy.
     CopyWaits,
+    /// A drill has failed, or a drill of the schedule could not be carried out.
+    DrillFailed,
+    /// A plan waits for an operator.
+    PlanWaits,
+    /// A real recovery took longer than the workload's target.
+    TargetMissed,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 59] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 62] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -190,6 +196,9 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 59] = [
     (AlarmCode::CopyFailed, "workload copy failed"),
     (AlarmCode::CopyMissing, "workload copy missing"),
     (AlarmCode::CopyWaits, "workload copy waits"),
+    (AlarmCode::DrillFailed, "workload drill"),
+    (AlarmCode::PlanWaits, "workload plan"),
+    (AlarmCode::TargetMissed, "workload target"),
 ];
 
 impl AlarmCode {
@@ -246,6 +255,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::CopyWaits), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::TargetMissed), AlarmCode::Other as usize));
     }
 }

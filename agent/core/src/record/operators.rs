@@ -118,3 +118,24 @@ impl Record for Operator {
         *self = Self { by, statement, ..Self::default() };
     }
 }
+
+/// `palisade-jobs` tells what a drill, a plan or a notification has done. Every member that takes the note of the job records it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// The name of the note, such as `drill-7`.
+    pub note: String,
+    /// What has happened.
+    pub text: String,
+    /// The host that a drill causes its fault on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// At the end of a drill: its report, as JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<String>,
+}
+
+impl Record for Job {
+    fn sentence(&self) -> String {
+        self.text.clone()
+    }
+}

@@ -199,6 +199,11 @@ pub enum WorkloadReason {
     NotAnswered,
     /// Its checks succeed.
     Answers,
+    /// A drill has killed it.
+    Killed {
+        /// The caller that gave the order.
+        by: String,
+    },
     /// One of a later version.
     #[serde(other)]
     Other,
@@ -227,6 +232,7 @@ impl fmt::Display for WorkloadReason {
             ),
             Self::NotAnswered => f.write_str("the service has not answered its check yet"),
             Self::Answers => f.write_str("the service answers its check"),
+            Self::Killed { by } => write!(f, "a drill kills the workload, by an order of {by}"),
             Self::Other => f.write_str("another reason"),
         }
     }

@@ -1,4 +1,4 @@
-//! Since when things are as a status tells them: alarms, drains, maintenances and workloads that are down.
+//! Since when things are as a status tells them: alarms, the states of hosts, drains, maintenances, and workloads that run or are down.
 //!
 //! The engine does not know this, because it begins anew with each process. The agent keeps this memory for as long as the host is up.
 
@@ -48,6 +48,9 @@ impl Since {
             for host in &mut status.hosts {
                 let (drained, maintained) =
                     (format!("drained {}", host.name), format!("maintenance {}", host.name));
+                let state = format!("state {} {}", host.name, host.state);
+                host.state_for_ms = self.note(&state, now, true);
+                stand.push(state);
                 if host.drained && host.maintenance_ms.is_none() {
                     host.drained_for_ms = self.note(&drained, now, true);
                     stand.push(drained);
@@ -68,6 +71,10 @@ impl Since {
                 stand.push(name);
             }
             for workload in &mut status.workloads {
+                if let Some(name) = workload.runs_on().map(|host| format!("runs {} {host}", workload.name)) {
+                    workload.running_for_ms = self.note(&name, now, true);
+                    stand.push(name);
+                }
                 let Some(copies) = &mut workload.copies else { continue };
                 if !copies.has_second() {
                     let name = format!("single copy {}", workload.name);
@@ -82,10 +89,11 @@ impl Since {
             }
             self.was_quorate = true;
         }
+        stand.sort_unstable();
         let kept = self.kept_until.is_some_and(|until| now < until);
         self.began.retain(|name, _| {
             let is_alarm = name.starts_with(ALARM);
-            stand.contains(name) || if is_alarm { kept } else { !status.quorate }
+            stand.binary_search(name).is_ok() || if is_alarm { kept } else { !status.quorate }
         });
         *self != before
     }
@@ -115,6 +123,9 @@ fn name_of(alarm: &AlarmStatus, what: Option<&String>) -> String {
             | AlarmCode::WorkloadNotInstalled
             | AlarmCode::AddressContested
             | AlarmCode::AddressUnreachable
+            | AlarmCode::DrillFailed
+            | AlarmCode::PlanWaits
+            | AlarmCode::TargetMissed
     );
     let words = what.filter(|_| is_one_of_several).map_or("", String::as_str);
     let about = [&about.host, &about.workload, &about.device, &about.probe, &about.storage];

@@ -18,6 +18,7 @@ mod common;
 mod copies;
 mod copies_told;
 mod counterexamples;
+mod drills;
 mod fences;
 mod growth;
 mod health;

@@ -2,7 +2,7 @@
 
 use palisade_proto::mutant::{Mutant, break_rule};
 
-use crate::{budget, copies, migration, neighbours, power};
+use crate::{budget, copies, drills, migration, neighbours, power};
 
 /// A rule is broken for the whole process, so no other test may run in it: nextest gives each test a process of its own.
 #[test]
@@ -16,6 +16,9 @@ fn a_broken_rule_fails_its_test() {
                 migration::safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_may_run_it
             }
             Mutant::UnprovenFenceUnwritten => budget::safe_8_a_fence_counts_although_its_agent_has_crashed,
+            Mutant::DrillCounts => {
+                drills::safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quarantine
+            }
             Mutant::SilentHasNoAddress => neighbours::the_mac_addresses_of_a_dead_host_are_remembered,
             Mutant::CopyTakeoverStoredFirst | Mutant::CopyPlainCounter => {
                 copies::safe_13_a_takeover_is_stored_only_once_the_other_copy_knows_it

@@ -8,9 +8,15 @@ use super::Caller;
 use super::peers::{PeerRequest, Unanswered};
 use super::routes::{Refusal, Reply, Shared, json};
 
-/// Has `host` answer a request that changes nothing.
-pub(super) async fn read(host: &str, path: String, by: Caller, shared: &Shared) -> Result<Reply, Refusal> {
-    match shared.peers.ask(host, &PeerRequest { path, by, body: Vec::new() }).await {
+/// Has `host` answer a request that may be repeated without harm.
+pub(super) async fn pass(
+    host: &str,
+    path: String,
+    by: Caller,
+    body: Vec<u8>,
+    shared: &Shared,
+) -> Result<Reply, Refusal> {
+    match shared.peers.ask(host, &PeerRequest { path, by, body }).await {
         Ok((status, body)) => Ok(super::routes::reply(status, "application/json", body)),
         Err(Unanswered::NotSent(why) | Unanswered::Unknown(why)) => {
             Err(Refusal(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {why}")))

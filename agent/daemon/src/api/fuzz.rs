@@ -135,6 +135,8 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
     while let Some(request) = asked.recv().await {
         match request {
             ApiRequest::Status { reply } => drop(reply),
+            ApiRequest::Prediction { reply, .. } => drop(reply),
+            ApiRequest::Record(_) => assert_eq!(uid, 0, "the API took a record from a user other than root"),
             ApiRequest::Taker { reply, .. } => drop(reply.send(None)),
             ApiRequest::Losses { reply, .. } => {
                 assert_eq!(uid, 0, "the API took an order from a user other than root");

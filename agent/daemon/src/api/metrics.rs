@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use crate::counters::Counters;
 use crate::health::Health;
-use crate::readiness::Readiness;
 use crate::telemetry::SCHEMA;
+use palisade_client::readiness::Readiness;
 
 /// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
 #[derive(Serialize)]

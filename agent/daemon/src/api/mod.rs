@@ -6,8 +6,11 @@
 mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
+pub(crate) mod jobs;
 mod metrics;
+pub(crate) mod notes;
 mod operators;
+mod orders;
 pub(crate) mod peers;
 mod routes;
 mod server;
@@ -33,7 +36,8 @@ use std::sync::Arc;
 
 use crate::order::Wanted;
 
-use palisade_core::status::Status;
+use palisade_core::record::Event;
+use palisade_core::status::{Prediction, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
@@ -70,6 +74,15 @@ pub(crate) enum ApiRequest {
     },
     /// The same from afar, or something that is not taken.
     FromAfar(FromAfar),
+    /// What the loss of a host would lead to.
+    Prediction {
+        /// Its name.
+        host: String,
+        /// Where the answer goes.
+        reply: oneshot::Sender<Option<Prediction>>,
+    },
+    /// A record of `palisade-jobs`, or of an order that it has taken, for the journal.
+    Record(Box<Event>),
     /// The configuration is to be read again.
     Reload {
         /// Why, and who asks, if a reason was given: for the journal.

@@ -7,8 +7,8 @@ use palisade_client::{NEEDS_OPERATOR, all_of};
 use palisade_core::config::Verb;
 
 use super::Caller;
-use super::routes::{Refusal, Shared};
-use crate::tokens::{Role, Tokens};
+use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
+use crate::tokens::Tokens;
 
 /// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
 pub(super) async fn by_tokens(
@@ -23,8 +23,10 @@ pub(super) async fn by_tokens(
         shared.peers.membership().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
     let needed =
         membership.cluster.orders.as_ref().filter(|_| is_given).map_or(1, |orders| orders.signatures(verb));
-    let tokens =
-        shared.read_disk(|| Tokens::read(crate::tokens::FILE.as_ref())).await?.map_err(unavailable)?;
+    let tokens = shared
+        .on_disk(Disk::Settings, READ_TIMEOUT, || Tokens::read(crate::tokens::FILE.as_ref()))
+        .await?
+        .map_err(unavailable)?;
     match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
         Ok(names) => Ok(Caller { uid: 0, operators: Some(names.into()), ..caller }),
         Err(refusal) => {
@@ -49,8 +51,11 @@ fn operators(
     let mut names: Vec<&str> = Vec::new();
     for secret in secrets {
         let token = tokens.holder(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
-        if token.role != Role::Operate {
-            return Err(forbidden(format!("the token of {} lacks the role operate", token.name)));
+        if !token.role.may_give(verb) {
+            return Err(forbidden(format!(
+                "the token of {} has the role {}, which may not give this order",
+                token.name, token.role
+            )));
         }
         if !names.contains(&token.name.as_str()) {
             names.push(&token.name);
@@ -71,7 +76,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::tokens::{Token, hash};
+    use crate::tokens::{Role, Token, hash};
 
     #[test]
     fn safe_7_an_order_needs_valid_tokens_of_enough_operators() {
@@ -81,6 +86,7 @@ mod tests {
             token("anna", Role::Operate, 101),
             token("bert", Role::Operate, u64::MAX),
             token("viewer", Role::View, 101),
+            token("driller", Role::Drill, 101),
             token("old", Role::Operate, 100),
         ];
         let (tokens, now) = (Tokens { tokens }, SystemTime::UNIX_EPOCH + Duration::from_secs(100));
@@ -92,6 +98,10 @@ mod tests {
             (&["anna", "Anna"], Verb::Fence, 2, Err(428)),
             (&["anna", "viewer"], Verb::Fence, 1, Err(403)),
             (&["anna", "stranger"], Verb::Fence, 1, Err(403)),
+            (&["driller"], Verb::DrillHost, 1, Ok("driller")),
+            (&["driller"], Verb::Fence, 1, Err(403)),
+            (&["driller"], Verb::PlanRun, 1, Err(403)),
+            (&["anna"], Verb::Exempt, 1, Err(403)),
             (&["old"], Verb::Fence, 1, Err(403)),
             (&[&*hash("anna")], Verb::Fence, 1, Err(403)),
             (&["anna", "bert"], Verb::Confirm, 1, Err(403)),

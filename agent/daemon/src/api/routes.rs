@@ -2,49 +2,45 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
+use palisade_client::notes::{NOTE_MAX, NOTES};
+use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::verdict::Verdict;
-use palisade_client::{LOSSES, Losses, OrderBody};
+use palisade_client::{LACKS, LOSSES, PREDICTION};
 use palisade_core::config::Verb;
 use palisade_core::status::Status;
-use palisade_proto::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, metrics, operators, why};
+use super::{ApiRequest, Caller, forward, jobs, metrics, notes, orders, why};
 use crate::counters::Counters;
 use crate::health::Health;
-use crate::identity::boottime_ms;
 use crate::incident::story::Story;
-use crate::order::{ANSWER_TIMEOUT, Wanted, is_name, one_line};
+use crate::notes::Notes;
+use crate::order::{ANSWER_TIMEOUT, is_name};
 use crate::run::RUN_DIR;
 use crate::workload::address;
 
-/// The longest body of a request (SAFE-12).
-const BODY_MAX: usize = 4096;
-
-/// For reading the configuration with all that it names; shorter than the command line waits.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// For a short read. A request that waits for longer holds a connection that others need.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stories read from the disk at once: one that hangs must not take the threads that reloads and the look-up of a broker need.
 const STORIES: usize = 1;
-/// The same for short reads: the end of the journal for the pages of all hosts, and the tokens.
-const SHORT_READS: usize = 1;
+/// The same for the short reads and writes of each [`Disk`].
+const SHORT_USES: usize = 1;
 
 /// The routes that monitoring may read over TCP.
 const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capacity", "/metrics/global"];
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
-/// The routes that another host may read. Beside these, it may pass on orders.
-const BETWEEN_HOSTS: [&str; 3] = ["/v1/status", "/v1/why", "/v1/records"];
+/// The routes that another host may read. Beside these, it may pass on orders, and read and store notes.
+const BETWEEN_HOSTS: [&str; 6] = ["/v1/status", "/v1/why", "/v1/records", NOTES, PREDICTION, LACKS];
 /// No user's number.
 const NOBODY: u32 = u32::MAX;
 
@@ -59,7 +55,19 @@ pub(crate) struct Shared {
     /// The other hosts, which answer what this host cannot.
     pub(super) peers: Peers,
     stories: Arc<Semaphore>,
-    short_reads: Arc<Semaphore>,
+    settings_disk: Arc<Semaphore>,
+    state_disk: Arc<Semaphore>,
+    /// Absent for monitoring.
+    pub(super) notes: Option<Arc<Mutex<Notes>>>,
+}
+
+/// A folder that may be on a disk of its own. If one hangs, the other one can still be used.
+#[derive(Clone, Copy)]
+pub(super) enum Disk {
+    /// /etc/palisade, with the tokens.
+    Settings,
+    /// /var/lib/palisade, with the journal and the notes.
+    State,
 }
 
 impl Shared {
@@ -69,22 +77,43 @@ impl Shared {
         requests: mpsc::Sender<ApiRequest>,
         journal: PathBuf,
     ) -> Self {
-        let [stories, short_reads] = [STORIES, SHORT_READS].map(|places| Arc::new(Semaphore::new(places)));
-        Self { counters, health, requests, journal, peers: Peers::default(), stories, short_reads }
+        let [stories, settings_disk, state_disk] =
+            [STORIES, SHORT_USES, SHORT_USES].map(|places| Arc::new(Semaphore::new(places)));
+        Self {
+            counters,
+            health,
+            requests,
+            journal,
+            peers: Peers::default(),
+            stories,
+            settings_disk,
+            state_disk,
+            notes: None,
+        }
     }
 
-    /// A short read of a disk, in a thread that may hang.
-    pub(super) async fn read_disk<T: Send + 'static>(
+    pub(crate) fn with_notes(self, notes: Notes) -> Self {
+        Self { notes: Some(Arc::new(Mutex::new(notes))), ..self }
+    }
+
+    /// A short use of a disk, in a thread that may hang.
+    pub(super) async fn on_disk<T: Send + 'static>(
         &self,
+        disk: Disk,
+        limit: Duration,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let hangs =
             || Refusal(StatusCode::SERVICE_UNAVAILABLE, "a disk of this host does not answer".to_owned());
         let done = async {
-            let place = Arc::clone(&self.short_reads).acquire_owned().await.ok()?;
+            let places = match disk {
+                Disk::Settings => &self.settings_disk,
+                Disk::State => &self.state_disk,
+            };
+            let place = Arc::clone(places).acquire_owned().await.ok()?;
             tokio::task::spawn_blocking(move || (read(), place).0).await.ok()
         };
-        tokio::time::timeout(READ_TIMEOUT, done).await.ok().flatten().ok_or_else(hangs)
+        tokio::time::timeout(limit, done).await.ok().flatten().ok_or_else(hangs)
     }
 }
 
@@ -92,7 +121,7 @@ impl Shared {
 #[derive(Debug)]
 pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
 
-type AnyBody = UnsyncBoxBody<Bytes, io::Error>;
+pub(super) type AnyBody = UnsyncBoxBody<Bytes, io::Error>;
 pub(super) type Reply = Response<Full<Bytes>>;
 
 /// The body of every refusal.
@@ -127,8 +156,11 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let (ordered, asks_losses) =
         path.strip_suffix(LOSSES).map_or((path.as_str(), false), |ordered| (ordered, true));
     let verb = Verb::ALL.iter().copied().find(|verb| verb.path == ordered);
+    let note = path.strip_prefix(NOTES).and_then(|rest| rest.strip_prefix('/'));
+    let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
-        path if BETWEEN_HOSTS.contains(&path) || is_for_monitoring(path) => Method::GET,
+        _ if note.is_some() && request.method() == Method::POST => Method::POST,
+        path if is_between_hosts || path == PLANS || is_for_monitoring(path) => Method::GET,
         "/v1/reload" => Method::POST,
         _ if verb.is_some() => Method::POST,
         _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
@@ -137,20 +169,31 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         let what = format!("{path} accepts only {allowed}");
         return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, what));
     }
-    if caller.from.is_some() && verb.is_none() && !BETWEEN_HOSTS.contains(&path.as_str()) {
+    if caller.from.is_some() && verb.is_none() && !is_between_hosts {
         let what = format!("{path} is only on the host's own socket");
         return Err(Refusal(StatusCode::FORBIDDEN, what));
     }
-    if let Some(verb) = verb {
-        return order(request, verb, asks_losses, caller, shared).await;
-    }
     let query = Query::parse(request.uri().query());
-    if let Ok(Query { at: Some(host), .. }) = &query
-        && BETWEEN_HOSTS.contains(&path.as_str())
-        && caller.from.is_none()
-        && !shared.peers.is_me(host)
-    {
-        return forward::read(host, request.uri().to_string(), caller, shared).await;
+    // One hop: a request of another host is answered here.
+    let at = query.as_ref().ok().and_then(|query| query.at.clone());
+    let at = at.filter(|host| caller.from.is_none() && !shared.peers.is_me(host));
+    if let Some(verb) = verb {
+        let at = at.filter(|_| [Verb::Exempt, Verb::EndExempt].contains(&verb));
+        return orders::order(request, verb, asks_losses, caller, at, shared).await;
+    }
+    if let Some(name) = note.filter(|_| allowed == Method::POST) {
+        is_root(&caller)?;
+        let (_, body) = (query?, body_of(request, NOTE_MAX).await?);
+        return match at {
+            Some(host) => forward::pass(&host, path.clone(), caller, body.to_vec(), shared).await,
+            None => notes::store(name, body, shared).await,
+        };
+    }
+    if let Some(host) = at.filter(|_| is_between_hosts) {
+        return forward::pass(&host, request.uri().to_string(), caller, Vec::new(), shared).await;
+    }
+    if let Some(name) = note {
+        return notes::read(name, shared).await;
     }
     if let Some(name) = path.strip_prefix(WORKLOAD) {
         return runs_here(name, &status(shared).await?);
@@ -158,7 +201,11 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     match path.as_str() {
         "/v1/why" => read_why(query?, shared).await,
         "/v1/records" => read_records(query?, shared).await,
-        "/v1/reload" => reload(request, caller, shared).await,
+        NOTES => notes::list(shared).await,
+        PLANS => Ok(json(StatusCode::OK, &plans(shared))),
+        LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
+        PREDICTION => predict(query?, shared).await,
+        "/v1/reload" => orders::reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
         "/metrics" => status(shared).await.map(|status| {
@@ -212,6 +259,24 @@ async fn status(shared: &Shared) -> Result<Status, Refusal> {
     ask(shared, ApiRequest::Status { reply }, answer).await
 }
 
+fn plans(shared: &Shared) -> Vec<PlanText> {
+    let plans = shared.peers.membership().map(|here| here.cluster.all_plans());
+    plans.iter().flatten().map(PlanText::from).collect()
+}
+
+async fn predict(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+    let (reply, answer) = oneshot::channel();
+    let prediction =
+        ask(shared, ApiRequest::Prediction { host: query.host.unwrap_or_default(), reply }, answer).await?;
+    let none = || {
+        Refusal(
+            StatusCode::CONFLICT,
+            "only another host that has a quorum can tell what the loss of a host leads to".to_owned(),
+        )
+    };
+    Ok(json(StatusCode::OK, &prediction.ok_or_else(none)?))
+}
+
 /// Ready is who may act and is counted; the reasons against it are the body.
 fn ready(status: &Status) -> Reply {
     let mut reasons = Vec::new();
@@ -243,6 +308,8 @@ struct Query {
     before: Option<u64>,
     /// The number of the record with which the records begin.
     from: u64,
+    /// The plan that the question is about.
+    plan: String,
 }
 
 impl Query {
@@ -253,11 +320,11 @@ impl Query {
             match part.split_once('=') {
                 Some(("at", name)) if is_name(name) => parsed.at = Some(name.to_owned()),
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
+                Some(("plan", name)) if is_name(name) => name.clone_into(&mut parsed.plan),
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what =
-                        "a query may have only the parts host=NAME, at=HOST, before=NUMBER and from=NUMBER";
+                    let what = "a query may have only the parts host=NAME, at=HOST, plan=NAME, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }
@@ -294,113 +361,40 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
 
 async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let journal = shared.journal.clone();
-    let entries = shared.read_disk(move || crate::journal::tail(&journal, query.from)).await?;
+    let entries =
+        shared.on_disk(Disk::State, READ_TIMEOUT, move || crate::journal::tail(&journal, query.from)).await?;
     let unreadable =
         |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the journal cannot be read: {error}"));
     Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))
 }
 
 /// SAFE-7: the kernel says who asks; only root may order.
-fn is_root(caller: &Caller) -> Result<(), Refusal> {
+pub(super) fn is_root(caller: &Caller) -> Result<(), Refusal> {
     if caller.uid == 0 {
         return Ok(());
     }
     Err(Refusal(StatusCode::FORBIDDEN, format!("only root may give orders, and you are {caller}")))
 }
 
-async fn body_of(request: Request<AnyBody>) -> Result<Bytes, Refusal> {
-    let body = Limited::new(request.into_body(), BODY_MAX).collect().await.map_err(|error| {
+pub(super) async fn body_of(request: Request<AnyBody>, most: usize) -> Result<Bytes, Refusal> {
+    let body = Limited::new(request.into_body(), most).collect().await.map_err(|error| {
         Refusal(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the request's body cannot be read (at most {BODY_MAX} bytes): {error}"),
+            format!("the request's body cannot be read (at most {most} bytes): {error}"),
         )
     })?;
     Ok(body.to_bytes())
 }
 
-fn code(outcome: &Outcome) -> StatusCode {
-    match outcome {
-        Outcome::Accepted { .. } => StatusCode::ACCEPTED,
-        Outcome::Refused { .. } => StatusCode::CONFLICT,
-        Outcome::UnknownHost { .. } => StatusCode::NOT_FOUND,
-    }
-}
-
-async fn order(
-    request: Request<AnyBody>,
-    verb: Verb,
-    asks_losses: bool,
-    by: Caller,
+pub(super) async fn ask<T>(
     shared: &Shared,
-) -> Result<Reply, Refusal> {
-    let path = request.uri().path().to_owned();
-    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
-    let mut body = body_of(request).await.and_then(|bytes| {
-        serde_json::from_slice::<OrderBody>(&bytes).map_err(|error| {
-            bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
-        })
-    });
-    let tokens = body.as_mut().map(|body| std::mem::take(&mut body.tokens)).unwrap_or_default();
-    let by = if tokens.is_empty() {
-        by
-    } else {
-        operators::by_tokens(tokens, verb, !asks_losses, by, shared).await?
-    };
-    is_root(&by)?;
-    let body = body?;
-    // Without the tokens, which count only on this host.
-    let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
-    let OrderBody { host: name, reason, to, length_ms, statement, signature, tokens: _ } = body;
-    if verb != Verb::Confirm && (statement.is_some() || signature.is_some()) {
-        return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
-    }
-    let wanted = Wanted { verb, name, to, length_ms, reason }.checked().map_err(bad)?;
-    if by.from.is_none() {
-        // One hop: an order of another host is carried out here or refused.
-        let (reply, answer) = oneshot::channel();
-        let request = ApiRequest::Taker { wanted: wanted.clone(), reply };
-        if let Some(host) = ask(shared, request, answer).await? {
-            return match asks_losses {
-                true => Ok(forward::losses(&host, path, by, &bytes, shared).await),
-                false => forward::order(&host, path, by, &bytes, shared).await,
-            };
-        }
-    }
-    if asks_losses {
-        let (reply, answer) = oneshot::channel();
-        let losses = ask(shared, ApiRequest::Losses { wanted, reply }, answer).await?;
-        return Ok(json(StatusCode::OK, &Losses { losses }));
-    }
-    let (reply, answer) = oneshot::channel();
-    let stated = statement.map(|text| Stated { text, signature });
-    let given = by.from.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.since);
-    let order = ApiRequest::Order(Order { wanted, stated, by, given, reply });
-    let outcome = ask(shared, order, answer).await?;
-    Ok(json(code(&outcome), &outcome))
-}
-
-async fn reload(request: Request<AnyBody>, by: Caller, shared: &Shared) -> Result<Reply, Refusal> {
-    /// An earlier release wanted no body, and took any.
-    #[derive(Default, Deserialize)]
-    struct ReloadBody {
-        reason: Option<String>,
-    }
-    is_root(&by)?;
-    let body = body_of(request).await?;
-    let ReloadBody { reason } = serde_json::from_slice(&body).unwrap_or_default();
-    let reason = reason.map(|reason| one_line(&reason)).transpose();
-    let reason = reason.map_err(|what| Refusal(StatusCode::BAD_REQUEST, what))?;
-    let reason = reason.map(|reason| format!("{by} ordered a reload of the configuration: {reason}"));
-    let (reply, answer) = oneshot::channel();
-    let outcome = ask_within(RELOAD_TIMEOUT, shared, ApiRequest::Reload { reason, reply }, answer).await?;
-    Ok(json(code(&outcome), &outcome))
-}
-
-async fn ask<T>(shared: &Shared, request: ApiRequest, answer: oneshot::Receiver<T>) -> Result<T, Refusal> {
+    request: ApiRequest,
+    answer: oneshot::Receiver<T>,
+) -> Result<T, Refusal> {
     ask_within(ANSWER_TIMEOUT, shared, request, answer).await
 }
 
-async fn ask_within<T>(
+pub(super) async fn ask_within<T>(
     limit: Duration,
     shared: &Shared,
     request: ApiRequest,

@@ -114,6 +114,11 @@ impl Agent {
                 let name = taker.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
                 drop(reply.send(name));
             }
+            ApiRequest::Prediction { host, reply } => {
+                let host = self.cluster.host_named(&host);
+                drop(reply.send(host.and_then(|host| self.engine.predict_loss(host.id, now))));
+            }
+            ApiRequest::Record(event) => self.record(None, event),
             ApiRequest::Reload { reason, reply } => match self.begin_reload() {
                 Ok(()) => {
                     self.reload_asked = Some(reply);
@@ -199,6 +204,7 @@ impl Agent {
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
         self.add_copy_details(&mut status);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();
+        status.add_notes(&self.events.notes.borrow());
         self.since.complete(&mut status, now);
         status
     }
@@ -213,6 +219,7 @@ impl Agent {
             let trouble = trouble.map(|trouble| format!("no connection to the telemetry broker: {trouble}"));
             add(AlarmCode::TelemetryFailed, trouble.into_iter().chain(self.commands.spool.alarm()).collect());
         }
+        add(AlarmCode::TargetMissed, self.incidents.missed_targets(self.since_seen_us));
         add(AlarmCode::PrivilegeMissing, self.missing.clone());
         add(AlarmCode::WorkloadNotInstalled, self.absent.clone());
         add(AlarmCode::ConfigurationRefused, self.outdated.iter().cloned().collect());

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use palisade_client::seconds;
+use palisade_core::config::Workload;
 use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
 use palisade_proto::WorkloadId;
 
@@ -13,6 +15,8 @@ use crate::counters::Counters;
 
 /// Longer than any start takes that a proof has set off.
 const RECOVERY_US: u64 = 600_000_000;
+/// The alarm about a missed target stands for so long.
+const MISSED_US: u64 = 3_600_000_000;
 
 /// The incidents that are not over. Their number is bounded by the configured hosts and workloads.
 #[derive(Debug, Default)]
@@ -23,15 +27,43 @@ pub(super) struct Incidents {
     proven: Option<(u64, u64)>,
     /// Workloads that are being started for it, with when their host was last heard.
     starting: BTreeMap<WorkloadId, u64>,
+    /// The alarm about the last recovery of a workload, and when it ends.
+    missed: BTreeMap<WorkloadId, (String, u64)>,
 }
 
 impl Incidents {
-    /// Takes in one record.
+    /// Raises an alarm if the recovery took longer than the workload's target.
+    pub(super) fn hold_against_target(&mut self, workload: &Workload, took_us: u64, now_us: u64) {
+        let (name, took_ms) = (&workload.name, took_us / 1000);
+        let Some(target) = workload.target.recovery.filter(|target| took_ms > target.0) else { return };
+        let what = format!(
+            "workload {name} has missed its target: it was back {} after the loss of its host, and the target is {target}. `palisade why {name}` shows what took the time",
+            seconds(took_ms)
+        );
+        tracing::warn!("{what}");
+        self.missed.insert(workload.id, (what, now_us.saturating_add(MISSED_US)));
+    }
+
+    /// The alarms about targets that stand.
+    pub(super) fn missed_targets(&self, now_us: u64) -> Vec<String> {
+        self.missed
+            .values()
+            .filter(|(_, until_us)| now_us < *until_us)
+            .map(|(what, _)| what.clone())
+            .collect()
+    }
+
+    /// Takes in one record. Returns the workload whose recovery it ends, and how long that took.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most kinds of events neither begin nor end a time that the agent measures"
     )]
-    pub(super) fn see(&mut self, event: &Event, now_us: u64, counters: &Counters) {
+    pub(super) fn see(
+        &mut self,
+        event: &Event,
+        now_us: u64,
+        counters: &Counters,
+    ) -> Option<(WorkloadId, u64)> {
         match event {
             Event::View(record::View { view, lost }) => {
                 self.silent.retain(|host, _| view.iter().all(|who| who.host != *host));
@@ -56,9 +88,9 @@ impl Incidents {
             // It recovers with its first answer.
             Event::Workload(record::Workload { reason: Some(WorkloadReason::NotAnswered), .. }) => {}
             Event::Workload(record::Workload { workload, state, .. }) if *state == WorkloadState::Running => {
-                if let Some(heard_us) = self.starting.remove(&workload.id) {
-                    counters.recovery.see(now_us.saturating_sub(heard_us));
-                }
+                let took_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
+                counters.recovery.see(took_us);
+                return Some((workload.id, took_us));
             }
             Event::Workload(record::Workload { workload, state, .. })
                 if *state != WorkloadState::Starting =>
@@ -67,6 +99,7 @@ impl Incidents {
             }
             _ => {}
         }
+        None
     }
 }
 

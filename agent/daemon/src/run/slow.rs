@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use palisade_client::notes::NoteHead;
 use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_devices::Standing;
@@ -24,6 +25,7 @@ use crate::counters::Counters;
 use crate::fences::{self, Known};
 use crate::health::{self, Health};
 use crate::mqtt::{self, Session};
+use crate::notes::Notes;
 use crate::remote_orders;
 use crate::systemd::{self, StopKind};
 use crate::telemetry::{self, Outlet, Tell};
@@ -63,6 +65,8 @@ pub(crate) struct Events {
     /// The results of the health probes.
     pub(crate) health: mpsc::Receiver<Input>,
     pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
+    /// The heads of the notes of `palisade-jobs`.
+    pub(crate) notes: tokio::sync::watch::Receiver<Vec<NoteHead>>,
     pub(crate) answers: mpsc::Receiver<WitnessAnswer>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
@@ -127,7 +131,7 @@ pub(crate) fn runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_stack_size(STACK_BYTES)
-        .max_blocking_threads(4)
+        .max_blocking_threads(5)
         .thread_name("palisade-block")
         .build()
 }
@@ -141,6 +145,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let (reload_probes, reloaded_probes) = mpsc::channel(health::RELOADS_MAX);
     let (findings, health_findings) = mpsc::channel(health::FINDINGS_MAX);
     let (seen_jobs, jobs) = tokio::sync::watch::channel(health::Jobs::new());
+    let (note_heads, notes) = tokio::sync::watch::channel(Vec::new());
     let (answers, heard_answers) = mpsc::channel(witness::ANSWERS_MAX);
     let (requests, asked_requests) = mpsc::channel(api::REQUESTS);
     let (control, controlled) = mpsc::channel(CONTROL_MAX);
@@ -185,7 +190,8 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports));
         let shared =
             api::Shared::new(counters.clone(), health.clone(), requests.clone(), journal_dir.to_owned());
-        let shared = Arc::new(shared);
+        let shared = Arc::new(shared.with_notes(Notes::new(Path::new(super::start::NOTES_DIR), note_heads)));
+        tokio::spawn(api::notes::load(Arc::clone(&shared)));
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));
         tokio::spawn(stay_alive(counters.clone()));
         let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
@@ -232,6 +238,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         workloads: workload_reports,
         health: health_findings,
         jobs,
+        notes,
         answers: heard_answers,
         requests: asked_requests,
         control: control_replies,

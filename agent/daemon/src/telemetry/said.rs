@@ -16,7 +16,7 @@ use palisade_core::status::Status;
 use serde::{Deserialize, Serialize};
 
 use super::spool_index::Gap;
-use crate::readiness::Readiness;
+use palisade_client::readiness::Readiness;
 
 /// Rises when a field changes its meaning or goes; a new field does not raise it.
 pub(crate) const SCHEMA: u32 = 1;

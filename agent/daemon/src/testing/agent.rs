@@ -119,6 +119,8 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
         while let Some(request) = requests.recv().await {
             match request {
                 ApiRequest::Status { reply } => drop(reply.send(status())),
+                ApiRequest::Prediction { reply, .. } => drop(reply.send(None)),
+                ApiRequest::Record(event) => drop(told.send(event.to_string())),
                 ApiRequest::FromAfar(order) => drop(order.reply),
                 ApiRequest::Taker { reply, .. } => drop(reply.send(None)),
                 ApiRequest::Losses { wanted, reply } => {

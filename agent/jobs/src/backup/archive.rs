@@ -38,7 +38,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
 /// Before a restore: a database that still runs here sends the rest of its log. A broken one cannot, and is restored all the same.
 pub(super) fn catch_up(backup: &BackupHere, run: &Run<'_>) {
     let runs_here =
-        |name: &str| crate::status().is_ok_and(|status| where_it_runs(name, &status) == RunsHere::Yes);
+        |name: &str| crate::agent::status().is_ok_and(|status| where_it_runs(name, &status) == RunsHere::Yes);
     if backup.settings.archives() && backup.workload.as_deref().is_some_and(runs_here) {
         run.step("archiving the last writes");
         PgBackRest::all(backup).for_each(|tool| drop(tool.fill_gaps(run)));

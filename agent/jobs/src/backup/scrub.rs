@@ -81,14 +81,14 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
 
 /// The host of the primary, if its last scrub has passed.
 fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
-    let status = crate::status()?;
+    let status = crate::agent::status()?;
     let primary = status
         .workloads
         .into_iter()
         .find(|one| one.name == workload)
         .and_then(|one| one.on.into_iter().next());
     let primary = primary.ok_or("no host runs the workload")?;
-    let there = crate::status_by(&format!("/v1/status?at={primary}"))?;
+    let there = crate::agent::get::<palisade_client::Status>(&format!("/v1/status?at={primary}"))?;
     match there.jobs.iter().any(|one| one.name == job && one.succeeded_ms.is_some() && one.failure.is_none())
     {
         true => Ok(primary),

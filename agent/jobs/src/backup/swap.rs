@@ -62,7 +62,7 @@ impl Swap {
     /// Takes back what was renamed, however far that had got.
     pub(crate) fn undo(&self) -> Result<(), String> {
         if let Some(name) = &self.workload {
-            let workloads = crate::status().map(|status| status.workloads).unwrap_or_default();
+            let workloads = crate::agent::status().map(|status| status.workloads).unwrap_or_default();
             if workloads.iter().any(|workload| workload.name == *name && !workload.on.is_empty()) {
                 return Err(format!(
                     "a restore was interrupted while it exchanged the files of workload {name}, which runs again. To get the previous files back, and lose all writes since the restore, run `palisade workload stop {name} --reason TEXT`"

@@ -4,7 +4,6 @@
 mod command;
 pub(super) mod pgbackrest;
 pub(super) mod restic;
-pub(super) mod secrets;
 mod virtnbdbackup;
 
 use std::path::{Path, PathBuf};

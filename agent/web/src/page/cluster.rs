@@ -2,9 +2,13 @@
 
 use maud::{Markup, html};
 use palisade_client::all_of;
+use palisade_client::notes::NoteHead;
+use palisade_client::notices::NOTICES;
 use palisade_client::verdict::outlook;
+use palisade_core::config::Verb;
+use palisade_core::record::AlarmCode;
 
-use super::parts::{class, label, lasting, length, prose};
+use super::parts::{class, label, lasting, length, moment, prose, text, value};
 use super::{Page, Tab, Visit, incident, ms_since, tables};
 use crate::incidents::Incident;
 use crate::refusal::{Reason, Refusal};
@@ -50,7 +54,9 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>) -> Markup {
             @if let Some(trouble) = trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
         }
         div.grid {
+            (notifications(visit, view))
             (alarms(view))
+            (under_way(visit, view))
             @if let Some(recent) = recent {
                 section {
                     h2 { "Last incident" }
@@ -99,6 +105,59 @@ fn explanation(view: &View<'_>, running: Option<&Incident>) -> Markup {
                             dd { "Seconds since the last contact:" (incident::steps(&running.account, problem.now.as_deref())) }
                         } @else if let Some(now) = &problem.now { dt { "Now" } dd { (prose(now)) } }
                         @if let Some(remedy) = &problem.remedy { dt { "You can" } dd { (prose(remedy)) } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The incidents that are repeated until an operator acknowledges them, with what each channel has answered.
+fn notifications(visit: &Visit, view: &View<'_>) -> Markup {
+    let waiting = view.heads().iter().find(|head| head.name == NOTICES && head.state == "waiting");
+    html! {
+        @if let Some(head) = waiting.filter(|_| view.state != State::Unknown) {
+            section {
+                h2 { "Notifications " small { (head.summary) } }
+                ul.list {
+                    @for notice in view.cluster.notes.notices.all.iter().filter(|notice| notice.waits()) {
+                        @for (channel, sent) in &notice.deliveries {
+                            li {
+                                "Incident " (notice.number) " to " (channel) " at " (moment(sent.time_ms)) ": "
+                                @if sent.has_failed { (label(State::Alarm, "not sent")) " " } (sent.answer)
+                            }
+                        }
+                    }
+                }
+                p.act { (visit.order_link(Verb::Acknowledge, "", "Acknowledge")) }
+            }
+        }
+    }
+}
+
+/// The drill and the plans that are running.
+fn under_way(visit: &Visit, view: &View<'_>) -> Markup {
+    let mut running = view
+        .heads()
+        .iter()
+        .filter(|head| head.runs_on.is_some() || head.alarm == Some(AlarmCode::PlanWaits))
+        .peekable();
+    let path = |head: &NoteHead| {
+        let (list, one) = head
+            .plan()
+            .map_or(("/drills", head.drill().unwrap_or(0).to_string()), |plan| ("/plans", plan.to_owned()));
+        if visit.app.source.is_fleet() { list.to_owned() } else { format!("{list}/{one}") }
+    };
+    html! {
+        @if running.peek().is_some() {
+            section {
+                h2 { "Drills and plans" }
+                ul.list {
+                    @for head in running {
+                        li {
+                            a href=(visit.link(&path(head))) { (head.name) } " "
+                            (value(view.state != State::Unknown, &if head.alarm.is_some() { text("waits for an operator") } else { prose(&head.summary) }))
+                        }
                     }
                 }
             }

@@ -5,8 +5,9 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_agent::order::{REASON_MAX, Wanted};
 use palisade_client::Status;
+use palisade_client::notes::NoteHead;
 use palisade_client::verdict::could_start_on;
-use palisade_core::config::order::About;
+use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, duration};
 use serde::Deserialize;
 
@@ -41,8 +42,8 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
         let main = html! {
             section.verdict { h1 { "Orders" } }
             div.grid {
-                @if let Err(refusal) = visit.visitor.may_operate() { p { "You can give no orders, because " (refusal.detail) "." } }
-                @else if let Some(report) = view.report { (choice(&visit, &report.status)) }
+                @if let Err(refusal) = visit.visitor.may_order() { p { "You can give no orders, because " (refusal.detail) "." } }
+                @else if let Some(report) = view.report { (choice(&visit, view, &report.status)) }
                 section {
                     h2 { "Given here " small { "since this server started" } }
                     ul.list {
@@ -59,11 +60,17 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     Ok(visit.still(&page))
 }
 
-fn choice(visit: &Visit, status: &Status) -> Markup {
-    let subjects = |verb: Verb| match verb.about {
-        About::Host(_) => status.hosts.iter().map(|host| host.name.as_str()).collect(),
-        About::Workload(_) => status.workloads.iter().map(|workload| workload.name.as_str()).collect(),
-        About::All(_) => vec![""],
+fn choice(visit: &Visit, view: &View<'_>, status: &Status) -> Markup {
+    let open = || status.notes.iter().filter(|head| head.runs_on.is_some() || head.alarm.is_some());
+    let subjects = |verb: Verb| match verb.names() {
+        _ if !visit.visitor.role.may_give(verb) => Vec::new(),
+        Names::Plan if verb == Verb::PlanRun => {
+            view.cluster.notes.plans.iter().map(|plan| plan.name.as_str()).collect()
+        }
+        Names::Plan => open().filter_map(NoteHead::plan).collect(),
+        Names::Host => status.hosts.iter().map(|host| host.name.as_str()).collect(),
+        Names::Workload => status.workloads.iter().map(|workload| workload.name.as_str()).collect(),
+        Names::Nothing => vec![""],
     };
     html! {
         form method="get" action="/orders/new" {
@@ -82,9 +89,10 @@ fn choice(visit: &Visit, status: &Status) -> Markup {
 }
 
 pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Response, Refusal> {
-    visit.visitor.may_operate()?;
+    visit.visitor.may_order()?;
     let (verb, about) = chosen.order.split_once(' ').unwrap_or((&chosen.order, ""));
     let verb = orders::verb(verb)?;
+    visit.visitor.may_give(verb)?;
     // The agent tells the losses only of a complete order.
     let (length_ms, reason) = (if verb.lasts { 3_600_000 } else { 0 }, "a question".to_owned());
     let wanted = Wanted { verb, name: about.to_owned(), to: String::new(), length_ms, reason };
@@ -101,7 +109,7 @@ pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Re
             }
             div.grid {
                 @if !losses.is_empty() {
-                    section { h2 { "What is lost" } ul.list { @for loss in &losses { li { (prose(loss)) } } } }
+                    section { h2 { @if verb.is_for_jobs() { "What would happen" } @else { "What is lost" } } ul.list { @for loss in &losses { li { (prose(loss)) } } } }
                 }
                 (affected(view, &wanted))
                 form method="post" action=(visit.link("/orders")) {
@@ -163,7 +171,7 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
 }
 
 pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Response, Refusal> {
-    visit.visitor.may_operate()?;
+    visit.visitor.may_order()?;
     let Filled { form, order, about, length, reason, signed } = filled;
     let not_valid = || {
         Reason::NotValid
@@ -200,7 +208,8 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
                 vec![text(step.time.get(11..23).unwrap_or_default()), text(&step.host), prose(&step.text)]
             })
             .collect();
-        let may_approve = visit.visitor.may_operate().is_ok() && !order.by.contains(&visit.visitor.name);
+        let may_approve =
+            visit.visitor.role.may_give(order.wanted.verb) && !order.by.contains(&visit.visitor.name);
         let words = capital(&order.words());
         let main = html! {
             section.verdict {
@@ -210,6 +219,10 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
                     dt { "Given" } dd { (origin(&order)) }
                     @if order.wanted.verb.lasts { dt { "For" } dd { (palisade_client::span(order.wanted.length_ms)) } }
                     dt { "Reason" } dd { (order.wanted.reason) }
+                }
+                @if order.stage == Stage::Accepted && order.wanted.verb.is_drill() { p { a href=(visit.link("/drills")) { "To the drills" } } }
+                @if order.stage == Stage::Accepted && order.wanted.verb.names() == Names::Plan && !visit.app.source.is_fleet() {
+                    p { a href={ "/plans/" (order.wanted.name) } { "To the plan" } }
                 }
                 @if order.stage == Stage::Waiting && may_approve {
                     @if let Some(warning) = order.wanted.verb.warning { p { (prose(&warning.replace("{}", &order.wanted.name))) } }

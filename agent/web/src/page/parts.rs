@@ -75,6 +75,11 @@ pub(super) fn date(time: &str) -> String {
     format!("{} UTC", time.get(..19).unwrap_or(time).replace('T', " "))
 }
 
+/// The same from a time in ms since 1970.
+pub(super) fn moment(time_ms: u64) -> String {
+    rfc3339(time_ms).map_or_else(|| "time unknown".to_owned(), |time| date(&time))
+}
+
 /// `for 6 min, since 13:57:01`.
 pub(super) fn lasting(ms: Option<u64>) -> Markup {
     html! { @if let Some(ms) = ms { " " small { "for " (length(ms)) ", since " (clock(ms)) } } }

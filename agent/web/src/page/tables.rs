@@ -1,12 +1,12 @@
 //! The tables of a cluster. Their rows keep their places, whatever happens.
 
 use maud::{Markup, html};
-use palisade_agent::readiness::Readiness;
+use palisade_client::readiness::Readiness;
 use palisade_client::status::{CopyStatus, FencePathStatus, HostStatus, WorkloadStatus};
 use palisade_client::verdict::could_start_on;
 use palisade_client::{all_of, span};
 
-use super::parts::{ago, label, length, names, prose, seen, table, text, value};
+use super::parts::{ago, label, length, moment, names, prose, seen, table, text, value};
 use crate::clusters::Report;
 use crate::view::{Backup, State, View};
 
@@ -57,6 +57,7 @@ impl<'a> Shown<'a> {
             @if status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
             @if host.drained { " " (label(State::Planned, "drained")) }
             @if let Some(left) = host.maintenance_ms { " " @if left == 0 { "overdue" } @else { (length(left)) " left" } }
+            @if let Some(ms) = self.now(host.state_for_ms).filter(|_| self.is_fresh) { span.quiet { " for " (length(ms)) } }
         };
         let runs = status
             .workloads
@@ -115,8 +116,11 @@ impl<'a> Shown<'a> {
         };
         let addresses: Vec<String> =
             workload.addresses.iter().map(|address| address.ip.to_string()).collect();
-        let lasts =
-            workload.down_for_ms.or_else(|| there?.addresses.first()?.held_ms).filter(|_| self.is_fresh);
+        let lasts = workload
+            .down_for_ms
+            .or(workload.running_for_ms)
+            .or_else(|| there?.addresses.first()?.held_ms)
+            .filter(|_| self.is_fresh);
         let heard = running
             .first()
             .copied()
@@ -268,7 +272,12 @@ pub(super) fn quorum(view: &View<'_>, report: &Report) -> Markup {
         @else if status.witness.proven_ms.is_some() { "answered " (ago(shown.now(status.witness.proven_ms))) }
         @else { "no answer yet" }
     };
-    let Readiness { score, parts } = Readiness::of(status);
+    let Readiness { score, parts, last_drill, .. } = Readiness::of(status);
+    let drill =
+        text(last_drill.map_or_else(
+            || "never".to_owned(),
+            |drill| format!("{}, {}", moment(drill.time_ms), drill.verdict),
+        ));
     let readiness = html! {
         (score) " of 100, as host " (status.host) " sees it"
         @for (at, why) in parts.iter().filter_map(|part| part.why.as_ref()).enumerate() { (if at == 0 { ": " } else { "; " }) (why) }
@@ -277,7 +286,7 @@ pub(super) fn quorum(view: &View<'_>, report: &Report) -> Markup {
         section {
             h2 { "Quorum and readiness" }
             dl.facts {
-                @for (name, fact) in [("Quorum", votes), ("Witness", witness), ("Readiness", readiness)] {
+                @for (name, fact) in [("Quorum", votes), ("Witness", witness), ("Readiness", readiness), ("Last drill", drill)] {
                     dt { (name) } dd { (value(shown.is_fresh, &fact)) }
                 }
             }

@@ -6,15 +6,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use palisade_agent::incident::story::Story;
+use palisade_client::notes::{NOTES, Note, NoteHead};
+use palisade_client::notices::NOTICES;
+use palisade_client::plans::PLANS;
 use palisade_client::{ClientError, Response, Status};
 use serde::de::DeserializeOwned;
+use serde_json::{Value, from_value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::clusters::Report;
+use crate::clusters::{Notes, Report};
 use crate::{App, locked};
 
 /// How often this host is asked, and each other host while something happens.
@@ -23,6 +27,8 @@ const POLL: Duration = Duration::from_millis(250);
 const OWN_INTERVAL: Duration = Duration::from_secs(1);
 /// How often another host is asked while nothing happens.
 const OTHER_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the plans are read, which change with the configuration.
+const PLANS_INTERVAL: Duration = Duration::from_secs(10);
 /// For so long after a record, more records are expected on all hosts.
 const AFTER_RECORD: Duration = Duration::from_secs(10);
 /// A host that was not heard for longer is not asked: the question would hold a connection of the agent in vain.
@@ -51,6 +57,8 @@ struct Own {
     /// The other hosts that it hears.
     heard: Vec<String>,
     last_record: Option<Instant>,
+    /// The heads of the notes in its status.
+    notes: Vec<NoteHead>,
 }
 
 /// The state and the journal of a host are read by separate tasks, because a disk may hang.
@@ -65,6 +73,7 @@ impl Drop for Tasks {
 pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
     tokio::spawn(Arc::clone(&asker).follow_journal(None));
+    tokio::spawn(Arc::clone(&asker).follow_notes());
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
     loop {
         let asked = Instant::now();
@@ -94,6 +103,7 @@ impl Asker {
             let mut own = locked(&self.own);
             own.heard = heard.map(|host| host.name.clone()).collect();
             own.cluster = Some(status.cluster.clone());
+            own.notes.clone_from(&status.notes);
         }
         let mut clusters = locked(&self.app.clusters);
         clusters.trouble = None;
@@ -134,6 +144,59 @@ impl Asker {
             {
                 cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
             }
+        }
+    }
+
+    /// Reads the notes that have changed: at once if the status shows that, and now and then for older drills and changed plans.
+    async fn follow_notes(self: Arc<Self>) {
+        let (mut shown, mut known, mut asked) = (Vec::new(), Vec::new(), None::<Instant>);
+        loop {
+            self.pause(None, None).await;
+            let now = locked(&self.own).notes.clone();
+            if now == shown && asked.is_some_and(|asked| asked.elapsed() < PLANS_INTERVAL) {
+                continue;
+            }
+            asked = Some(Instant::now());
+            if self.read_notes(&mut known).await.is_some() {
+                shown = now;
+            }
+        }
+    }
+
+    async fn read_notes(&self, known: &mut Vec<NoteHead>) -> Option<()> {
+        let (heads, plans): (Vec<NoteHead>, _) =
+            (self.get_at(None, NOTES).await?, self.get_at(None, PLANS).await?);
+        known.retain(|head| heads.contains(head));
+        self.change_notes(|notes| {
+            notes.plans = plans;
+            notes.drills.retain(|number, _| heads.iter().any(|head| head.drill() == Some(*number)));
+        });
+        for head in heads.into_iter().rev() {
+            if known.contains(&head) {
+                continue;
+            }
+            let Note::<Value> { content, .. } = self.get_at(None, &format!("{NOTES}/{}", head.name)).await?;
+            // A note of a later version of Palisade may not be readable.
+            self.change_notes(|notes| match (head.drill(), head.plan()) {
+                (Some(number), _) => {
+                    notes.drills.extend(from_value(content).ok().map(|drill| (number, drill)))
+                }
+                (_, Some(plan)) => {
+                    notes.runs.extend(from_value(content).ok().map(|run| (plan.to_owned(), run)))
+                }
+                (None, None) if head.name == NOTICES => {
+                    notes.notices = from_value(content).unwrap_or_default()
+                }
+                (None, None) => {}
+            });
+            known.push(head);
+        }
+        Some(())
+    }
+
+    fn change_notes(&self, change: impl FnOnce(&mut Notes)) {
+        if let Some(cluster) = locked(&self.app.clusters).all.values_mut().next() {
+            change(&mut cluster.notes);
         }
     }
 

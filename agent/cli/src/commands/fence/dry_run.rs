@@ -4,7 +4,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use palisade_client::Status;
-use palisade_core::config::{Cluster, Device, FencingMode, Host, Workload};
+use palisade_client::status::{PredictedWorkload, Prediction};
+use palisade_core::config::{Cluster, Device, FencingMode, Host};
+use palisade_jobs::drill::outlook::predict;
 use palisade_ladder::Effect;
 
 use crate::command::{Ended, Failure, ago, print, table};
@@ -23,11 +25,11 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
             config.display()
         ))
     })?;
-    print(&report(&cluster, &status, host));
+    print(&report(&cluster, &status, host, predict(&status, name)));
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(cluster: &Cluster, status: &Status, host: &Host) -> String {
+fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Prediction, String>) -> String {
     let state =
         status.hosts.iter().find(|known| known.name == host.name).map_or("unknown", |known| &known.state);
     let mut out = format!("Host {} is `{state}`. A fence would use these devices:\n\n", host.name);
@@ -44,7 +46,7 @@ fn report(cluster: &Cluster, status: &Status, host: &Host) -> String {
     } else {
         out += &ladder(status, &devices);
     }
-    out += &format!("\n{}", workloads(cluster, status, host));
+    out += &format!("\n{}", workloads(cluster, prediction));
     out += "\nNothing was sent.\n";
     out
 }
@@ -83,42 +85,29 @@ fn begins(devices: &[&Device], device: &Device) -> &'static str {
     }
 }
 
-fn workloads(cluster: &Cluster, status: &Status, host: &Host) -> String {
-    let ran = orders::last_ran(status, &host.name);
-    let runs = |workload: &&Workload| ran.contains(&workload.name.as_str());
-    let maybe = orders::may_run_there(status, &host.name);
-    let may_run = |workload: &&Workload| {
-        workload.hosts.contains(&host.id) && maybe.iter().any(|known| known.name == workload.name)
+/// The engine's own answer, or why there is none.
+fn workloads(cluster: &Cluster, prediction: Result<Prediction, String>) -> String {
+    let there = match prediction {
+        Ok(prediction) if prediction.workloads.is_empty() => {
+            return "No workload is known to be running on the host.\n".to_owned();
+        }
+        Ok(prediction) => prediction.workloads,
+        Err(why) => return format!("Where the workloads of the host would start is unknown: {why}\n"),
     };
-    let mut there: Vec<&Workload> = cluster.workloads.iter().filter(runs).collect();
-    let mut silent = "";
-    if there.is_empty() {
-        there = cluster.workloads.iter().filter(may_run).collect();
-        silent = "The host does not answer. These workloads may still be running there:\n";
-    }
-    if there.is_empty() {
-        return "No workload is known to be running on the host.\n".to_owned();
-    }
     let mut rows =
-        vec![["WORKLOAD", "CAN MOVE TO", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
-    for workload in there {
-        let may = workload.hosts.iter().filter(|on| **on != host.id);
-        let may: Vec<&str> = may.filter_map(|on| cluster.host(*on)).map(|host| host.name.as_str()).collect();
-        let members: Vec<&str> = may.iter().copied().filter(|name| is_member(status, name)).collect();
-        let on = match (may.is_empty(), members.is_empty()) {
-            (true, _) => "no other host, so the workload stays stopped".to_owned(),
-            (false, true) => format!("none now, later {}", may.join(", ")),
-            (false, false) => members.join(", "),
-        };
-        let isolation: Vec<&str> = workload.proofs.iter().map(|effect| effect.proves().name()).collect();
-        let proofs = [&["death"], isolation.as_slice()].concat().join(", ");
-        rows.push(vec![workload.name.clone(), on, proofs]);
+        vec![["WORKLOAD", "STARTS ON", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
+    for PredictedWorkload { name, starts_on, trouble } in there {
+        let on = starts_on.unwrap_or_else(|| "no host".to_owned())
+            + &trouble.map(|why| format!(" ({why})")).unwrap_or_default();
+        let isolation = cluster
+            .workload_named(&name)
+            .into_iter()
+            .flat_map(|workload| &workload.proofs)
+            .map(|effect| effect.proves().name());
+        let proofs = ["death"].into_iter().chain(isolation).collect::<Vec<_>>().join(", ");
+        rows.push(vec![name, on, proofs]);
     }
-    silent.to_owned() + &table(&rows)
-}
-
-fn is_member(status: &Status, name: &str) -> bool {
-    status.hosts.iter().any(|host| host.name == name && host.state == "member")
+    table(&rows)
 }
 
 #[cfg(test)]
@@ -173,7 +162,7 @@ hosts = ["b"]
 unit = "log.service"
 "#;
 
-    fn status(on: &[&str]) -> Status {
+    fn status() -> Status {
         serde_json::from_value(serde_json::json!({
             "cluster": "edge", "host": "a", "incarnation": "", "admitted": true, "quorate": true, "found": null,
             "coordinator": null, "view": [], "electorate": [], "dead": [],
@@ -181,10 +170,7 @@ unit = "log.service"
                 { "name": "a", "id": 0, "state": "member", "incarnation": null, "heard_ms": 1, "health": null },
                 { "name": "b", "id": 1, "state": "suspect", "incarnation": null, "heard_ms": 1, "health": null },
             ],
-            "workloads": [
-                { "name": "db", "id": 1, "desired": "running", "on": on, "here": "stopped" },
-                { "name": "log", "id": 2, "desired": "running", "on": on, "here": "stopped" },
-            ],
+            "workloads": [],
             "witness": { "configured": false, "proven_ms": null, "granting": false },
             "fence_paths": [
                 { "device": "bmc-b", "fences": "b", "proven_ms": 300_000, "error": "no answer within 4000 ms" },
@@ -199,29 +185,23 @@ unit = "log.service"
     fn it_tells_the_ladder_path_by_path_and_what_would_stop() {
         let cluster = Cluster::parse(CLUSTER, "test").unwrap();
         let host = |name: &str| cluster.host_named(name).unwrap();
-        let told = report(&cluster, &status(&["b"]), host("b"));
+        let workloads = vec![
+            PredictedWorkload { name: "db".into(), starts_on: Some("a".into()), trouble: None },
+            PredictedWorkload { name: "log".into(), starts_on: None, trouble: Some("a is drained".into()) },
+        ];
+        let told = report(&cluster, &status(), host("b"), Ok(Prediction { workloads }));
         for line in [
             "Host b is `suspect`. A fence would use these devices:",
             "1      power           bmc-b   at once                          NOT working: no answer within 4000 ms (last worked 5 min ago)",
             "2      storage images  san-b   if the power devices fail  worked 12.0 s ago",
             "db     a                             death, storage_revoked",
-            "log    no other host, so the workload stays stopped  death",
+            "log    no host (a is drained)  death",
             "Nothing was sent.",
         ] {
             let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
             assert!(told.lines().any(|said| words(said) == words(line)), "{line}\n---\n{told}");
         }
-        let told = report(&cluster, &status(&["a"]), host("a"));
-        assert!(told.contains("No fence device") && told.contains("none now, later b"), "{told}");
-        assert!(report(&cluster, &status(&["a"]), host("b")).contains("No workload is known"));
-        let told = report(&cluster, &status(&[]), host("b"));
-        assert!(
-            told.contains("may still be running there:") && told.contains("db") && told.contains("log"),
-            "{told}"
-        );
-        assert!(
-            report(&cluster, &status(&[]), host("a")).contains("No workload is known"),
-            "a speaks, and runs none"
-        );
+        let told = report(&cluster, &status(), host("a"), Ok(Prediction::default()));
+        assert!(told.contains("No fence device") && told.contains("No workload is known"), "{told}");
     }
 }

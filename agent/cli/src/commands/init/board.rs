@@ -34,7 +34,7 @@ pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -
             "{why}. Install the package `palisade-witness` on the witness's machine, and set up the MQTT broker (witness/README.md)"
         ))
     })?;
-    let file = format!("/etc/palisade-witness/clusters.d/{cluster}.toml");
+    let file = keygen::file_on_board(cluster);
     let there = hosts.run(
         &host,
         &["sh", "-c", &format!("cat '{}' 2>/dev/null || true", file.replace('\'', ""))],
@@ -91,16 +91,7 @@ impl Board {
 
     /// Installs the cluster's file, and has the witness read it.
     pub(super) fn set_up(&self, hosts: &Hosts, cluster: &Cluster) -> Result<(), Failure> {
-        let text = keygen::board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
-        let install = format!(
-            "install -o palisade-witness -m 0600 /dev/stdin '{}' && systemctl enable -q palisade-witness && \
-             systemctl reload-or-restart palisade-witness",
-            self.file
-        );
-        let done = hosts.run(&self.host, &["sh", "-c", &install], text.as_bytes());
-        done.map_err(|why| {
-            Failure::failed(format!("the witness was not set up: {why}. Run the same command again"))
-        })?;
+        keygen::install_on(hosts, &self.host, cluster)?;
         print("the witness was set up for this cluster\n");
         Ok(())
     }

@@ -48,6 +48,7 @@ impl Engine {
     pub(super) fn may_have_cut(&self, who: Incarnation) -> bool {
         self.fences.running.get(&who).is_some_and(|running| running.power.has_cut())
             || self.has_spent_budget(who)
+            || self.is_exempt(who)
             || self.may_be_fenced_by_another(who)
     }
 

@@ -71,6 +71,8 @@ impl Engine {
             | Request::Desire { run: true, .. }
             | Request::Move { .. }
             | Request::Confirm { .. }
+            | Request::Exempt { .. }
+            | Request::Kill { .. }
             | Request::Unfence { .. } => Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! Operators: their orders, and what they want of hosts.
 
+mod drills;
 mod losses;
 mod orders;
 mod taker;
@@ -7,10 +8,11 @@ mod wishes;
 
 use std::collections::BTreeMap;
 
-use palisade_proto::HostId;
+use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::AdminState;
+use crate::persisted::Saved;
 
 /// The lasting orders of operators for hosts, and the alarms about them.
 #[derive(Debug, Serialize, Deserialize)]
@@ -18,11 +20,18 @@ pub(crate) struct Admin {
     wished: AdminState,
     /// The hosts with an alarm: the drained hosts, and the hosts in maintenance, with whether the maintenance lasts too long.
     told: (u32, BTreeMap<HostId, bool>),
+    /// The life whose fence belongs to a drill, and until when.
+    #[serde(default)]
+    exempt: Option<(Incarnation, Time)>,
 }
 
 impl Admin {
-    pub(crate) fn new(wished: AdminState) -> Self {
-        Self { wished, told: (0, BTreeMap::new()) }
+    pub(crate) fn new(saved: &Saved) -> Self {
+        Self { wished: saved.wished.clone(), told: (0, BTreeMap::new()), exempt: saved.exempt }
+    }
+
+    pub(crate) fn exempt(&self) -> Option<(Incarnation, Time)> {
+        self.exempt
     }
 
     pub(crate) fn wished(&self) -> &AdminState {

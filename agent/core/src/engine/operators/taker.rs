@@ -26,6 +26,10 @@ impl Engine {
         if let Request::RebuildCopy { on, .. } = request {
             return on.filter(|on| *on != self.me.host);
         }
+        // Each member has to know it.
+        if let Request::Exempt { .. } = request {
+            return None;
+        }
         if !self.is_quorate(now) {
             // The end of a maintenance needs no quorum, and the host in maintenance has none.
             let needs_quorum = !matches!(request, Request::Maintain { length: None, .. });
@@ -35,7 +39,7 @@ impl Engine {
             Request::Unfence { .. } if !self.is_coordinator(now) => {
                 self.quorum.view().first().map(|who| who.host).filter(|host| *host != self.me.host)
             }
-            Request::Move { workload, .. }
+            Request::Move { workload, .. } | Request::Kill { workload, .. }
                 if self.workloads.here().get(workload) != Some(&LocalWorkload::Running) =>
             {
                 self.runs_on_another(*workload)
@@ -49,6 +53,8 @@ impl Engine {
             | Request::Confirm { .. }
             | Request::Desire { .. }
             | Request::Drain { .. }
+            | Request::Exempt { .. }
+            | Request::Kill { .. }
             | Request::Arm { .. }
             | Request::Maintain { .. } => None,
         }

@@ -7,6 +7,7 @@ use super::LocalWorkload;
 use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
+use crate::status::PredictedWorkload;
 
 impl Engine {
     /// PROTOCOL, "Acting": "The coordinator names in `place` who should run an orphan (nobody in V busy with it)."
@@ -244,6 +245,44 @@ impl Engine {
             .iter()
             .filter(|other| other.id != workload.id && other.anti_affinity.as_deref() == Some(group))
             .any(|other| self.is_busy(on, other.id) || self.workloads.place.get(&other.id) == Some(&on))
+    }
+
+    /// For a prediction: the workloads that may run on these lives, in the order of placement. They count as stopped from now on, so that
+    /// none of them waits for another one, and only [`Self::place_held`] places them.
+    pub(in crate::engine) fn hold_workloads_of(&mut self, lives: &[Incarnation]) -> Vec<WorkloadId> {
+        let may_run_there = |workload: &&Workload| {
+            let never_heard =
+                |who: Incarnation| self.heartbeat_of(who).is_none() && !self.someone_busy(workload.id);
+            !self.workloads.desired.stopped.contains(workload.id)
+                && lives.iter().any(|who| self.is_busy(*who, workload.id) || never_heard(*who))
+        };
+        let mut held: Vec<&Workload> = self.cluster.workloads.iter().filter(may_run_there).collect();
+        held.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
+        let held: Vec<WorkloadId> = held.into_iter().map(|workload| workload.id).collect();
+        for id in &held {
+            self.workloads.desired.stopped.insert(*id);
+        }
+        held
+    }
+
+    /// Places such a workload as the coordinator does.
+    pub(in crate::engine) fn place_held(
+        &mut self,
+        id: WorkloadId,
+        lost: HostId,
+    ) -> Option<PredictedWorkload> {
+        let workload = self.cluster.workload(id)?;
+        let on = self.choose(workload).or_else(|| self.keeper(workload));
+        let others = || workload.hosts.iter().filter(|host| **host != lost);
+        let trouble = match on {
+            Some(on) if self.has_room(workload, on) => None,
+            Some(on) => Some(format!("{} has too little memory left for it", self.name(on.host))),
+            None if others().next().is_none() => Some("no other host is in its `hosts`".to_owned()),
+            None => Some(others().map(|host| self.obstacle(workload, *host)).collect::<Vec<_>>().join("; ")),
+        };
+        let (name, starts_on) = (workload.name.clone(), on.map(|on| self.name(on.host).to_owned()));
+        self.workloads.place.extend(on.map(|on| (id, on)));
+        Some(PredictedWorkload { name, starts_on, trouble })
     }
 
     /// The healthiest of the hosts that may run it and have room, or if none has, of those that may run it: too little memory is better

@@ -1,6 +1,6 @@
 //! Records of operators' orders, and of the configuration.
 
-use palisade_core::record::{Configuration, Desired, Operator, Verb, Wished};
+use palisade_core::record::{Configuration, Desired, Job, Operator, Verb, Wished};
 
 use super::super::extent::{Finder, Kind, Role};
 use super::{InStory, Moment};
@@ -36,6 +36,10 @@ impl InStory for Operator {
         if self.about.host.as_ref() != Some(&finder.host) {
             return Role::Unrelated;
         }
+        // Every member records the exemption right before the fault of a drill, so the incident begins with that.
+        if matches!(self.order, Some(Verb::DrillHost | Verb::DrillLink | Verb::EndExempt)) {
+            return Role::Unrelated;
+        }
         if self.refused.is_some() {
             return Role::of_any_life(false, Kind::Warns);
         }
@@ -49,5 +53,13 @@ impl InStory for Operator {
         let Self { by, asked, outcome, statement, .. } = self;
         let signed = if statement.is_some() { " (with a statement)" } else { "" };
         format!("operator {by} asked: {asked}{signed}: {outcome}")
+    }
+}
+
+impl InStory for Job {
+    const WEIGHT: u8 = 6;
+
+    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+        if self.host.as_ref() == Some(&finder.host) { Role::Joins } else { Role::Unrelated }
     }
 }

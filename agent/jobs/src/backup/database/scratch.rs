@@ -78,7 +78,11 @@ impl<'a> Scratch<'a> {
         ];
         command.args(files.map(|(name, path)| format!("--{name}={}", path.display())));
         command.args(SETTINGS.map(|setting| format!("--{setting}")));
-        let mut scratch = Self { database, server: program::spawn(run.marked(&mut command))?, folder };
+        let mut scratch = Self {
+            database,
+            server: program::spawn(run.marked(&mut command), std::process::Stdio::null())?,
+            folder,
+        };
         // The last line of this file is the state of the server.
         let is_ready = || {
             fs::read_to_string(data.join("postmaster.pid"))

@@ -5,10 +5,11 @@ use std::process::Command;
 
 use palisade_core::config::{BackupCommand, Keep, Repository};
 
-use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool, secrets};
+use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool};
 use crate::backup::{BackupHere, keep, save};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::secrets;
 use crate::{program, time};
 
 pub(super) struct OwnPrograms<'a> {

@@ -10,12 +10,13 @@ use palisade_core::config::{Keep, Repository};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool, secrets};
+use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool};
 use crate::backup::restore::STAGE;
 use crate::backup::{BackupHere, save};
 use crate::job::Stopped;
 use crate::program::Ended;
 use crate::run::Run;
+use crate::secrets;
 use crate::time;
 
 /// The tag of a backup in which files are missing.

@@ -9,7 +9,7 @@ use palisade_core::config::Repository;
 
 use crate::backup::BackupHere;
 use crate::backup::database::{Database, SOCKETS, write_as_postgres};
-use crate::backup::tool::secrets;
+use crate::secrets;
 
 /// Writes the file if it has changed, and returns its path.
 pub(super) fn write(backup: &BackupHere, database: &Database) -> Result<PathBuf, String> {

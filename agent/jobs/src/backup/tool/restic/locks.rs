@@ -43,7 +43,7 @@ impl Restic<'_> {
             // Removes the locks of dead processes of this host, and those that are older than 30 min.
             self.ask(&["unlock"], run)?;
             let locks = self.locks(run)?;
-            let dead = crate::status().map(|status| status.dead).unwrap_or_default();
+            let dead = crate::agent::status().map(|status| status.dead).unwrap_or_default();
             let is_dead = |lock: &&Lock| dead.contains(&lock.hostname);
             match locks.iter().find(|lock| !is_dead(lock)) {
                 Some(Lock { time, hostname, pid }) if last_attempt => {

@@ -1,4 +1,4 @@
-//! The passwords and logins of repositories. They reach a tool by a file or by its environment, never by its arguments (SAFE-6).
+//! The passwords and logins of repositories and webhooks. They reach a tool by a file or by its environment, never by its arguments (SAFE-6).
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,13 +12,13 @@ use crate::at;
 pub(crate) const CREDENTIALS: &str = "/etc/credstore";
 
 /// The content of a secret's file, without the byte order mark of some editors.
-pub(super) fn text(secret: &SecretRef) -> Result<String, String> {
+pub(crate) fn text(secret: &SecretRef) -> Result<String, String> {
     let path = file(secret)?;
     Ok(fs::read_to_string(&path).map_err(at(&path))?.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// The variables in the file `environment` of a repository.
-pub(super) fn variables(repository: &Repository) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn variables(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     let Some(secret) = &repository.environment else { return Ok(Vec::new()) };
     // The line may hold a secret, so the message has its number alone.
     parse(&text(secret)?).map_err(|line| format!("{secret}, line {line}: write this line as NAME=VALUE"))
@@ -38,7 +38,7 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
 }
 
 /// The file of a secret, which only root may read.
-pub(super) fn file(secret: &SecretRef) -> Result<PathBuf, String> {
+pub(crate) fn file(secret: &SecretRef) -> Result<PathBuf, String> {
     let path = match secret {
         SecretRef::File(path) => path.clone(),
         SecretRef::Credential(name) => {

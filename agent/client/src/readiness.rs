@@ -4,6 +4,7 @@
 //! Each part says how much of it is there, from nothing to all, and why not all of it; the score is their mean by weight. A part
 //! that does not apply to a cluster is left out, and costs it nothing.
 
+use palisade_core::config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
 
@@ -14,6 +15,30 @@ pub struct Readiness {
     pub score: u8,
     /// In a fixed order.
     pub parts: Vec<Part>,
+    /// The last drill that was carried out to its end. It does not count in the score.
+    pub last_drill: Option<LastDrill>,
+    /// The last backup that this host has proven by restoring it. It does not count in the score.
+    pub last_proven_restore: Option<LastRestore>,
+}
+
+/// A drill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LastDrill {
+    /// Its number.
+    pub number: u32,
+    /// When it ended, in ms since 1970.
+    pub time_ms: u64,
+    /// `passed`, `failed` or `no data`.
+    pub verdict: String,
+}
+
+/// A proof by restoring.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LastRestore {
+    /// The name of the backup.
+    pub backup: String,
+    /// When the proof began, in ms since 1970.
+    pub time_ms: u64,
 }
 
 /// One part.
@@ -55,7 +80,20 @@ impl Readiness {
         let there: u32 = parts.iter().map(|part| part.weight * part.there_permille).sum();
         // Rounded down: 100 is everything.
         let score = there / weights.max(1) / 10;
-        Self { score: u8::try_from(score).unwrap_or(100), parts }
+        let drills = status.notes.iter().filter(|head| head.is_complete_drill());
+        let drills = drills.filter_map(|head| {
+            Some(LastDrill { number: head.drill()?, time_ms: head.time_ms, verdict: head.state.clone() })
+        });
+        let restores = status.jobs.iter().filter_map(|job| {
+            let backup = job.name.strip_prefix(&BackupTask::Prove.job(""))?.to_owned();
+            Some(LastRestore { backup, time_ms: job.proof.as_ref()?.time_ms })
+        });
+        Self {
+            score: u8::try_from(score).unwrap_or(100),
+            parts,
+            last_drill: drills.max_by_key(|drill| drill.number),
+            last_proven_restore: restores.max_by_key(|restore| restore.time_ms),
+        }
     }
 }
 
@@ -126,7 +164,7 @@ fn armed(status: &Status) -> Option<Part> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::agent::status;
+    use crate::status::{HostStatus, JournalStatus, NoteHead, WitnessStatus};
 
     fn path(device: &str, fences: &str, sound: bool) -> FencePathStatus {
         FencePathStatus {
@@ -139,11 +177,18 @@ mod tests {
     }
 
     fn whole_status() -> Status {
+        let names = ["a", "b", "c"].map(str::to_owned).to_vec();
         Status {
-            view: vec!["a".into(), "b".into(), "c".into()],
-            dead: Vec::new(),
+            host: "a".into(),
+            admitted: true,
+            quorate: true,
+            hosts: vec![HostStatus::default(); 3],
+            electorate: names.clone(),
+            view: names,
+            witness: WitnessStatus { configured: true, proven_ms: Some(5), ..WitnessStatus::default() },
+            journal: JournalStatus { ok: true, error: None },
             fence_paths: vec![path("bmc-b", "b", true), path("bmc-c", "c", true), path("bmc-a", "a", false)],
-            ..status()
+            ..Status::default()
         }
     }
 
@@ -170,6 +215,28 @@ mod tests {
                 readiness.parts.iter().filter(|part| part.why.is_some()).map(|part| part.part).collect();
             assert_eq!((readiness.score, missing), (score, vec![name]));
         }
+    }
+
+    #[test]
+    fn the_last_drill_is_the_last_one_that_came_to_its_end() {
+        let drill = |number: u32, state: &str| NoteHead {
+            name: format!("drill-{number}"),
+            state: state.to_owned(),
+            runs_on: (state == "running").then(|| "a".to_owned()),
+            ..NoteHead::default()
+        };
+        let mut status = whole_status();
+        status.add_notes(&[
+            drill(10, "aborted"),
+            drill(11, "running"),
+            drill(8, "passed"),
+            drill(9, "failed"),
+        ]);
+        assert_eq!(status.notes, [drill(11, "running"), drill(9, "failed")]);
+        assert_eq!(
+            Readiness::of(&status).last_drill.map(|drill| (drill.number, drill.verdict)),
+            Some((9, "failed".to_owned()))
+        );
     }
 
     #[test]

@@ -1,0 +1,22 @@
+//! `palisade drill host`.
+
+use clap::Args;
+use palisade_client::drills::DrillKind;
+
+use crate::command::Ended;
+use crate::drills::{self, DrillOptions};
+
+/// Silence a host, so that the cluster fences it, starts its workloads elsewhere and powers it on again.
+///
+/// The fence counts neither in the budget nor towards a quarantine. Run this command on another host, or your terminal goes down with it.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The host's name in the configuration.
+    host: String,
+    #[command(flatten)]
+    drill: DrillOptions,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    drills::begin(DrillKind::Host, &options.host, &options.drill)
+}

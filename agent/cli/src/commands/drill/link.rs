@@ -1,0 +1,20 @@
+//! `palisade drill link`.
+
+use clap::Args;
+use palisade_client::drills::DrillKind;
+
+use crate::command::Ended;
+use crate::drills::{self, DrillOptions};
+
+/// Drop the heartbeats on each link of a host in turn. Nothing else should happen.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The host's name in the configuration.
+    host: String,
+    #[command(flatten)]
+    drill: DrillOptions,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    drills::begin(DrillKind::Link, &options.host, &options.drill)
+}

@@ -1,0 +1,109 @@
+//! `palisade drill report`.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_client::drills::Drill;
+use palisade_client::notes::NoteHead;
+use palisade_jobs::time::{now_ms, shown_ms};
+use palisade_jobs::{drill, notes};
+
+use crate::command::{Ended, Failure, print, table, write_new};
+use crate::commands::audit;
+use crate::time::milliseconds;
+use crate::{drills, socket};
+
+/// Show the report of a drill, or list the drills.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The number of a drill. By default, all drills are listed.
+    number: Option<u32>,
+    /// Only the drills of this last time, such as 90d.
+    #[arg(long, value_name = "TIME", conflicts_with = "number")]
+    since: Option<String>,
+    /// Print JSON.
+    #[arg(long, conflicts_with_all = ["html", "certificate"])]
+    json: bool,
+    /// Write the reports into this file, as a page to print.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Write this host's journal records of the drill into this file, which `palisade audit verify` checks on any machine.
+    #[arg(long, value_name = "FILE", requires = "number")]
+    certificate: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let Options { number, since, json, html, certificate } = options;
+    let from_ms = since
+        .as_deref()
+        .map(milliseconds)
+        .transpose()?
+        .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
+    let status = socket::status(Path::new(SOCKET))?;
+    let mut numbers: Vec<u32> =
+        notes::heads().map_err(Failure::failed)?.iter().filter_map(NoteHead::drill).collect();
+    numbers.retain(|one| number.is_none_or(|number| number == *one));
+    numbers.sort_unstable();
+    let mut all: Vec<Drill> = Vec::new();
+    for one in numbers {
+        all.extend(
+            notes::read::<Drill>(&drill::note(one))
+                .map_err(Failure::failed)?
+                .filter(|drill| drill.began_ms >= from_ms),
+        );
+    }
+    if let (Some(number), []) = (number, all.as_slice()) {
+        return Err(Failure::usage(format!(
+            "there is no drill {number}. `palisade drill report` lists the drills"
+        )));
+    }
+    if let Some((path, number)) = certificate.as_ref().zip(*number) {
+        audit::export_drill(&drill::note(number), path)?;
+    }
+    if let Some(path) = html {
+        let page = palisade_web::paper::drills(
+            &status.cluster,
+            &all.iter().rev().collect::<Vec<_>>(),
+            &shown_ms(now_ms()),
+        );
+        write_new(path, page.as_bytes())?;
+        print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
+    }
+    match (number, all.first()) {
+        _ if html.is_some() || certificate.is_some() => {}
+        (Some(_), Some(one)) if *json => {
+            print(&format!("{}\n", serde_json::to_string(one).map_err(Failure::unreadable)?))
+        }
+        _ if *json => print(&format!("{}\n", serde_json::to_string(&all).map_err(Failure::unreadable)?)),
+        (Some(_), Some(one)) => print(&drills::report(one)),
+        _ => {
+            let schedule = status
+                .notes
+                .iter()
+                .find(|head| head.name == "schedule")
+                .map(|head| format!("\n{}\n", head.summary));
+            print(&format!("{}{}", list(&all), schedule.unwrap_or_default()));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(drills: &[Drill]) -> String {
+    if drills.is_empty() {
+        return "there was no drill. `palisade drill host HOST --dry-run` shows what one would do\n"
+            .to_owned();
+    }
+    let row = |drill: &Drill| {
+        vec![
+            drill.number.to_string(),
+            shown_ms(drill.began_ms),
+            drill.state(),
+            drill.fault.to_string(),
+            drill.result(),
+        ]
+    };
+    let head = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
+    table(&[head].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
+}

@@ -1,0 +1,22 @@
+//! `palisade notify`.
+
+use clap::Args;
+
+use crate::command::Ended;
+
+commands! {
+    List(list),
+    Ack(ack),
+    Test(test),
+}
+
+/// List the notifications, acknowledge them, and test a channel.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    options.command.run()
+}

@@ -1,0 +1,19 @@
+//! `palisade notify ack`.
+
+use clap::Args;
+use palisade_core::config::Verb;
+
+use crate::command::Ended;
+use crate::orders;
+
+/// Acknowledge all incidents that were sent so far. They are no longer repeated, unless another workload or host goes down.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT", default_value = "I am looking at it")]
+    reason: String,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    orders::give(Verb::Acknowledge, "", &options.reason, true)
+}

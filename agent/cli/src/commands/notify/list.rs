@@ -1,0 +1,59 @@
+//! `palisade notify list`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::notices::{NOTICES, Notices};
+use palisade_jobs::notes;
+use palisade_jobs::time::shown_ms;
+
+use crate::command::{Ended, Failure, print};
+
+/// Show the newest notifications, and what each channel has answered.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let notices: Notices = notes::read(NOTICES).map_err(Failure::failed)?.unwrap_or_default();
+    if options.json {
+        print(&format!("{}\n", serde_json::to_string(&notices.all).map_err(Failure::unreadable)?));
+        return Ok(ExitCode::SUCCESS);
+    }
+    if notices.all.is_empty() {
+        print("there was no notification yet\n");
+    }
+    for notice in &notices.all {
+        let by =
+            notice.acknowledged.as_ref().map(|(by, _)| format!(", acknowledged by {by}")).unwrap_or_default();
+        let kind = if notice.is_message {
+            "message"
+        } else if notice.is_open() {
+            "open incident"
+        } else {
+            "resolved incident"
+        };
+        print(&format!("{kind} {}, since {}{by}\n", notice.number, shown_ms(notice.began_ms)));
+        for item in &notice.items {
+            print(&format!(
+                "  {}: {}{}\n",
+                item.event,
+                item.what,
+                if item.is_over && !notice.is_message { " (over)" } else { "" }
+            ));
+        }
+        for (channel, sent) in &notice.deliveries {
+            let result = if sent.has_failed { "NOT SENT" } else { "sent" };
+            print(&format!(
+                "  channel {channel} has got {}. {result} at {}: {}\n",
+                sent.count,
+                shown_ms(sent.time_ms),
+                sent.answer
+            ));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,38 @@
+//! `palisade notify test`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_jobs::notify::ask_for_test;
+
+use crate::backups::run_job;
+use crate::command::{Ended, Failure};
+use crate::files::{CONFIG, configuration};
+use crate::hosts::together;
+use crate::orders::unknown_name;
+
+/// Send a test that reads like a real outage from this host, and show what the server answers. Run it on every host.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The channel's name in the configuration. By default, all channels.
+    channel: Option<String>,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let mut channels = configuration(Path::new(CONFIG))?.channels;
+    let known: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
+    if known.is_empty() {
+        return Err(Failure::usage(format!(
+            "there is no channel. To add one, write a [[notify]] into {CONFIG}"
+        )));
+    }
+    if let Some(name) = &options.channel {
+        channels.retain(|channel| channel.name == *name);
+        channels.first().ok_or_else(|| unknown_name("channel", name, &known))?;
+    }
+    let failures =
+        channels.iter().filter_map(|channel| run_job(&channel.job(), || ask_for_test(channel)).err());
+    let failures: Vec<String> = failures.map(|failure| failure.message).collect();
+    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(together(&failures)) }
+}

@@ -1,0 +1,72 @@
+//! `palisade plan check`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_client::jobs::JobFiles;
+use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Step};
+use palisade_jobs::Run;
+use palisade_jobs::plan::check::{lacks_of_members, restores_here};
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::rotate_keys;
+use crate::files::{CONFIG, configuration};
+use crate::hosts::{Hosts, of_cluster};
+use crate::{plans, socket};
+
+/// Check whether plans could run: their programs on every member, and their logins and room on this host. Nothing is changed.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The plan's name. By default, all plans of the configuration.
+    name: Option<String>,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let cluster = configuration(Path::new(CONFIG))?;
+    let plans = options
+        .name
+        .as_deref()
+        .map_or_else(|| Ok(cluster.plans.clone()), |name| plans::named(name).map(|(_, plan)| vec![plan]))?;
+    if plans.is_empty() {
+        return Err(Failure::usage(
+            "the configuration has no [[plan]]. To check a shipped plan, add its name from `palisade plan list`",
+        ));
+    }
+    let (status, mut has_fault) = (socket::status(Path::new(SOCKET))?, false);
+    for plan in &plans {
+        let faults = [
+            lacks_of_members(&status, &plan.name),
+            restores_here(&cluster, plan, &status, &Run::for_questions()),
+            logins(&cluster, plan),
+        ]
+        .concat();
+        has_fault |= !faults.is_empty();
+        print(&format!(
+            "plan {}: {}\n",
+            plan.name,
+            if faults.is_empty() { "could run" } else { "COULD NOT RUN" }
+        ));
+        faults.iter().for_each(|fault| print(&format!("  {fault}\n")));
+    }
+    // So that this host's alarm follows the result soon. Without it, the job runs at its time.
+    if !cluster.plans.is_empty() {
+        drop(JobFiles(CHECK_PLANS).ask());
+    }
+    Ok(if has_fault { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// The machines that the plan reaches by ssh, and that this host cannot log in to.
+fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
+    let reach = |step: &Step| {
+        if let Step::ReplaceHost(name) = step {
+            return Hosts::reach(
+                of_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
+            )
+            .map(drop);
+        }
+        if *step == Step::RotateKeys { rotate_keys::reach(cluster, None).map(drop) } else { Ok(()) }
+    };
+    plan.steps.iter().filter_map(|step| reach(step).err()).map(|failure| failure.message).collect()
+}

@@ -1,0 +1,33 @@
+//! `palisade plan list`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_jobs::time::shown_ms;
+
+use crate::command::{Ended, print, table};
+use crate::files::{CONFIG, configuration};
+use crate::socket;
+
+/// List the plans of the configuration and the shipped ones, each with the state of its last run.
+#[derive(Debug, Args)]
+pub(crate) struct Options {}
+
+pub(crate) fn run(_: &Options) -> Ended {
+    // The plans can be read on the day without a cluster.
+    let heads = socket::status(Path::new(SOCKET)).ok().map(|status| status.notes);
+    let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
+    for plan in configuration(Path::new(CONFIG))?.all_plans() {
+        let last = match heads.as_ref().map(|heads| heads.iter().find(|head| head.plan() == Some(&plan.name)))
+        {
+            None => "unknown".to_owned(),
+            Some(None) => "never".to_owned(),
+            Some(Some(head)) => format!("{}, {}", head.state, shown_ms(head.time_ms)),
+        };
+        rows.push(vec![plan.name, plan.steps.len().to_string(), last, plan.about]);
+    }
+    print(&table(&rows));
+    Ok(ExitCode::SUCCESS)
+}

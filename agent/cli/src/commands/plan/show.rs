@@ -1,0 +1,64 @@
+//! `palisade plan show`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::plans::{PlanRun, PlanText};
+use palisade_jobs::time::{now_ms, shown_ms};
+use palisade_jobs::{notes, plan};
+
+use crate::command::{Ended, Failure, print, write_new};
+use crate::plans;
+
+/// Show the steps of a plan with the commands that do them by hand, and its last run.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The plan's name.
+    name: String,
+    /// Print JSON.
+    #[arg(long, conflicts_with = "html")]
+    json: bool,
+    /// Write the plan into this file, as a page to print.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+}
+
+pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
+    let (cluster, plan) = plans::named(name)?;
+    let text = PlanText::from(&plan);
+    if let Some(path) = html {
+        write_new(path, palisade_web::paper::plan(&cluster.name, &text, &shown_ms(now_ms())).as_bytes())?;
+        print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let run = notes::read::<PlanRun>(&plan::note(name));
+    if *json {
+        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "last_run": run.map_err(Failure::failed)? });
+        print(&format!("{all}\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    print(&format!("Plan {name}. {}\n", text.about));
+    for (number, step) in (1..).zip(&text.steps) {
+        print(&format!("{number:>3}. {}\n", step.words));
+        for (what, command) in [("", &step.command), ("done if: ", &step.done), ("undo: ", &step.undo)] {
+            command.iter().for_each(|command| print(&format!("       {what}{command}\n")));
+        }
+    }
+    match run {
+        Err(why) => print(&format!("\nIts last run is unknown: {why}\n")),
+        Ok(None) => print("\nIt has never run\n"),
+        Ok(Some(run)) => {
+            print(&format!(
+                "\nRun {}, begun at {} by {} ({})\n",
+                run.number,
+                shown_ms(run.began_ms),
+                run.by,
+                run.reason
+            ));
+            run.steps.iter().enumerate().for_each(|(at, step)| print(&plans::step(at, step)));
+            print(&format!("{}\n", run.summary()));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

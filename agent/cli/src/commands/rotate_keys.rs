@@ -1,0 +1,153 @@
+//! `palisade rotate-keys`: the three rounds of a change of keys.
+//!
+//! Hosts encrypt with the first key of a list, and decrypt with all. So the hosts of two successive rounds understand each other, and the
+//! list alone tells which round is next.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_agent::order::one_line;
+use palisade_core::config::{Cluster, Edit, KeyRef, SecretRef, Written};
+
+use crate::command::{Ended, Failure, failed, print};
+use crate::commands::init::quoted;
+use crate::commands::keygen;
+use crate::commands::push::push;
+use crate::files::{CONFIG, written};
+use crate::hosts::{Host, Hosts, of_cluster};
+
+/// Change the keys of the cluster and the witness while the cluster keeps running.
+///
+/// The command reaches all hosts and the witness's machine by ssh. If it is interrupted, run it again.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// The witness's machine, as ssh reaches it. By default, the machine of the witness's broker.
+    #[arg(long, value_name = "MACHINE")]
+    witness: Option<String>,
+}
+
+/// A list of keys: the id and the file of each.
+type Keys = Vec<(u8, PathBuf)>;
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let reason = one_line(&options.reason).map_err(Failure::usage)?;
+    let mut now = written()?;
+    let (hosts, board) = reach(now.cluster(), options.witness.as_deref())?;
+    let witness = now.cluster().witness.as_ref().map(|witness| ("witness", files(&witness.keys)));
+    for (table, keys) in [("cluster", files(&now.cluster().keys))].into_iter().chain(witness) {
+        let keys = keys?;
+        let (rounds, new) = rounds(&keys, table).map_err(Failure::usage)?;
+        if let Some(path) = new {
+            // An earlier run may have made it, and no host encrypts with it yet.
+            drop(std::fs::remove_file(&path));
+            keygen::make(&path).map_err(|error| failed(path.display(), &error))?;
+        }
+        for round in &rounds {
+            now = with_keys(&now, table, round)?;
+            if let Some(board) = board.as_ref().filter(|_| table == "witness") {
+                // The witness has to know a key before a host uses it.
+                keygen::install_on(&hosts, board, now.cluster())?;
+            }
+            push(&hosts, now.cluster(), now.text().as_bytes(), Some(&reason), true)?;
+        }
+        let old = keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key)));
+        let old: Vec<String> = old.map(|(_, path)| path.display().to_string()).collect();
+        hosts.everywhere(
+            &["rm", "-f", "--"].into_iter().chain(old.iter().map(String::as_str)).collect::<Vec<_>>(),
+            b"",
+        )?;
+        print(&format!("the {table} key was changed, and the previous one is deleted\n"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Logs in to all hosts and to the witness's machine, and changes nothing.
+pub(crate) fn reach(cluster: &Cluster, machine: Option<&str>) -> Result<(Hosts, Option<Host>), Failure> {
+    let hosts = Hosts::reach(of_cluster(cluster)?)?;
+    let Some(witness) = &cluster.witness else { return Ok((hosts, None)) };
+    let at = machine.unwrap_or(&witness.broker.host);
+    let board = Host { name: "the witness".to_owned(), at: Some(at.to_owned()) };
+    let file = keygen::file_on_board(&cluster.name);
+    hosts.connect(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
+        Failure::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE --reason TEXT`"))
+    })?;
+    Ok((hosts, Some(board)))
+}
+
+fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {
+    let file = |key: &KeyRef| match &key.secret {
+        SecretRef::File(path) => Ok((key.id, path.clone())),
+        SecretRef::Credential(name) => Err(Failure::usage(format!(
+            "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as agent/OPERATIONS.md describes",
+            key.id
+        ))),
+    };
+    keys.iter().map(file).collect()
+}
+
+/// The lists that the hosts get one after the other, and the file of a key that has to be made first. Several keys mean that a change is
+/// under way, whose last round some hosts may lack.
+fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), String> {
+    let (id, newest) = keys.iter().max().cloned().ok_or("the list of keys is empty")?;
+    let (mut rounds, new, made) = if keys.len() > 1 {
+        (vec![keys.clone()], (id, newest), None)
+    } else {
+        let id = id.checked_add(1).ok_or(
+            "the key has the id 255, which is the last one. Change it by hand to a key with the id 1",
+        )?;
+        let path = Path::new(CONFIG).with_file_name(format!("{table}-{id}.key"));
+        if path == newest {
+            return Err(format!(
+                "{} is the name of the next key, but the present key has it. Rename the file",
+                path.display()
+            ));
+        }
+        (vec![[keys.clone(), vec![(id, path.clone())]].concat()], (id, path.clone()), Some(path))
+    };
+    rounds.push([&new].into_iter().chain(keys.iter().filter(|key| **key != new)).cloned().collect());
+    rounds.push(vec![new]);
+    rounds.dedup();
+    Ok((rounds, made))
+}
+
+fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Failure> {
+    let by_hand = |why: String| {
+        Failure::usage(format!(
+            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as agent/OPERATIONS.md describes"
+        ))
+    };
+    let entries: Vec<String> = keys
+        .iter()
+        .map(|(id, path)| format!("{{ id = {id}, file = {} }}", quoted(&path.display().to_string())))
+        .collect();
+    let mut edit = Edit::of(before.text()).ok_or_else(|| by_hand("it is not valid TOML".to_owned()))?;
+    edit.set_keys(table, &format!("[ {} ]", entries.join(", ")));
+    Written::parse(&edit.text(), "the new cluster.toml").map_err(|error| by_hand(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_change_goes_on_with_the_round_that_some_hosts_may_lack() {
+        for (ids, expected, makes) in [
+            (&[1][..], &[&[1, 2][..], &[2, 1], &[2]][..], true),
+            (&[1, 2], &[&[1, 2], &[2, 1], &[2]], false),
+            (&[2, 1], &[&[2, 1], &[2]], false),
+        ] {
+            let keys = ids.iter().map(|id| (*id, PathBuf::from(format!("/k{id}")))).collect();
+            let (rounds, made) = rounds(&keys, "cluster").unwrap();
+            let rounds: Vec<Vec<u8>> =
+                rounds.iter().map(|round| round.iter().map(|(id, _)| *id).collect()).collect();
+            assert_eq!(
+                (rounds, made.is_some()),
+                (expected.iter().map(|round| round.to_vec()).collect(), makes)
+            );
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What the commands that begin a drill have in common, and the report of a drill as text.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use palisade_client::drills::{Drill, DrillEvent, DrillKind, DrillVerdict, Fault};
+use palisade_client::notes::NoteHead;
+use palisade_client::{OrderBody, SOCKET};
+use palisade_core::config::Verb;
+use palisade_jobs::drill::{self, outlook};
+use palisade_jobs::notes;
+use palisade_jobs::time::shown_ms;
+use serde::de::DeserializeOwned;
+
+use crate::command::{Ended, Failure, print, table};
+use crate::files::{CONFIG, configuration};
+use crate::{orders, socket, terminal};
+
+const LOOK: Duration = Duration::from_millis(200);
+/// An agent that restarts is back sooner.
+const SILENT: Duration = Duration::from_secs(60);
+
+// Flattened into the options of each kind of drill, whose help a comment with three slashes would replace.
+#[derive(Debug, Args)]
+pub(crate) struct DrillOptions {
+    /// The reason for the drill, which is written to its report.
+    #[arg(long, value_name = "TEXT", required_unless_present = "dry_run")]
+    reason: Option<String>,
+    /// Only show what would happen, and whether the drill would be refused. Exit status 1: it would.
+    #[arg(long, conflicts_with_all = ["yes", "no_wait"])]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Return as soon as the drill has begun. The drill does not depend on this command.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> Ended {
+    let (socket, fault) = (Path::new(SOCKET), Fault { kind, about: about.to_owned() });
+    let status = socket::status(socket)?;
+    let outlook = outlook::of(&configuration(Path::new(CONFIG))?, &fault).map_err(Failure::usage)?;
+    outlook.effects.iter().for_each(|effect| print(&format!("{effect}\n")));
+    if options.dry_run {
+        outlook.objections.iter().for_each(|why| print(&format!("REFUSED: {why}\n")));
+        print("Nothing was done.\n");
+        return Ok(if outlook.objections.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+    if kind == DrillKind::Host && status.host == about {
+        print(
+            "This is the host of the drill, so this terminal goes down. `palisade drill report` on another host shows the result\n",
+        );
+    }
+    // The order itself is refused with the objections, which the journal then has.
+    if outlook.objections.is_empty() && !options.yes && !terminal::agrees("Type yes to begin the drill: ")? {
+        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    }
+    let verb = match kind {
+        DrillKind::Host => Verb::DrillHost,
+        DrillKind::Link => Verb::DrillLink,
+        DrillKind::Workload => Verb::DrillWorkload,
+    };
+    orders::send(socket, verb, &OrderBody::new(about, options.reason.as_deref().unwrap_or_default()))?;
+    let Some(number) =
+        socket::status(socket)?.newest_drill().and_then(NoteHead::drill).filter(|_| !options.no_wait)
+    else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    let mut shown: Vec<DrillEvent> = Vec::new();
+    let drill = follow(&drill::note(number), |drill: &Drill| {
+        drill
+            .events
+            .iter()
+            .filter(|event| !shown.contains(event))
+            .for_each(|event| print(&step(drill, event)));
+        shown.clone_from(&drill.events);
+        drill.verdict.is_some()
+    })?;
+    print(&format!("\n{}{}\n", measured(&drill), drill.summary()));
+    Ok(if drill.verdict <= Some(DrillVerdict::NoData) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Reads a note until `is_over` says so.
+pub(crate) fn follow<T: DeserializeOwned>(
+    note: &str,
+    mut is_over: impl FnMut(&T) -> bool,
+) -> Result<T, Failure> {
+    let mut answered = Instant::now();
+    loop {
+        match notes::read(note)
+            .and_then(|content| content.ok_or_else(|| format!("this host has no note {note}")))
+        {
+            Ok(content) if is_over(&content) => return Ok(content),
+            Ok(_) => answered = Instant::now(),
+            Err(why) if answered.elapsed() > SILENT => {
+                return Err(Failure::failed(format!("{why}. The work goes on without this command")));
+            }
+            Err(_) => {}
+        }
+        std::thread::park_timeout(LOOK);
+    }
+}
+
+pub(crate) fn report(drill: &Drill) -> String {
+    let steps: String = drill.events.iter().map(|event| step(drill, event)).collect();
+    let Drill { by, reason, led_by, .. } = drill;
+    let began = shown_ms(drill.began_ms);
+    format!(
+        "{}\nBegun at {began} by {by} ({reason}), and led by host {led_by}\n\n{}{steps}",
+        drill.summary(),
+        measured(drill)
+    )
+}
+
+fn step(drill: &Drill, event: &DrillEvent) -> String {
+    let after_ms = event.time_ms.saturating_sub(drill.began_ms);
+    format!("{:>5}.{} s  {}\n", after_ms / 1000, after_ms % 1000 / 100, event.text)
+}
+
+fn measured(drill: &Drill) -> String {
+    if drill.workloads.is_empty() {
+        return String::new();
+    }
+    let head = ["WORKLOAD", "VERDICT", "CLIENTS BACK AFTER", "DATA LOST"].map(str::to_owned).to_vec();
+    let rows =
+        drill.workloads.iter().map(|one| [[one.name.clone(), one.verdict.to_string()], one.cells()].concat());
+    let why: String =
+        drill.workloads.iter().filter_map(|one| Some(format!("{}\n", one.why.as_ref()?))).collect();
+    format!("{}{why}\n", table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))
+}

@@ -1,0 +1,64 @@
+//! Notes: small documents of `palisade-jobs` that every member keeps on its disk. The agents store them and pass them on, and know only
+//! their heads. `drills`, `plans` and `notices` have their contents.
+
+use palisade_core::config::Verb;
+use palisade_core::record;
+use serde::{Deserialize, Serialize};
+
+pub use crate::status::NoteHead;
+
+/// A GET lists the heads of all notes. With a slash and a name, a GET reads a [`Note`], and a POST of a [`NoteWrite`] stores one.
+pub const NOTES: &str = "/v1/notes";
+/// The most bytes of a [`NoteWrite`] (SAFE-12).
+pub const NOTE_MAX: usize = 120 << 10;
+/// Where `palisade-jobs` takes a [`JobsRequest`] of the agent.
+pub const JOBS_SOCKET: &str = "/run/palisade/jobs/socket";
+
+/// A note.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Note<T> {
+    /// The part that the agent reads.
+    pub head: NoteHead,
+    /// The rest.
+    pub content: T,
+}
+
+/// The request to store a note. An agent takes it only if it is newer than its own.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NoteWrite<T> {
+    /// The note.
+    pub note: Note<T>,
+    /// The agent takes it only if its own has a lower version. So of two writers that have read the same version, one is refused.
+    #[serde(default)]
+    pub is_exclusive: bool,
+    /// What the agent records in its journal if it takes the note.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<record::Job>,
+}
+
+/// A request of the agent to `palisade-jobs` on the same host: one line of JSON.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobsRequest {
+    /// A note has changed. There is no answer.
+    News,
+    /// An operator's order, which the agent has authorised. The answer is an [`Outcome`](crate::Outcome).
+    Order(JobsOrder),
+    /// An operator asks what the order would do. The answer is [`Losses`](crate::Losses).
+    Preview(JobsOrder),
+    /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`Losses`](crate::Losses).
+    Lacks(String),
+}
+
+/// An order that `palisade-jobs` carries out.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct JobsOrder {
+    /// Which.
+    pub verb: Verb,
+    /// Its host, workload or plan.
+    pub name: String,
+    /// The operator's words.
+    pub reason: String,
+    /// The operator.
+    pub by: String,
+}

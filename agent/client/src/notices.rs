@@ -1,0 +1,104 @@
+//! The newest notifications of a cluster, as the note `notices` has them.
+
+use std::collections::BTreeMap;
+
+pub use palisade_core::config::NotifyEvent;
+use serde::{Deserialize, Serialize};
+
+/// The name of the note.
+pub const NOTICES: &str = "notices";
+
+/// The content of the note.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notices {
+    /// The number of the newest notice. Every host knows it, so hosts that cannot reach each other give the next incident the same number.
+    pub last: u32,
+    /// The oldest first.
+    pub all: Vec<Notice>,
+}
+
+/// One incident, or one message of a drill or a plan. Times are in ms since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notice {
+    /// Its number in the cluster.
+    pub number: u32,
+    /// A message is sent once, and has no end.
+    pub is_message: bool,
+    /// When it began.
+    pub began_ms: u64,
+    /// When a problem last began or ended.
+    pub changed_ms: u64,
+    /// Rises with each change.
+    pub revision: u32,
+    /// Its problems, also those that are over.
+    pub items: Vec<Item>,
+    /// The operator who has acknowledged it, and the revision since which that is so.
+    pub acknowledged: Option<(String, u32)>,
+    /// By the name of the channel.
+    pub deliveries: BTreeMap<String, Delivery>,
+}
+
+/// One problem of an incident.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Item {
+    /// The same for as long as the problem lasts, whichever host tells it.
+    pub key: String,
+    /// Its kind.
+    pub event: NotifyEvent,
+    /// What is wrong.
+    pub what: String,
+    /// Why, and what helps.
+    pub more: String,
+    /// Whether it is over.
+    pub is_over: bool,
+    /// The revision of the notice that added it.
+    pub added: u32,
+    /// The revision that changed it last.
+    pub changed: u32,
+}
+
+/// What was sent to one channel about one notice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// The revision in the last message that arrived.
+    pub revision: u32,
+    /// How many messages have arrived.
+    pub count: u32,
+    /// Whether the last attempt has failed.
+    pub has_failed: bool,
+    /// When the last attempt ended.
+    pub time_ms: u64,
+    /// Its result, with the words of the server.
+    pub answer: String,
+}
+
+impl Notice {
+    /// Whether one of its problems lasts.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.items.iter().any(|item| !item.is_over)
+    }
+
+    /// Whether it is repeated until an operator acknowledges it.
+    #[must_use]
+    pub fn waits(&self) -> bool {
+        self.is_open() && self.acknowledged.is_none()
+    }
+
+    /// `message`, `open`, `acknowledged` or `resolved`.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match () {
+            () if self.is_message => "message",
+            () if !self.is_open() => "resolved",
+            () if self.acknowledged.is_some() => "acknowledged",
+            () => "open",
+        }
+    }
+
+    /// The worst problem that lasts. If none does, the worst one.
+    #[must_use]
+    pub fn worst(&self) -> Option<&Item> {
+        self.items.iter().min_by_key(|item| (item.is_over, item.event))
+    }
+}

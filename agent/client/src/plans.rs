@@ -1,0 +1,194 @@
+//! A plan as people read it, and its last run, as the note `plan-NAME` has it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use palisade_core::config::{Plan, Step};
+use serde::{Deserialize, Serialize};
+
+use crate::words::command_line;
+
+/// The route of the agent that lists each plan as a [`PlanText`].
+pub const PLANS: &str = "/v1/plans";
+
+/// A plan for the day without a screen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanText {
+    /// Its name.
+    pub name: String,
+    /// What it is for.
+    pub about: String,
+    /// Its steps.
+    pub steps: Vec<StepText>,
+}
+
+/// One step, with the commands that do it by hand.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepText {
+    /// What it does.
+    pub words: String,
+    /// The command that does it.
+    pub command: Option<String>,
+    /// The command that succeeds if it is done.
+    pub done: Option<String>,
+    /// The command that takes it back.
+    pub undo: Option<String>,
+}
+
+impl From<&Plan> for PlanText {
+    fn from(plan: &Plan) -> Self {
+        let step = |step: &Step| {
+            let program = if let Step::Run(program) = step { Some(program) } else { None };
+            StepText {
+                words: step.to_string(),
+                command: step.command(&plan.name).as_deref().map(command_line),
+                done: program.and_then(|program| program.done.as_deref()).map(command_line),
+                undo: program.and_then(|program| program.undo.as_deref()).map(command_line),
+            }
+        };
+        Self {
+            name: plan.name.clone(),
+            about: plan.about.clone(),
+            steps: plan.steps.iter().map(step).collect(),
+        }
+    }
+}
+
+/// The state of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "is", content = "why")]
+pub enum RunState {
+    /// A host works on it.
+    Running,
+    /// It waits for the answer to this question.
+    Asks(String),
+    /// Its step has failed, or may have begun before an interruption. It waits for an operator.
+    Halted(String),
+    /// All steps are done.
+    Done,
+    /// All steps were taken back, as far as they can be.
+    Undone,
+    /// This operator has ended it.
+    Stopped(String),
+}
+
+/// The state of one step in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StepState {
+    /// Its turn has not come.
+    Open,
+    /// It may have begun.
+    Begun,
+    /// It has failed.
+    Failed,
+    /// This run has done it.
+    Done,
+    /// It needed not to be done, or an operator has skipped it.
+    Skipped,
+    /// Taking it back may have begun.
+    Undoing,
+    /// It was taken back.
+    Undone,
+}
+
+impl fmt::Display for StepState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// One step in a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRun {
+    /// What it does.
+    pub words: String,
+    /// Its state.
+    pub state: StepState,
+    /// What came of it, and on which host.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub result: String,
+}
+
+/// One run of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanRun {
+    /// The name of the plan.
+    pub plan: String,
+    /// Its first run has the number 1.
+    pub number: u32,
+    /// The operator.
+    pub by: String,
+    /// The operator's words.
+    pub reason: String,
+    /// When it was ordered, in ms since 1970.
+    pub began_ms: u64,
+    /// Its state.
+    pub state: RunState,
+    /// The host that works on it, or did last.
+    pub host: String,
+    /// The place of the present step.
+    pub at: usize,
+    /// Whether the steps are being taken back.
+    pub undoes: bool,
+    /// Its steps.
+    pub steps: Vec<StepRun>,
+    /// The host that each workload ran on last. A workload that was stopped when the run began is missing.
+    pub ran_on: BTreeMap<String, String>,
+    /// The life of each member when the hosts were told to shut down.
+    pub lives: BTreeMap<String, String>,
+}
+
+impl PlanRun {
+    /// Whether it has come to an end.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        matches!(self.state, RunState::Done | RunState::Undone | RunState::Stopped(_))
+    }
+
+    /// Whether it waits for an operator.
+    #[must_use]
+    pub fn waits(&self) -> bool {
+        matches!(self.state, RunState::Asks(_) | RunState::Halted(_))
+    }
+
+    /// The state in one word.
+    #[must_use]
+    pub fn state_word(&self) -> &'static str {
+        match self.state {
+            RunState::Running => "running",
+            RunState::Asks(_) | RunState::Halted(_) => "waiting",
+            RunState::Done => "done",
+            RunState::Undone => "undone",
+            RunState::Stopped(_) => "stopped",
+        }
+    }
+
+    /// `step 3 of 10 (stop shop)`.
+    #[must_use]
+    pub fn step(&self) -> String {
+        let words = self.steps.get(self.at).map_or("", |step| &step.words);
+        format!("step {} of {} ({words})", self.at + 1, self.steps.len())
+    }
+
+    /// The state in a sentence, with the commands that help.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let (plan, step) = (&self.plan, self.step());
+        match &self.state {
+            RunState::Running if self.undoes => format!("plan {plan} undoes {step} on {}", self.host),
+            RunState::Running => format!("plan {plan} is at {step} on {}", self.host),
+            RunState::Asks(question) => {
+                format!(
+                    "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan} yes`, or answer no or undo"
+                )
+            }
+            RunState::Halted(why) => format!(
+                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan} again`, or answer skip or undo"
+            ),
+            RunState::Done => format!("plan {plan} is done"),
+            RunState::Undone => format!("plan {plan} is undone"),
+            RunState::Stopped(by) => format!("plan {plan} was ended at {step} by {by}"),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! `[drills]`: when faults may be caused on purpose, and how often. `target` of a workload: what a recovery has to reach.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use palisade_proto::Duration;
+use serde::{Deserialize, Serialize};
+use toml::Spanned;
+
+use crate::error::ConfigError;
+use crate::setting::{Setting, Table};
+use crate::source::{Source, Text, duration, shown};
+
+const DAY_MIN: u16 = 24 * 60;
+const ANNOUNCE: Duration = Duration::secs(24 * 3600);
+const DAYS: [(&str, u8); 7] =
+    [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
+const KINDS: [(&str, DrillKind); 3] =
+    [("host", DrillKind::Host), ("link", DrillKind::Link), ("workload", DrillKind::Workload)];
+
+pub(crate) const TABLE: Table = Table::new(
+    "[drills]",
+    "When drills may cause a fault on purpose, and their schedule.",
+    &[
+        Setting::new("hours", "HH:MM-HH:MM", "at any time", "\"02:00-04:00\"")
+            .means("a drill begins only between these times of day, in the host's time zone"),
+        Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"tue\", \"wed\"]")
+            .means("a drill begins only in the `hours` that begin on these days"),
+        Setting::new("every", "1min to 3650days", "no schedule", "\"30d\"").means("a drill begins by itself so often. It needs `hours`"),
+        Setting::new("kinds", "list of host, link and workload", "[\"host\"]", "[\"host\", \"workload\"]")
+            .means("the faults of the schedule, which takes each host or workload in turn"),
+        Setting::new("announce", "time, or never", "24h", "\"48h\"")
+            .means("a drill of the schedule is announced so long before. With `never`, it begins at a random time within the `hours`"),
+        Setting::new("without_margin", "true or false", "false", "true")
+            .means("with `true`, a drill may take a host away although the cluster would not survive the loss of another host meanwhile"),
+    ],
+);
+
+/// The settings for drills.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Drills {
+    /// When a drill may begin.
+    pub hours: DrillHours,
+    /// Absent if drills begin only by an order.
+    pub schedule: Option<DrillSchedule>,
+    /// A drill may take the last host that the quorum can spare.
+    pub without_margin: bool,
+}
+
+/// The drills that begin by themselves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DrillSchedule {
+    /// How often.
+    pub every: Duration,
+    /// Never empty.
+    pub kinds: Vec<DrillKind>,
+    /// How long before people are told. `None`: they are not.
+    pub announce: Option<Duration>,
+}
+
+/// The faults that a drill can cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DrillKind {
+    /// A host falls silent, and is fenced.
+    Host,
+    /// Each link of a host loses its heartbeats in turn.
+    Link,
+    /// A workload is killed.
+    Workload,
+}
+
+/// The times of the week at which a drill may begin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DrillHours {
+    /// In minutes since midnight.
+    from: u16,
+    /// The first minute after them. If it is not later than `from`, they end on the next day.
+    until: u16,
+    /// Monday is 0. Empty: every day.
+    days: Vec<u8>,
+}
+
+impl DrillHours {
+    /// Whether a drill may begin on this day of the week (Monday is 0), in this minute since midnight.
+    #[must_use]
+    pub fn contain(&self, day: u8, minute: u16) -> bool {
+        let began_on = |day: u8| self.days.is_empty() || self.days.contains(&(day % 7));
+        if self.from < self.until {
+            return began_on(day) && (self.from..self.until).contains(&minute);
+        }
+        (began_on(day) && minute >= self.from) || (began_on(day.saturating_add(6)) && minute < self.until)
+    }
+}
+
+impl fmt::Display for DrillHours {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { from, until, days } = self;
+        let until = if *until == 0 { DAY_MIN } else { *until };
+        write!(f, "{:02}:{:02} to {:02}:{:02}", from / 60, from % 60, until / 60, until % 60)?;
+        let days: Vec<&str> =
+            DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
+        if days.is_empty() { Ok(()) } else { write!(f, " on {}", days.join(", ")) }
+    }
+}
+
+/// What the recovery of a workload has to reach.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Target {
+    /// The longest time without an answer.
+    pub recovery: Option<Duration>,
+    /// The longest time whose writes may be lost.
+    pub loss: Option<Duration>,
+    /// Where a drill connects as a client, instead of the workload's `check`.
+    pub client: Option<SocketAddr>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct RawDrills {
+    hours: Option<Text>,
+    days: Option<Spanned<Vec<Text>>>,
+    every: Option<Text>,
+    kinds: Option<Spanned<Vec<Text>>>,
+    announce: Option<Text>,
+    #[serde(default)]
+    without_margin: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub(crate) struct RawTarget {
+    recovery: Option<Text>,
+    loss: Option<Text>,
+    client: Option<Text>,
+}
+
+impl Source<'_> {
+    pub(crate) fn drills(&self, raw: &RawDrills) -> Result<Drills, ConfigError> {
+        let (from, until) = raw.hours.as_ref().map_or(Ok((0, 0)), |text| {
+            hours(text.get_ref()).ok_or_else(|| {
+                let what = format!("`{}` is not a valid range of hours", shown(text.get_ref()));
+                self.error(
+                    text.span(),
+                    what,
+                    "write two different times of day, such as \"02:00-04:00\" or \"22:00-06:00\"",
+                )
+            })
+        })?;
+        let days = raw.days.as_ref().map(|days| self.choices(days, "day", &DAYS)).transpose()?;
+        let hours = DrillHours { from, until, days: days.unwrap_or_default() };
+        Ok(Drills { hours, schedule: self.schedule(raw)?, without_margin: raw.without_margin })
+    }
+
+    fn schedule(&self, raw: &RawDrills) -> Result<Option<DrillSchedule>, ConfigError> {
+        let Some(every) = &raw.every else {
+            let lonely = raw.kinds.as_ref().map(Spanned::span).or(raw.announce.as_ref().map(Spanned::span));
+            let what = "`kinds` and `announce` need a schedule";
+            return lonely.map_or(Ok(None), |span| {
+                Err(self.error(span, what, "add `every`, such as every = \"30d\""))
+            });
+        };
+        if raw.hours.is_none() {
+            let help =
+                "add `hours`, such as hours = \"02:00-04:00\". For any time of day, write \"00:00-24:00\"";
+            return Err(self.error(every.span(), "a schedule of drills needs `hours`", help));
+        }
+        let kinds =
+            raw.kinds.as_ref().map(|kinds| self.choices(kinds, "kind of drill", &KINDS)).transpose()?;
+        let announce = match &raw.announce {
+            Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
+            Some(text) => Some(self.long_time(text)?),
+            None => Some(ANNOUNCE),
+        };
+        Ok(Some(DrillSchedule {
+            every: self.long_time(every)?,
+            kinds: kinds.unwrap_or_else(|| vec![DrillKind::Host]),
+            announce,
+        }))
+    }
+
+    /// `max_loss` is that of the same workload.
+    pub(crate) fn target(&self, raw: &RawTarget, max_loss: Duration) -> Result<Target, ConfigError> {
+        let loss = |text: &Text| {
+            let loss = if duration(text.get_ref()) == Some(Duration(0)) {
+                Duration(0)
+            } else {
+                self.duration(text)?
+            };
+            if loss < max_loss {
+                let what = format!(
+                    "the target allows a loss of {loss}, but `max_loss` lets a host take over after a loss of {max_loss}"
+                );
+                return Err(self.error(text.span(), what, "lower `max_loss`, or raise `loss`"));
+            }
+            Ok(loss)
+        };
+        Ok(Target {
+            recovery: raw.recovery.as_ref().map(|text| self.duration(text)).transpose()?,
+            loss: raw.loss.as_ref().map(loss).transpose()?,
+            client: raw.client.as_ref().map(|text| self.address(text, "address of a service")).transpose()?,
+        })
+    }
+}
+
+/// `02:00-04:00` in minutes since midnight.
+fn hours(text: &str) -> Option<(u16, u16)> {
+    let minutes = |time: &str| {
+        let (hour, minute) = time.trim().split_once(':')?;
+        let (hour, minute) = (u16::from(hour.parse::<u8>().ok()?), u16::from(minute.parse::<u8>().ok()?));
+        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= DAY_MIN)
+    };
+    let (from, until) = text.split_once(['-', '\u{2013}'])?;
+    let (from, until) = (minutes(from)?, minutes(until)?);
+    (from != until && from < DAY_MIN).then_some((from, until % DAY_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hours_belong_to_the_day_on_which_they_begin() {
+        for (text, day, minute, within) in [
+            ("02:00-04:00", 6, 120, true),
+            ("2:00 - 4:00", 6, 239, true),
+            ("02:00-04:00", 6, 240, false),
+            ("02:00-04:00", 5, 120, false),
+            ("22:00-06:00", 6, 1380, true),
+            ("22:00-06:00", 0, 300, true),
+            ("22:00-06:00", 6, 300, false),
+            ("00:00-24:00", 6, 1439, true),
+            ("00:00-24:00", 0, 0, false),
+        ] {
+            let (from, until) = hours(text).unwrap();
+            assert_eq!(
+                DrillHours { from, until, days: vec![6] }.contain(day, minute),
+                within,
+                "{text} {day} {minute}"
+            );
+        }
+        for text in
+            ["", "2-4", "02:00", "02:00-02:00", "02:60-04:00", "24:00-01:00", "02:00-25:00", "300:00-1:00"]
+        {
+            assert_eq!(hours(text), None, "{text}");
+        }
+    }
+}

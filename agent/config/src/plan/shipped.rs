@@ -1,0 +1,63 @@
+//! The plans that every cluster has. They are made from its configuration.
+
+use super::{Plan, Step};
+use crate::cluster::Cluster;
+use crate::workload::Workload;
+
+pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
+    let plan = |name: String, about: String, steps| Plan { name, about, steps };
+    let order = start_order(cluster);
+    let stops = order.iter().rev().map(|workload| Step::Stop(workload.name.clone()));
+    let starts = order.iter().map(|workload| Step::Resume(workload.name.clone()));
+    let mut plans = vec![
+        plan(
+            "power-down".to_owned(),
+            "Stops the workloads in order and shuts down all hosts. When the hosts are back, it starts the workloads in order".to_owned(),
+            stops.chain([Step::PowerOff]).chain(starts).collect(),
+        ),
+        plan("rotate-keys".to_owned(), "Changes all keys while the cluster keeps running".to_owned(), vec![Step::RotateKeys]),
+    ];
+    for backup in &cluster.backups {
+        let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) else { continue };
+        let (name, workload) = (&backup.name, &workload.name);
+        // The restore itself stops the workload as late as it can, and brings the previous data back if the workload does not answer.
+        let steps = vec![
+            Step::Restore(name.clone()),
+            Step::Start(workload.clone()),
+            Step::Ask(format!("Does {workload} have the data that you expect?")),
+        ];
+        plans.push(plan(
+            format!("restore-{name}"),
+            format!("Restores {workload} from its newest backup, and verifies it"),
+            steps,
+        ));
+    }
+    for name in cluster.hosts.iter().map(|host| &host.name) {
+        let steps = vec![
+            Step::Ask(format!(
+                "Does the repaired {name} have its previous addresses, the package palisade and the programs of its workloads, and can root log in by ssh?"
+            )),
+            Step::ReplaceHost(name.clone()),
+        ];
+        plans.push(plan(
+            format!("rebuild-{name}"),
+            format!("Takes host {name} back after it was repaired or installed anew"),
+            steps,
+        ));
+    }
+    plans
+}
+
+/// Each workload comes after those of its `start_after`. Otherwise, the higher priority comes first.
+fn start_order(cluster: &Cluster) -> Vec<&Workload> {
+    let mut left: Vec<&Workload> = cluster.workloads.iter().collect();
+    left.sort_by_key(|workload| std::cmp::Reverse(workload.priority));
+    let mut order: Vec<&Workload> = Vec::new();
+    while let Some(at) = left
+        .iter()
+        .position(|next| next.start_after.iter().all(|id| order.iter().any(|earlier| earlier.id == *id)))
+    {
+        order.push(left.remove(at));
+    }
+    order
+}

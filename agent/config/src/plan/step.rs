@@ -1,0 +1,227 @@
+//! The kinds of steps of a plan: how each is written, what it says, and the command that does the same by hand.
+
+use std::fmt;
+
+use palisade_proto::Duration;
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::Named;
+use crate::error::ConfigError;
+use crate::source::{Source, Text};
+
+/// How long a program may take, unless its step says otherwise.
+const TIMEOUT: Duration = Duration::secs(3600);
+/// The longest question or message, in characters.
+const LINE_MAX: usize = 300;
+
+/// One step. It names a workload, a host or a backup by its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Stop a workload.
+    Stop(String),
+    /// Start a workload.
+    Start(String),
+    /// Start a workload, unless it was stopped before the plan began. Only shipped plans have it.
+    Resume(String),
+    /// Move a workload to a host.
+    Move(String, String),
+    /// Drain a host.
+    Drain(String),
+    /// End the drain of a host.
+    Undrain(String),
+    /// Make a backup.
+    Backup(String),
+    /// Prove a backup by restoring it into a scratch folder.
+    Prove(String),
+    /// Replace the live data by the newest backup.
+    Restore(String),
+    /// Run a program.
+    Run(Program),
+    /// Wait for the answer to a question.
+    Ask(String),
+    /// Send a message.
+    Notify(String),
+    /// Shut down all hosts. The plan goes on when they are back. Only shipped plans have it.
+    PowerOff,
+    /// Change the keys of the cluster and the witness. Only shipped plans have it.
+    RotateKeys,
+    /// Take a repaired host back. Only shipped plans have it.
+    ReplaceHost(String),
+}
+
+/// A program of the administrator's own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Program {
+    /// It does the work.
+    pub run: Vec<String>,
+    /// It succeeds if the work is done.
+    pub done: Option<Vec<String>>,
+    /// It takes the work back.
+    pub undo: Option<Vec<String>>,
+    /// How long each of them may take.
+    pub timeout: Duration,
+    /// The host that runs them.
+    pub on: Option<String>,
+    /// They run on the host of this workload.
+    pub beside: Option<String>,
+}
+
+impl Step {
+    /// The program that does the step, with its arguments. `reason` is for the journal. `None`: no program is needed.
+    #[must_use]
+    pub fn command(&self, reason: &str) -> Option<Vec<String>> {
+        let words: &[&str] = match self {
+            Self::Stop(name) => &["workload", "stop", name, "--reason", reason, "--yes"],
+            Self::Start(name) | Self::Resume(name) => &["workload", "start", name, "--reason", reason],
+            Self::Move(name, to) => &["workload", "move", name, "--to", to, "--reason", reason],
+            Self::Drain(name) => &["host", "drain", name, "--reason", reason, "--yes"],
+            Self::Undrain(name) => &["host", "undrain", name, "--reason", reason],
+            Self::Backup(name) => &["backup", "run", name],
+            Self::Prove(name) => &["backup", "prove", name],
+            Self::Restore(name) => &["restore", name, "--replace", "--yes"],
+            Self::RotateKeys => &["rotate-keys", "--reason", reason],
+            Self::ReplaceHost(name) => &["host", "replace", name, "--yes"],
+            Self::PowerOff => return Some(["systemctl", "poweroff"].map(str::to_owned).to_vec()),
+            Self::Run(program) => return Some(program.run.clone()),
+            Self::Ask(_) | Self::Notify(_) => return None,
+        };
+        Some(["palisade"].iter().chain(words).map(|word| (*word).to_owned()).collect())
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stop(name) => write!(f, "stop {name}"),
+            Self::Start(name) => write!(f, "start {name}"),
+            Self::Resume(name) => write!(f, "start {name}, unless it was stopped before"),
+            Self::Move(name, to) => write!(f, "move {name} to {to}"),
+            Self::Drain(name) => write!(f, "drain {name}"),
+            Self::Undrain(name) => write!(f, "undrain {name}"),
+            Self::Backup(name) => write!(f, "make the backup {name}"),
+            Self::Prove(name) => write!(f, "prove the backup {name} in a scratch folder"),
+            Self::Restore(name) => write!(f, "restore the backup {name} in place of the live data"),
+            Self::Run(Program { run, on, beside, .. }) => {
+                write!(f, "run {}", run.first().map_or("", String::as_str))?;
+                on.iter().try_for_each(|host| write!(f, " on {host}"))?;
+                beside.iter().try_for_each(|workload| write!(f, " on the host of {workload}"))
+            }
+            Self::Ask(question) => write!(f, "ask: {question}"),
+            Self::Notify(message) => write!(f, "notify: {message}"),
+            Self::PowerOff => f.write_str("shut down every host, and wait until the hosts have booted again"),
+            Self::RotateKeys => f.write_str("change the keys of the cluster and the witness"),
+            Self::ReplaceHost(name) => write!(f, "take {name} back into the cluster"),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a step, such as { stop = \"shop\" }")]
+pub(super) struct RawStep {
+    stop: Option<Text>,
+    start: Option<Text>,
+    #[serde(rename = "move")]
+    moved: Option<Text>,
+    to: Option<Text>,
+    drain: Option<Text>,
+    undrain: Option<Text>,
+    backup: Option<Text>,
+    prove: Option<Text>,
+    restore: Option<Text>,
+    run: Option<Spanned<Vec<Text>>>,
+    done: Option<Spanned<Vec<Text>>>,
+    undo: Option<Spanned<Vec<Text>>>,
+    timeout: Option<Text>,
+    on: Option<Text>,
+    beside: Option<Text>,
+    ask: Option<Text>,
+    notify: Option<Text>,
+}
+
+impl Source<'_> {
+    pub(super) fn step(&self, spanned: &Spanned<RawStep>, named: &Named<'_>) -> Result<Step, ConfigError> {
+        let raw = spanned.get_ref();
+        let wrong = |what: &str, help: &str| self.error(spanned.span(), what, help);
+        let workload =
+            |text| Ok(self.reference(text, "workload", named.workloads, |one| &one.name)?.name.clone());
+        let host = |text| Ok(self.reference(text, "host", named.hosts, |one| &one.name)?.name.clone());
+        let backup = |text| self.reference(text, "backup", named.backups, |one| &one.name);
+        let words = |words: &Option<_>| words.as_ref().map(|words| self.words(words)).transpose();
+        let kinds = [
+            raw.stop.as_ref().map(|text| workload(text).map(Step::Stop)),
+            raw.start.as_ref().map(|text| workload(text).map(Step::Start)),
+            raw.moved.as_ref().map(|text| {
+                let to = raw
+                    .to
+                    .as_ref()
+                    .ok_or_else(|| wrong("`move` needs `to`", "add the host, such as to = \"b\""))?;
+                Ok(Step::Move(workload(text)?, host(to)?))
+            }),
+            raw.drain.as_ref().map(|text| host(text).map(Step::Drain)),
+            raw.undrain.as_ref().map(|text| host(text).map(Step::Undrain)),
+            raw.backup.as_ref().map(|text| Ok(Step::Backup(backup(text)?.name.clone()))),
+            raw.prove.as_ref().map(|text| match backup(text)? {
+                backup if backup.prove.is_some() => Ok(Step::Prove(backup.name.clone())),
+                _ => Err(wrong("this backup is never proven", "remove `every = \"never\"` from its `prove`")),
+            }),
+            raw.restore.as_ref().map(|text| match backup(text)? {
+                backup if backup.workload.is_some() => Ok(Step::Restore(backup.name.clone())),
+                _ => Err(wrong(
+                    "a plan can restore only the backup of a workload",
+                    "write a backup that has `workload`",
+                )),
+            }),
+            raw.run.as_ref().map(|run| {
+                if raw.on.is_some() && raw.beside.is_some() {
+                    return Err(wrong("a step cannot have both `on` and `beside`", "remove one of them"));
+                }
+                Ok(Step::Run(Program {
+                    run: self.words(run)?,
+                    done: words(&raw.done)?,
+                    undo: words(&raw.undo)?,
+                    timeout: self.duration_or(raw.timeout.as_ref(), TIMEOUT)?,
+                    on: raw.on.as_ref().map(host).transpose()?,
+                    beside: raw.beside.as_ref().map(workload).transpose()?,
+                }))
+            }),
+            raw.ask.as_ref().map(|text| self.line(text).map(Step::Ask)),
+            raw.notify.as_ref().map(|text| match named.has_channel {
+                true => self.line(text).map(Step::Notify),
+                false => Err(wrong(
+                    "this message would reach no channel",
+                    "add a [[notify]] that gets the event `plan`",
+                )),
+            }),
+        ];
+        let mut kinds = kinds.into_iter().flatten();
+        let (Some(step), None) = (kinds.next(), kinds.next()) else {
+            let what = "a step needs exactly one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`";
+            return Err(wrong(what, "write one table for each step"));
+        };
+        let of_program = raw.done.is_some()
+            || raw.undo.is_some()
+            || raw.timeout.is_some()
+            || raw.on.is_some()
+            || raw.beside.is_some();
+        if (of_program && raw.run.is_none()) || (raw.to.is_some() && raw.moved.is_none()) {
+            let what = "only `run` can have `done`, `undo`, `timeout`, `on` and `beside`, and only `move` can have `to`";
+            return Err(wrong(what, "remove the setting from this step"));
+        }
+        step
+    }
+
+    /// A sentence for people.
+    pub(super) fn line(&self, text: &Text) -> Result<String, ConfigError> {
+        let line = text.get_ref().trim();
+        if (1..=LINE_MAX).contains(&line.chars().count()) && !line.chars().any(char::is_control) {
+            return Ok(line.to_owned());
+        }
+        Err(self.error(
+            text.span(),
+            "this text is not valid here",
+            format!("write one line of 1 to {LINE_MAX} characters"),
+        ))
+    }
+}

@@ -1,0 +1,102 @@
+//! The engine's part in a drill: a fence that does not count (SAFE-8), a workload that is killed, and what the loss of a host would lead to.
+//!
+//! Never: a decision that differs because of a drill, other than the count. The drill's host is noticed, fenced and proven dead as any other.
+
+use std::sync::Arc;
+
+use palisade_ladder::Proof;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
+
+use crate::action::RequestRefused;
+use crate::engine::Engine;
+use crate::engine::workloads::LocalWorkload;
+use crate::record::{WorkloadReason, WorkloadState};
+use crate::status::{Exempt, Prediction};
+
+/// The longest time for which a fence is not counted. A fence that takes longer has failed.
+const EXEMPT_MAX: Duration = Duration::secs(600);
+
+impl Engine {
+    /// SAFE-8: one life at a time, and never for long, so that no order switches the budget off.
+    pub(super) fn exempt_by_hand(
+        &mut self,
+        host: HostId,
+        length: Duration,
+    ) -> Result<String, RequestRefused> {
+        let name = self.name(host).to_owned();
+        if length == Duration(0) {
+            self.admin.exempt.take_if(|(who, _)| who.host == host);
+            self.save();
+            return Ok(format!("fences of {name} count again"));
+        }
+        if !self.is_quorate(self.now) {
+            return Err(RequestRefused::NotQuorate);
+        }
+        self.may_record()?;
+        if length > EXEMPT_MAX {
+            return Err(RequestRefused::TooLong { most: EXEMPT_MAX });
+        }
+        let who = self
+            .quorum
+            .view()
+            .iter()
+            .copied()
+            .find(|who| who.host == host)
+            .ok_or(RequestRefused::NotCounted)?;
+        self.admin.exempt = Some((who, self.now.after(length)));
+        self.save();
+        Ok(format!("for {length}, a fence of {name} counts neither in the budget nor towards a quarantine"))
+    }
+
+    /// Whether a fence of this life belongs to a drill.
+    pub(in crate::engine) fn is_exempt(&self, who: Incarnation) -> bool {
+        let stands = |(exempt, until): (Incarnation, Time)| exempt == who && self.now < until;
+        self.admin.exempt.is_some_and(stands) && !mutant::on(Mutant::DrillCounts)
+    }
+
+    pub(in crate::engine) fn exempt_status(&self, now: Time) -> Option<Exempt> {
+        let (who, until) = self.admin.exempt.filter(|(_, until)| now < *until)?;
+        Some(Exempt {
+            host: self.name(who.host).to_owned(),
+            incarnation: who.life.to_string(),
+            left_ms: until.since(now).0,
+        })
+    }
+
+    pub(super) fn kill_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefused> {
+        if !self.is_quorate(self.now) {
+            return Err(RequestRefused::NotQuorate);
+        }
+        self.may_record()?;
+        let name = self.what(id);
+        if self.workloads.here().get(&id) != Some(&LocalWorkload::Running) {
+            return Err(RequestRefused::Statement(format!("workload {name} is not running on this host")));
+        }
+        let why = WorkloadReason::Killed { by: by.to_owned() };
+        self.tell(id, WorkloadState::Stopping, why.to_string(), Some(why));
+        self.kill(id);
+        self.dirty = true;
+        Ok(format!("workload {name} is killed, and starts again on one of its hosts"))
+    }
+
+    /// Where the workloads of another host would start if that host were proven dead now. A copy of this engine takes the proof, and places
+    /// them. `None`: this host has no quorum, or is the host in question.
+    #[must_use]
+    pub fn predict_loss(&self, host: HostId, now: Time) -> Option<Prediction> {
+        if !self.is_quorate(now) || host == self.me.host {
+            return None;
+        }
+        let copy: Self = postcard::from_bytes(&postcard::to_allocvec(self).ok()?).ok()?;
+        let mut copy = copy.configured(Arc::clone(&self.cluster));
+        let lives: Vec<Incarnation> =
+            self.electorate.of_host(host).filter(|who| self.electorate.is_living(*who)).collect();
+        let orphans = copy.hold_workloads_of(&lives);
+        copy.begin(now);
+        lives.into_iter().for_each(|who| copy.bury(Proof::left(who, now)));
+        copy.settle();
+        Some(Prediction {
+            workloads: orphans.into_iter().filter_map(|id| copy.place_held(id, host)).collect(),
+        })
+    }
+}

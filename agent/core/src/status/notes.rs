@@ -1,0 +1,83 @@
+//! The heads of notes. A note is a small document of `palisade-jobs` that every member keeps on its disk, such as the progress of a plan.
+
+use serde::{Deserialize, Serialize};
+
+use super::{AlarmStatus, Status};
+use crate::record::{AlarmCode, Subject};
+
+/// All that the agent knows of a note.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NoteHead {
+    /// Such as `drill-7` or `plan-power-down`.
+    pub name: String,
+    /// Rises with each change.
+    pub version: u64,
+    /// The host that made this version.
+    pub by: String,
+    /// When, in ms since 1970.
+    pub time_ms: u64,
+    /// One word, such as `running`, `waiting` or `passed`.
+    pub state: String,
+    /// The state in a sentence.
+    pub summary: String,
+    /// The host that has to do the work now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runs_on: Option<String>,
+    /// The alarm that the summary is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alarm: Option<AlarmCode>,
+}
+
+impl NoteHead {
+    /// The name of the note of a drill is this, followed by its number.
+    pub const DRILL: &str = "drill-";
+    /// The name of the note of a plan's last run is this, followed by the plan's name.
+    pub const PLAN: &str = "plan-";
+
+    /// Whether this version replaces the other one. Hosts that could not reach each other may have made versions with one number.
+    #[must_use]
+    pub fn is_newer_than(&self, other: &Self) -> bool {
+        (self.version, &self.by) > (other.version, &other.by)
+    }
+
+    /// The number of the drill that the note is about.
+    #[must_use]
+    pub fn drill(&self) -> Option<u32> {
+        self.name.strip_prefix(Self::DRILL)?.parse().ok()
+    }
+
+    /// The name of the plan that the note is about.
+    #[must_use]
+    pub fn plan(&self) -> Option<&str> {
+        self.name.strip_prefix(Self::PLAN)
+    }
+
+    /// Whether it is about a drill that was carried out to its end.
+    #[must_use]
+    pub fn is_complete_drill(&self) -> bool {
+        self.drill().is_some() && self.runs_on.is_none() && self.state != "aborted"
+    }
+}
+
+impl Status {
+    /// Adds the heads of the notes with their alarms. Of the drills, these are the newest one and the newest complete one.
+    pub fn add_notes(&mut self, all: &[NoteHead]) {
+        let newest = all.iter().filter_map(NoteHead::drill).max();
+        let complete = all.iter().filter(|head| head.is_complete_drill()).filter_map(NoteHead::drill).max();
+        self.notes =
+            all.iter().filter(|head| [None, newest, complete].contains(&head.drill())).cloned().collect();
+        for head in &self.notes {
+            if let Some(code) = head.alarm {
+                self.alarms.push(head.summary.clone());
+                self.alarm_codes.push(AlarmStatus { code, about: Subject::default(), for_ms: None });
+            }
+        }
+    }
+
+    /// The newest drill, which may be running.
+    #[must_use]
+    pub fn newest_drill(&self) -> Option<&NoteHead> {
+        self.notes.iter().filter(|head| head.drill().is_some()).max_by_key(|head| head.drill())
+    }
+}

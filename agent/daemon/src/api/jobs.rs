@@ -1,0 +1,93 @@
+//! The orders and questions that the agent passes on to `palisade-jobs` on this host. The agent checks who gives an order, and records it.
+
+use std::io;
+use std::time::Duration;
+
+use palisade_client::Losses;
+use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
+use palisade_core::config::order::Names;
+use palisade_core::record::{self, Refusal, Subject};
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::{ApiRequest, Outcome};
+use crate::order::Wanted;
+
+/// Less than a connection of the local API lasts.
+const TIMEOUT: Duration = Duration::from_secs(9);
+/// The longest answer that is read (SAFE-12).
+const ANSWER_MAX: u64 = 256 << 10;
+
+/// Has the order carried out, and records it. `statement` is the text of a signed order.
+pub(crate) async fn order(
+    wanted: Wanted,
+    by: String,
+    statement: Option<String>,
+    requests: &mpsc::Sender<ApiRequest>,
+) -> Outcome {
+    let Wanted { verb, name, reason, .. } = &wanted;
+    let asked = format!("{} ({reason})", verb.words.replace("{}", name));
+    let named = |names| (verb.names() == names).then(|| name.clone());
+    let about = Subject { host: named(Names::Host), workload: named(Names::Workload), ..Subject::default() };
+    let order = Some(*verb);
+    let outcome: Outcome =
+        ask(&JobsRequest::Order(for_jobs(wanted, by.clone()))).await.unwrap_or_else(Outcome::refused);
+    let (told, refused) = match &outcome {
+        Outcome::Accepted { message } => (message.clone(), None),
+        Outcome::Refused { .. } | Outcome::UnknownHost { .. } => {
+            (format!("refused: {}", outcome.clone().message()), Some(Refusal::NotValid))
+        }
+    };
+    let record = record::Operator { by, asked, outcome: told, statement, order, refused, about };
+    // The run loop has ended if this fails.
+    drop(requests.send(ApiRequest::Record(Box::new(record.into()))).await);
+    outcome
+}
+
+/// What the order would do, or why it would be refused.
+pub(super) async fn preview(wanted: Wanted) -> Losses {
+    ask(&JobsRequest::Preview(for_jobs(wanted, String::new())))
+        .await
+        .unwrap_or_else(|why| Losses { losses: vec![why] })
+}
+
+/// What this host lacks for a plan.
+pub(super) async fn lacks(plan: &str) -> Losses {
+    ask(&JobsRequest::Lacks(plan.to_owned())).await.unwrap_or_else(|why| Losses { losses: vec![why] })
+}
+
+/// Wakes `palisade-jobs`, which also looks by itself every few seconds.
+pub(super) async fn tell_news() {
+    drop(timeout(TIMEOUT, send(&JobsRequest::News)).await);
+}
+
+fn for_jobs(Wanted { verb, name, reason, .. }: Wanted, by: String) -> JobsOrder {
+    JobsOrder { verb, name, reason, by }
+}
+
+async fn send(request: &JobsRequest) -> io::Result<UnixStream> {
+    let mut stream = UnixStream::connect(JOBS_SOCKET).await?;
+    stream.write_all(&serde_json::to_vec(request)?).await?;
+    stream.shutdown().await?;
+    Ok(stream)
+}
+
+async fn ask<T: DeserializeOwned>(request: &JobsRequest) -> Result<T, String> {
+    let answer =
+        timeout(TIMEOUT, exchange(request)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    answer.and_then(|answer| Ok(serde_json::from_slice(&answer)?)).map_err(|error| {
+        if [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&error.kind()) {
+            return "palisade-jobs is not running. Run `systemctl start palisade-jobs`".to_owned();
+        }
+        format!("palisade-jobs did not answer ({error}), and may still carry the order out. See `journalctl -u palisade-jobs`")
+    })
+}
+
+async fn exchange(request: &JobsRequest) -> io::Result<Vec<u8>> {
+    let mut answer = Vec::new();
+    send(request).await?.take(ANSWER_MAX).read_to_end(&mut answer).await?;
+    Ok(answer)
+}

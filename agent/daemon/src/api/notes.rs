@@ -1,0 +1,80 @@
+//! The routes of the notes that `palisade-jobs` keeps on every member.
+
+use std::io;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use hyper::StatusCode;
+use hyper::body::Bytes;
+use palisade_client::notes::NoteWrite;
+use serde_json::Value;
+
+use super::routes::{Disk, Refusal, Reply, Shared, json, reply};
+use super::{ApiRequest, Outcome, jobs};
+use crate::notes::{Notes, Stored};
+
+/// A note is synced, which takes long on a busy disk. Another host waits for longer than this.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest name: that of a plan with its prefix.
+const NAME_MAX: usize = 80;
+
+pub(super) async fn list(shared: &Shared) -> Result<Reply, Refusal> {
+    Ok(json(StatusCode::OK, &with_notes(shared, Notes::heads).await?))
+}
+
+pub(super) async fn read(name: &str, shared: &Shared) -> Result<Reply, Refusal> {
+    let wanted = name.to_owned();
+    let note = with_notes(shared, move |notes| notes.read(&wanted)).await?;
+    let note =
+        note.ok_or_else(|| Refusal(StatusCode::GONE, "this host has no note of this name".to_owned()))?;
+    Ok(reply(StatusCode::OK, "application/json", note))
+}
+
+pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Reply, Refusal> {
+    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
+    let NoteWrite::<Value> { note, is_exclusive, record } =
+        serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
+    // The name becomes that of a file.
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if note.head.name != name || !(1..=NAME_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
+        return Err(bad(format!(
+            "its name must be that of its path, with at most {NAME_MAX} letters, digits, dots, underscores and hyphens"
+        )));
+    }
+    match with_notes(shared, move |notes| notes.store(&note, is_exclusive)).await? {
+        Stored::Outdated => {
+            return Err(Refusal(
+                StatusCode::CONFLICT,
+                "this host has a newer version of the note".to_owned(),
+            ));
+        }
+        Stored::Known => {}
+        Stored::Taken => {
+            if let Some(record) = record {
+                // The run loop has ended if this fails.
+                drop(shared.requests.send(ApiRequest::Record(Box::new(record.into()))).await);
+            }
+            tokio::spawn(jobs::tell_news());
+        }
+    }
+    Ok(json(StatusCode::OK, &Outcome::Accepted { message: "the note is on the disk".to_owned() }))
+}
+
+/// Reads the folder, so that the status has the alarms of the notes.
+pub(crate) async fn load(shared: Arc<Shared>) {
+    if let Err(Refusal(_, why)) = with_notes(&shared, Notes::heads).await {
+        tracing::warn!("{why}");
+    }
+}
+
+async fn with_notes<T: Send + 'static>(
+    shared: &Shared,
+    work: impl FnOnce(&mut Notes) -> io::Result<T> + Send + 'static,
+) -> Result<T, Refusal> {
+    let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
+    let notes = shared.notes.clone().ok_or_else(|| unavailable("this agent keeps no notes".to_owned()))?;
+    let done = shared.on_disk(Disk::State, TIMEOUT, move || {
+        work(&mut notes.lock().unwrap_or_else(PoisonError::into_inner))
+    });
+    done.await?.map_err(|error| unavailable(format!("the notes of drills and plans cannot be used: {error}")))
+}

@@ -1,0 +1,110 @@
+//! The routes that change something: the orders of operators, and the reload of the configuration.
+
+use std::time::Duration;
+
+use hyper::{Request, StatusCode};
+use palisade_client::{Losses, OrderBody};
+use palisade_core::config::Verb;
+use palisade_proto::Time;
+use serde::Deserialize;
+use tokio::sync::oneshot;
+
+use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
+use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, jobs, operators};
+use crate::identity::boottime_ms;
+use crate::order::{Wanted, one_line};
+
+/// The longest body of an order (SAFE-12).
+const BODY_MAX: usize = 4096;
+/// For reading the configuration with all that it names; shorter than the command line waits.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn code(outcome: &Outcome) -> StatusCode {
+    match outcome {
+        Outcome::Accepted { .. } => StatusCode::ACCEPTED,
+        Outcome::Refused { .. } => StatusCode::CONFLICT,
+        Outcome::UnknownHost { .. } => StatusCode::NOT_FOUND,
+    }
+}
+
+/// `at`: the other host that the caller wants to carry out the order.
+pub(super) async fn order(
+    request: Request<AnyBody>,
+    verb: Verb,
+    asks_losses: bool,
+    by: Caller,
+    at: Option<String>,
+    shared: &Shared,
+) -> Result<Reply, Refusal> {
+    let path = request.uri().path().to_owned();
+    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
+    let mut body = body_of(request, BODY_MAX).await.and_then(|bytes| {
+        serde_json::from_slice::<OrderBody>(&bytes).map_err(|error| {
+            bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
+        })
+    });
+    let tokens = body.as_mut().map(|body| std::mem::take(&mut body.tokens)).unwrap_or_default();
+    let by = if tokens.is_empty() {
+        by
+    } else {
+        operators::by_tokens(tokens, verb, !asks_losses, by, shared).await?
+    };
+    is_root(&by)?;
+    let body = body?;
+    // Without the tokens, which count only on this host.
+    let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
+    let OrderBody { host: name, reason, to, length_ms, statement, signature, tokens: _ } = body;
+    if verb != Verb::Confirm && (statement.is_some() || signature.is_some()) {
+        return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
+    }
+    let wanted = Wanted { verb, name, to, length_ms, reason }.checked().map_err(bad)?;
+    if verb.is_for_jobs() {
+        if asks_losses {
+            return Ok(json(StatusCode::OK, &jobs::preview(wanted).await));
+        }
+        let outcome = jobs::order(wanted, by.to_string(), None, &shared.requests).await;
+        return Ok(json(code(&outcome), &outcome));
+    }
+    if let Some(host) = at {
+        return forward::order(&host, path, by, &bytes, shared).await;
+    }
+    if by.from.is_none() {
+        // One hop: an order of another host is carried out here or refused.
+        let (reply, answer) = oneshot::channel();
+        let request = ApiRequest::Taker { wanted: wanted.clone(), reply };
+        if let Some(host) = ask(shared, request, answer).await? {
+            return match asks_losses {
+                true => Ok(forward::losses(&host, path, by, &bytes, shared).await),
+                false => forward::order(&host, path, by, &bytes, shared).await,
+            };
+        }
+    }
+    if asks_losses {
+        let (reply, answer) = oneshot::channel();
+        let losses = ask(shared, ApiRequest::Losses { wanted, reply }, answer).await?;
+        return Ok(json(StatusCode::OK, &Losses { losses }));
+    }
+    let (reply, answer) = oneshot::channel();
+    let stated = statement.map(|text| Stated { text, signature });
+    let given = by.from.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.since);
+    let order = ApiRequest::Order(Order { wanted, stated, by, given, reply });
+    let outcome = ask(shared, order, answer).await?;
+    Ok(json(code(&outcome), &outcome))
+}
+
+pub(super) async fn reload(request: Request<AnyBody>, by: Caller, shared: &Shared) -> Result<Reply, Refusal> {
+    /// An earlier release wanted no body, and took any.
+    #[derive(Default, Deserialize)]
+    struct ReloadBody {
+        reason: Option<String>,
+    }
+    is_root(&by)?;
+    let body = body_of(request, BODY_MAX).await?;
+    let ReloadBody { reason } = serde_json::from_slice(&body).unwrap_or_default();
+    let reason = reason.map(|reason| one_line(&reason)).transpose();
+    let reason = reason.map_err(|what| Refusal(StatusCode::BAD_REQUEST, what))?;
+    let reason = reason.map(|reason| format!("{by} ordered a reload of the configuration: {reason}"));
+    let (reply, answer) = oneshot::channel();
+    let outcome = ask_within(RELOAD_TIMEOUT, shared, ApiRequest::Reload { reason, reply }, answer).await?;
+    Ok(json(code(&outcome), &outcome))
+}

@@ -1,0 +1,172 @@
+//! The notes of `palisade-jobs` on this host's disk, one file each.
+//!
+//! Decides: whether a version replaces the one that is there. Never: what a note means, or when it is passed on to another host. Every call
+//! waits for the disk.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use palisade_client::notes::{Note, NoteHead};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+use tokio::sync::watch;
+
+use crate::files::at;
+
+/// The most drills that are kept, the newest: those of eight years with one a week.
+const DRILLS_MAX: usize = 416;
+/// The most other notes (SAFE-12). There is one for each plan that has run.
+const OTHERS_MAX: usize = 256;
+
+pub(crate) struct Notes {
+    dir: PathBuf,
+    /// The head of each note, once the folder has been read.
+    heads: watch::Sender<Vec<NoteHead>>,
+    is_read: bool,
+}
+
+/// What has become of a new version.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// It is on the disk.
+    Taken,
+    /// The same version was there already.
+    Known,
+    /// Another version stays.
+    Outdated,
+}
+
+impl Notes {
+    pub(crate) fn new(dir: &Path, heads: watch::Sender<Vec<NoteHead>>) -> Self {
+        Self { dir: dir.to_owned(), heads, is_read: false }
+    }
+
+    /// A damaged note counts as missing, so that the next version of another host replaces it.
+    pub(crate) fn heads(&mut self) -> io::Result<Vec<NoteHead>> {
+        if !self.is_read {
+            let files = match fs::read_dir(&self.dir) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                files => files.and_then(Iterator::collect).map_err(at(&self.dir))?,
+            };
+            let mut heads = Vec::new();
+            for path in files
+                .iter()
+                .map(fs::DirEntry::path)
+                .filter(|path| path.extension().is_some_and(|end| end == "json"))
+            {
+                match serde_json::from_slice::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
+                    Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
+                    Ok(_) | Err(_) => tracing::warn!("{} is damaged, and is ignored", path.display()),
+                }
+            }
+            self.publish(heads);
+            self.is_read = true;
+        }
+        Ok(self.heads.borrow().clone())
+    }
+
+    /// The note as JSON.
+    pub(crate) fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let path = self.file(name);
+        self.heads()?
+            .iter()
+            .find(|head| head.name == name)
+            .map(|_| fs::read(&path).map_err(at(&path)))
+            .transpose()
+    }
+
+    /// Stores a newer version, and syncs it. `is_exclusive`: another host's version with the same number stays.
+    pub(crate) fn store(&mut self, note: &Note<Value>, is_exclusive: bool) -> io::Result<Stored> {
+        let (mut heads, new) = (self.heads()?, &note.head);
+        match heads.iter().find(|old| old.name == new.name) {
+            Some(old) if old == new && !is_exclusive => return Ok(Stored::Known),
+            Some(old) if !new.is_newer_than(old) || (is_exclusive && old.version == new.version) => {
+                return Ok(Stored::Outdated);
+            }
+            None if new.drill().is_none()
+                && heads.iter().filter(|head| head.drill().is_none()).count() >= OTHERS_MAX =>
+            {
+                let what = format!(
+                    "there are more than {OTHERS_MAX} notes. Delete those of removed plans on every host"
+                );
+                return Err(at(&self.dir)(io::Error::other(what)));
+            }
+            Some(_) | None => {}
+        }
+        let path = self.file(&new.name);
+        self.write(&path, &serde_json::to_vec(note)?).map_err(at(&path))?;
+        heads.retain(|old| old.name != new.name);
+        heads.push(new.clone());
+        let oldest = heads.iter().filter_map(NoteHead::drill).min();
+        if heads.iter().filter_map(NoteHead::drill).count() > DRILLS_MAX {
+            // A file that stays is found again at the next start, and removed with a later drill.
+            heads
+                .extract_if(.., |head| head.drill() == oldest)
+                .for_each(|head| drop(fs::remove_file(self.file(&head.name))));
+        }
+        self.publish(heads);
+        Ok(Stored::Taken)
+    }
+
+    fn publish(&self, mut heads: Vec<NoteHead>) {
+        heads.sort_by(|one, other| one.name.cmp(&other.name));
+        self.heads.send_replace(heads);
+    }
+
+    fn write(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        let new = path.with_extension("new");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        File::open(&self.dir)?.sync_all()
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.json"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TempDir;
+
+    fn note(name: &str, version: u64, by: &str) -> Note<Value> {
+        let head = NoteHead { name: name.to_owned(), version, by: by.to_owned(), ..NoteHead::default() };
+        Note { head, content: Value::from(by) }
+    }
+
+    #[test]
+    fn only_a_newer_version_is_taken_and_it_outlasts_the_process() {
+        let dir = TempDir::new();
+        let open = || Notes::new(&dir.path().join("notes"), watch::Sender::default());
+        let mut notes = open();
+        for (version, by, is_exclusive, expected) in [
+            (2, "b", true, Stored::Taken),
+            (2, "b", false, Stored::Known),
+            // Two writers have read version 1.
+            (2, "b", true, Stored::Outdated),
+            (2, "c", true, Stored::Outdated),
+            (1, "c", false, Stored::Outdated),
+            // Hosts that were apart agree on one of their versions.
+            (2, "a", false, Stored::Outdated),
+            (2, "c", false, Stored::Taken),
+        ] {
+            assert_eq!(
+                notes.store(&note("plan-x", version, by), is_exclusive).unwrap(),
+                expected,
+                "{version} {by}"
+            );
+        }
+        let read = open().read("plan-x").unwrap().unwrap();
+        assert_eq!(serde_json::from_slice::<Note<Value>>(&read).unwrap(), note("plan-x", 2, "c"));
+
+        fs::write(dir.path().join("notes/plan-x.json"), "{").unwrap();
+        assert_eq!(open().read("plan-x").unwrap(), None);
+        assert_eq!(open().store(&note("plan-x", 1, "a"), false).unwrap(), Stored::Taken);
+    }
+}

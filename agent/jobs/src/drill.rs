@@ -1,0 +1,117 @@
+//! Drills: faults on purpose.
+//!
+//! `order` begins a drill if `outlook` has no objection, and `schedule` does so by itself. The job `drill-lead` (`lead`) runs on a host that the
+//! fault spares, and measures with `client`. The job `drill-fault` (`fault`) runs on the host of the fault. They meet in the note
+//! `drill-NUMBER`. Every fault ends without them: a rule by its time-out in the kernel, and a fence by its own `on`.
+
+mod client;
+pub(crate) mod fault;
+mod lead;
+pub(crate) mod order;
+pub mod outlook;
+pub(crate) mod schedule;
+
+use palisade_client::Status;
+use palisade_client::drills::{Drill, DrillEvent, DrillVerdict, Stage};
+use palisade_client::notes::NoteHead;
+use palisade_core::config::Cluster;
+use palisade_core::record::{self, AlarmCode};
+
+use crate::job::Job;
+use crate::notes::{self, Change, Content, Needs};
+use crate::time::now_ms;
+
+/// The most events of a drill (SAFE-12), and the most bytes of each.
+const EVENTS_MAX: usize = 48;
+const EVENT_MAX: usize = 400;
+
+pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
+    let Some(number) = status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill)
+    else {
+        return Vec::new();
+    };
+    vec![
+        Box::new(lead::Lead { cluster: cluster.clone(), number }),
+        Box::new(fault::Fault { cluster: cluster.clone(), number }),
+    ]
+}
+
+/// The name of the note of a drill.
+#[must_use]
+pub fn note(number: u32) -> String {
+    format!("{}{number}", NoteHead::DRILL)
+}
+
+impl Content for Drill {
+    fn head(&self) -> NoteHead {
+        // An operator who has begun a drill sees that it is aborted. The schedule has no such witness.
+        let has_failed = self.verdict == Some(DrillVerdict::Failed)
+            || (self.verdict == Some(DrillVerdict::Aborted) && self.is_scheduled);
+        let alarm = (has_failed && !self.is_dismissed).then_some(AlarmCode::DrillFailed);
+        let way_out = alarm.map_or(
+            "",
+            |_| ". Correct the cause and repeat the drill, or end this alarm with `palisade drill stop`",
+        );
+        let runs_on = (self.stage != Stage::Ended).then(|| self.led_by.clone());
+        NoteHead {
+            state: self.state(),
+            summary: self.summary() + way_out,
+            runs_on,
+            alarm,
+            ..NoteHead::default()
+        }
+    }
+}
+
+fn read(number: u32) -> Result<Drill, String> {
+    notes::read(&note(number))?.ok_or_else(|| format!("this host has no note of drill {number}"))
+}
+
+/// Changes a drill that has not ended. The journals record its last new event, or its report.
+fn change(
+    number: u32,
+    mut apply: impl FnMut(&mut Drill, &Status) -> Result<(), String>,
+) -> Result<Drill, String> {
+    let changed = notes::change(&note(number), Needs::Nothing, |drill: Option<Drill>, status| {
+        let mut drill = drill
+            .filter(|drill| drill.stage != Stage::Ended)
+            .ok_or_else(|| format!("drill {number} has ended"))?;
+        let last = drill.events.last().cloned();
+        apply(&mut drill, status)?;
+        let has_news = drill.events.last() != last.as_ref() || drill.stage == Stage::Ended;
+        Ok(if has_news { recorded(drill) } else { Change::silent(drill) })
+    });
+    Ok(changed?)
+}
+
+fn recorded(drill: Drill) -> Change<Drill> {
+    let report = (drill.stage == Stage::Ended).then(|| serde_json::to_string(&drill).unwrap_or_default());
+    let text = if report.is_some() {
+        drill.summary()
+    } else {
+        format!("drill {}: {}", drill.number, drill.result())
+    };
+    let host = drill.fault.host().map(str::to_owned);
+    Change { record: Some(record::Job { text, host, report, ..record::Job::default() }), content: drill }
+}
+
+fn event(text: &str) -> DrillEvent {
+    DrillEvent { time_ms: now_ms(), text: crate::one_line(text, EVENT_MAX) }
+}
+
+/// Adds an event in the order of time. If there are too many, one in the middle makes room.
+fn add_event(drill: &mut Drill, event: DrillEvent) {
+    if drill.events.len() >= EVENTS_MAX {
+        drill.events.remove(EVENTS_MAX / 2);
+    }
+    drill.events.push(event);
+    drill.events.sort_by_key(|event| event.time_ms);
+}
+
+/// No fault begins after this, and one that lasts ends. The first reason counts.
+fn abort(drill: &mut Drill, why: &str) {
+    if drill.stage < Stage::Ending {
+        (drill.stage, drill.aborted) = (Stage::Ending, Some(crate::one_line(why, EVENT_MAX)));
+        add_event(drill, event(&format!("the drill is aborted: {why}")));
+    }
+}

@@ -1,0 +1,239 @@
+//! The job `drill-fault`: the fault of a drill on its host, as firewall rules.
+//!
+//! A rule drops packets only while a set has elements, and the kernel removes these after their time-out. So the fault ends also if this
+//! process is killed, and no boot knows it.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use palisade_client::Status;
+use palisade_client::drills::{Drill, DrillKind, Stage};
+use palisade_core::config::Cluster;
+
+use super::{abort, add_event, change, event, outlook, read};
+use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
+use crate::leftovers::Leftover;
+use crate::run::Run;
+use crate::{agent, program};
+
+const TABLE: &str = "palisade_drill";
+/// A host is silent for at most so long. A fence that works is over much sooner.
+pub(super) const SILENCE: Duration = Duration::from_secs(30);
+/// A link is without heartbeats for so many times `suspect`.
+const SUSPECTS: u32 = 3;
+/// Between two links, so that the first one is known to work again.
+const REST: Duration = Duration::from_secs(2);
+const LOOK: Duration = Duration::from_millis(50);
+const NFT_LIMIT: Duration = Duration::from_secs(10);
+
+pub(super) struct Fault {
+    pub(super) cluster: Cluster,
+    pub(super) number: u32,
+}
+
+/// What this host lacks for a fault.
+pub(crate) fn lacks() -> Vec<String> {
+    let missing = program::find("nft").is_none();
+    missing.then(|| "`nft` is missing. Install the package nftables".to_owned()).into_iter().collect()
+}
+
+pub(crate) fn remove_rules() -> Result<(), String> {
+    for family in ["inet", "bridge"] {
+        let nft = |verb| {
+            Command::new("nft")
+                .args([verb, "table", family, TABLE])
+                .output()
+                .map_err(|error| format!("nft: {error}"))
+        };
+        if nft("list")?.status.success() && !nft("delete")?.status.success() {
+            return Err(format!(
+                "the rules of a drill cannot be removed. Run `nft delete table {family} {TABLE}`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+impl Job for Fault {
+    fn name(&self) -> &str {
+        "drill-fault"
+    }
+
+    fn every(&self) -> Duration {
+        ON_DEMAND
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::from_secs(600)
+    }
+
+    /// SAFE-8: only the life whose fence the members do not count, and only for that time.
+    fn runs_here(&self, status: &Status) -> RunsHere {
+        match &status.exempt {
+            Some(exempt) if exempt.incarnation == status.incarnation => RunsHere::Yes,
+            Some(_) | None => RunsHere::No("the drill has no fault on this host".to_owned()),
+        }
+    }
+
+    fn begins(&self, _: bool) -> bool {
+        read(self.number).is_ok_and(|drill| drill.stage == Stage::Fault && !drill.has_fault_ended)
+    }
+
+    fn pause(&self) -> Duration {
+        Duration::from_secs(2)
+    }
+
+    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let mut members = Vec::new();
+        let drill = change(self.number, |drill, status| {
+            members.clone_from(&status.view);
+            match self.objection(drill, status) {
+                Some(why) => {
+                    abort(drill, &why);
+                    drill.has_fault_ended = true;
+                }
+                None => {
+                    drill.has_fault_begun = true;
+                    let fault = if drill.fault.kind == DrillKind::Host {
+                        "falls silent"
+                    } else {
+                        "cuts each of its links in turn"
+                    };
+                    add_event(drill, event(&format!("{} {fault}", status.host)));
+                }
+            }
+            Ok(())
+        })?;
+        if drill.has_fault_ended {
+            return Ok("no fault was caused".to_owned().into());
+        }
+        run.will_remove(Leftover::DrillRules)?;
+        let ended = match drill.fault.kind {
+            DrillKind::Host => self.silence(run),
+            DrillKind::Link | DrillKind::Workload => self.cut_links(&drill.fault.about, &members, run),
+        };
+        remove_rules()?;
+        change(self.number, |drill, status| {
+            drill.has_fault_ended = true;
+            match &ended {
+                Ok(failure) => drill.failure = drill.failure.take().or_else(|| failure.clone()),
+                Err(why) => abort(drill, &format!("the fault on {} has failed: {why}", status.host)),
+            }
+            add_event(drill, event(&format!("{} has ended the fault", status.host)));
+            Ok(())
+        })?;
+        Ok("the fault has ended".to_owned().into())
+    }
+}
+
+impl Fault {
+    /// The last look before the fault.
+    fn objection(&self, drill: &Drill, status: &Status) -> Option<String> {
+        let host = &status.host;
+        let has_time =
+            status.exempt.as_ref().is_some_and(|exempt| Duration::from_millis(exempt.left_ms) > SILENCE * 4);
+        let is_meant = drill.stage == Stage::Fault && drill.incarnation.as_ref() == Some(&status.incarnation);
+        match () {
+            () if drill.has_fault_begun => {
+                Some(format!("the program that caused the fault on {host} was interrupted"))
+            }
+            () if !is_meant || !has_time => {
+                Some(format!("the order for the fault has reached {host} too late"))
+            }
+            () if !status.quorate || status.view != status.electorate => {
+                Some(format!("{host} does not reach every member"))
+            }
+            () if !outlook::is_within_hours(&self.cluster) => {
+                Some("the hours of [drills] are over".to_owned())
+            }
+            () => None,
+        }
+    }
+
+    /// This host is powered off long before this returns. Returns why the drill has failed.
+    fn silence(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
+        // Virtual machines on a bridge must fall silent with their host.
+        let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
+        let has_bridge = interfaces.into_iter().any(|interface| interface.path().join("bridge").exists());
+        nft(&silence_rules(has_bridge), run)?;
+        let begun = Instant::now();
+        while begun.elapsed() < SILENCE {
+            if self.is_ending() {
+                return Ok(None);
+            }
+            run.pause(LOOK * 4)?;
+        }
+        Ok(Some(format!("the silent host was not powered off within {} s", SILENCE.as_secs())))
+    }
+
+    fn cut_links(&self, host: &str, members: &[String], run: &Run<'_>) -> Result<Option<String>, Stopped> {
+        let suspect = Duration::from_millis(self.cluster.timing.suspect.0);
+        let links = self.cluster.host_named(host).map_or(&[][..], |host| &host.links);
+        for link in links {
+            nft(&link_rules(*link, suspect * SUSPECTS), run)?;
+            let begun = Instant::now();
+            while begun.elapsed() < suspect * SUSPECTS {
+                let status = agent::status()?;
+                // The link comes back before the other hosts give this one up.
+                let is_silent = |name: &&String| {
+                    status
+                        .host_named(name)
+                        .and_then(|other| other.heard_ms)
+                        .is_some_and(|ms| Duration::from_millis(ms) > suspect * 3 / 5)
+                };
+                if let Some(other) = members.iter().filter(|name| *name != host).find(is_silent) {
+                    return Ok(Some(format!("{host} did not hear {other} without its link {link}")));
+                }
+                if self.is_ending() {
+                    return Ok(None);
+                }
+                run.pause(LOOK)?;
+            }
+            remove_rules()?;
+            run.pause(REST)?;
+        }
+        Ok(None)
+    }
+
+    fn is_ending(&self) -> bool {
+        read(self.number).is_ok_and(|drill| drill.stage != Stage::Fault)
+    }
+}
+
+fn nft(rules: &str, run: &Run<'_>) -> Result<(), Stopped> {
+    remove_rules()?;
+    let (ended, _) = run.within(NFT_LIMIT, Command::new("nft").args(["-f", "-"]), rules.as_bytes())?;
+    Ok(ended.succeeded()?)
+}
+
+/// A table whose set `cut` has these values for so long. Each chain comes before connection tracking and all other firewalls.
+fn table(family: &str, (kind, values): (&str, &[&str]), length: Duration, chains: &[(&str, &str)]) -> String {
+    let elements: Vec<String> =
+        values.iter().map(|value| format!("{value} timeout {}ms", length.as_millis())).collect();
+    let chain = |(hook, rule): &(&str, &str)| {
+        format!("chain {hook} {{ type filter hook {hook} priority -500; {rule} @cut drop; }}\n")
+    };
+    let chains: String = chains.iter().map(chain).collect();
+    format!(
+        "table {family} {TABLE} {{\nset cut {{ type {kind}; flags timeout; elements = {{ {} }}; }}\n{chains}}}\n",
+        elements.join(", ")
+    )
+}
+
+const IP: (&str, &[&str]) = ("nf_proto", &["ipv4", "ipv6"]);
+
+fn silence_rules(has_bridge: bool) -> String {
+    let chains = [("prerouting", "iif != lo meta nfproto"), ("postrouting", "oif != lo meta nfproto")];
+    let frames = ("ether_type", &["ip", "ip6", "arp", "vlan"][..]);
+    let bridge = has_bridge.then(|| table("bridge", frames, SILENCE, &[("forward", "ether type")]));
+    table("inet", IP, SILENCE, &chains) + &bridge.unwrap_or_default()
+}
+
+/// Only the heartbeats: clients and replication may use the same network.
+fn link_rules(link: SocketAddr, length: Duration) -> String {
+    let (family, ip, port) = (if link.is_ipv4() { "ip" } else { "ip6" }, link.ip(), link.port());
+    let [to, from] =
+        ["d", "s"].map(|end| format!("{family} {end}addr {ip} udp {end}port {port} meta nfproto"));
+    table("inet", IP, length, &[("prerouting", &to), ("postrouting", &from)])
+}

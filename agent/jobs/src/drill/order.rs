@@ -1,0 +1,133 @@
+//! The orders that begin and end a drill.
+
+use palisade_client::Status;
+use palisade_client::drills::{Drill, DrillVerdict, Fault, Stage};
+use palisade_client::notes::NoteHead;
+use palisade_core::config::Cluster;
+
+use super::{abort, change, event, note, outlook, recorded};
+use crate::notes::{self, Change, Needs};
+use crate::time::now_ms;
+use crate::{agent, one_line};
+
+/// The most objections in a message. The first ones are usually the cause of the others.
+const OBJECTIONS_MAX: usize = 4;
+/// The name of the schedule in reports.
+const SCHEDULE: &str = "the schedule in [drills]";
+
+/// An operator's order.
+pub(crate) fn begin(cluster: &Cluster, fault: Fault, by: &str, reason: &str) -> Result<String, String> {
+    let status = allowed(cluster, &fault)?;
+    let drill = create(new(&status, fault, by, reason), &status)?;
+    Ok(format!(
+        "drill {} has begun: {}. To end it early, run `palisade drill stop`",
+        drill.number, drill.fault
+    ))
+}
+
+/// The schedule's order. A drill that is refused gets a report too, because nobody would see the reason otherwise. Returns whether it began.
+pub(super) fn begin_scheduled(cluster: &Cluster, fault: Fault, status: &Status) -> Result<bool, String> {
+    let refusal = allowed(cluster, &fault).err();
+    let mut drill = Drill { is_scheduled: true, ..new(status, fault, SCHEDULE, "a regular drill") };
+    if let Some(why) = &refusal {
+        abort(&mut drill, &format!("it did not begin, because {why}"));
+        (drill.stage, drill.verdict, drill.ended_ms) =
+            (Stage::Ended, Some(DrillVerdict::Aborted), Some(now_ms()));
+    }
+    create(drill, status)?;
+    Ok(refusal.is_none())
+}
+
+fn allowed(cluster: &Cluster, fault: &Fault) -> Result<Status, String> {
+    notes::catch_up(&agent::status()?);
+    // Before the outlook: a drill that begins in between takes the same number, so one of the two is refused.
+    let status = agent::status()?;
+    let mut objections = outlook::of(cluster, fault)?.objections;
+    let leader = leader(&status, fault);
+    if objections.is_empty() && leader != status.host {
+        objections = agent::lacks_at(&leader, None);
+    }
+    if objections.is_empty() { Ok(status) } else { Err(in_words(&objections)) }
+}
+
+pub(super) fn in_words(objections: &[String]) -> String {
+    let more = objections.len().saturating_sub(OBJECTIONS_MAX);
+    let more = (more > 0).then(|| format!("{more} more reasons, which --dry-run shows"));
+    objections.iter().take(OBJECTIONS_MAX).cloned().chain(more).collect::<Vec<_>>().join("; ")
+}
+
+/// This host, unless the fault hits it.
+fn leader(status: &Status, fault: &Fault) -> String {
+    let hit = fault.host().or_else(|| status.workload_named(&fault.about)?.runs_on());
+    [&status.host]
+        .into_iter()
+        .chain(&status.view)
+        .find(|host| Some(host.as_str()) != hit)
+        .unwrap_or(&status.host)
+        .clone()
+}
+
+fn new(status: &Status, fault: Fault, by: &str, reason: &str) -> Drill {
+    Drill {
+        number: status.newest_drill().and_then(NoteHead::drill).unwrap_or(0).saturating_add(1),
+        by: one_line(by, 200),
+        reason: reason.to_owned(),
+        is_scheduled: false,
+        led_by: leader(status, &fault),
+        incarnation: fault.host().and_then(|host| status.host_named(host)?.incarnation.clone()),
+        stage: Stage::Ordered,
+        began_ms: now_ms(),
+        ended_ms: None,
+        verdict: None,
+        aborted: None,
+        failure: None,
+        has_fault_begun: false,
+        has_fault_ended: false,
+        events: vec![event(&format!("{by} orders a drill of {fault}"))],
+        workloads: Vec::new(),
+        is_dismissed: false,
+        fault,
+    }
+}
+
+fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
+    if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
+        return Err(running.summary.clone());
+    }
+    let created = notes::change(&note(drill.number), Needs::Quorum, |other: Option<Drill>, _| match other {
+        Some(other) if other != drill => Err(format!("{} has just begun another drill", other.by)),
+        Some(_) | None => Ok(recorded(drill.clone())),
+    });
+    Ok(created?)
+}
+
+/// Ends the running drill. Without one, it ends the alarms about the last ones.
+pub(crate) fn stop(by: &str) -> Result<String, String> {
+    let status = agent::status()?;
+    if let Some(number) =
+        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill)
+    {
+        change(number, |drill, status| {
+            // A drill that is ending already may have lost its program. This host then writes the report, and waits for nothing.
+            if drill.stage == Stage::Ending && status.quorate {
+                (drill.led_by, drill.is_dismissed) = (status.host.clone(), true);
+            }
+            abort(drill, &format!("{by} has ended it"));
+            Ok(())
+        })?;
+        return Ok(format!(
+            "drill {number} ends. A host that has fallen silent is still fenced, and comes back by itself"
+        ));
+    }
+    let numbers: Vec<u32> =
+        status.notes.iter().filter(|head| head.alarm.is_some()).filter_map(NoteHead::drill).collect();
+    for number in &numbers {
+        notes::change(&note(*number), Needs::Nothing, |drill: Option<Drill>, _| {
+            Ok(Change::silent(Drill { is_dismissed: true, ..drill.ok_or("the drill is no longer known")? }))
+        })?;
+    }
+    Ok(format!(
+        "no drill is running{}",
+        if numbers.is_empty() { "" } else { ". The alarm about the last one has ended" }
+    ))
+}

@@ -1,0 +1,74 @@
+//! The job `old-secrets`: reminds operators of keys and passwords whose file has not changed for too long.
+
+use std::time::Duration;
+
+use palisade_client::{Status, all_of};
+use palisade_core::config::{Cluster, files};
+
+use crate::job::{Job, RunsHere, Stopped, Succeeded};
+use crate::run::Run;
+use crate::secrets;
+
+/// So soon after a change, the alarm ends.
+const EVERY: Duration = Duration::from_secs(600);
+const DAY_S: u64 = 24 * 3600;
+
+struct OldSecrets(&'static str);
+
+pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
+    cluster.reminders.job().map(|name| Box::new(OldSecrets(name)) as Box<dyn Job>).into_iter().collect()
+}
+
+impl Job for OldSecrets {
+    fn name(&self) -> &str {
+        self.0
+    }
+
+    fn every(&self) -> Duration {
+        EVERY
+    }
+
+    fn time_limit(&self) -> Duration {
+        EVERY
+    }
+
+    fn runs_here(&self, _: &Status) -> RunsHere {
+        RunsHere::Yes
+    }
+
+    fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let cluster = crate::configuration()?;
+        let kinds = [
+            (
+                true,
+                cluster.reminders.keys,
+                "To change the keys, run `palisade plan run rotate-keys --reason TEXT`",
+            ),
+            (
+                false,
+                cluster.reminders.passwords,
+                "Change each password at its device or server and in its file, then run `palisade push`",
+            ),
+        ];
+        let mut warnings = Vec::new();
+        for (is_key, most, remedy) in kinds {
+            let Some(most) = most.map(|most| Duration::from_millis(most.0)) else { continue };
+            // `palisade push` leaves a file alone whose content stays. A credential without a file has no age.
+            let age = |secret| secrets::file(secret).ok()?.metadata().ok()?.modified().ok()?.elapsed().ok();
+            let all = files::secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
+            let old: Vec<String> = all
+                .filter_map(|(whose, secret, _)| {
+                    Some(format!(
+                        "{whose} ({} days)",
+                        age(secret).filter(|age| *age > most)?.as_secs() / DAY_S
+                    ))
+                })
+                .collect();
+            if !old.is_empty() {
+                warnings.push(format!("older than [reminders] allows: {}. {remedy}", all_of(&old)));
+            }
+        }
+        let warning = (!warnings.is_empty()).then(|| warnings.join(". "));
+        Ok(Succeeded { warning, ..Succeeded::from("the ages of the secrets were checked".to_owned()) })
+    }
+}

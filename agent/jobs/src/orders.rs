@@ -1,0 +1,104 @@
+//! The orders and questions that this host's agent passes on. The agent has checked who may give them, and records them.
+
+use std::io::{self, Read};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use palisade_client::drills::{DrillKind, Fault};
+use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
+use palisade_client::{Losses, Outcome};
+use palisade_core::config::Verb;
+
+use crate::plan::answer::Answer;
+use crate::{configuration, drill, notify, plan};
+
+/// The longest request (SAFE-12): an order of the agent has less than 4 KiB.
+const REQUEST_MAX: u64 = 16 << 10;
+/// The agent sends its request at once.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers the agent from now on. `news` wakes the scheduler. Only root can enter the socket's folder.
+pub(crate) fn serve(news: SyncSender<()>) -> io::Result<()> {
+    // The caller has the scheduler's lock, so the socket is that of an earlier process.
+    drop(std::fs::remove_file(JOBS_SOCKET));
+    let listener = UnixListener::bind(JOBS_SOCKET)?;
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let news = news.clone();
+            // An order asks other hosts, whose orders may be asking this host. The agent's connections limit the number of threads.
+            let spawned = std::thread::Builder::new().spawn(move || {
+                if let Err(error) = answer(&stream, &news) {
+                    eprintln!("palisade-jobs: a request of the agent was not answered: {error}");
+                }
+            });
+            drop(spawned);
+        }
+    });
+    Ok(())
+}
+
+fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut request = Vec::new();
+    stream.take(REQUEST_MAX).read_to_end(&mut request)?;
+    let sentences = |losses: Result<Vec<String>, String>| {
+        serde_json::to_vec(&Losses { losses: losses.unwrap_or_else(|why| vec![why]) })
+    };
+    let answer = match serde_json::from_slice(&request)? {
+        JobsRequest::News => {
+            // If the channel is full, the scheduler is about to look.
+            let _ = news.try_send(());
+            return Ok(());
+        }
+        JobsRequest::Order(order) => serde_json::to_vec(
+            &carry_out(&order).map_or_else(Outcome::refused, |message| Outcome::Accepted { message }),
+        ),
+        JobsRequest::Preview(order) => sentences(preview(&order)),
+        JobsRequest::Lacks(name) if name.is_empty() => sentences(Ok(drill::fault::lacks())),
+        JobsRequest::Lacks(name) => {
+            sentences(configuration().and_then(|cluster| plan::check::lacks_here(&cluster, &name)))
+        }
+    };
+    io::Write::write_all(&mut &*stream, &answer?)
+}
+
+fn fault(order: &JobsOrder) -> Option<Fault> {
+    let kinds = [
+        (Verb::DrillHost, DrillKind::Host),
+        (Verb::DrillLink, DrillKind::Link),
+        (Verb::DrillWorkload, DrillKind::Workload),
+    ];
+    kinds
+        .into_iter()
+        .find(|(verb, _)| *verb == order.verb)
+        .map(|(_, kind)| Fault { kind, about: order.name.clone() })
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the agent passes on only the orders that are for this program"
+)]
+fn carry_out(order: &JobsOrder) -> Result<String, String> {
+    let JobsOrder { verb, name, reason, by } = order;
+    if let Some(fault) = fault(order) {
+        return drill::order::begin(&configuration()?, fault, by, reason);
+    }
+    match verb {
+        Verb::Acknowledge => notify::acknowledge(by),
+        Verb::DrillStop => drill::order::stop(by),
+        Verb::PlanRun => plan::begin(&configuration()?, name, by, reason),
+        Verb::PlanNext => plan::answer::give(name, Answer::Next, by),
+        Verb::PlanAgain => plan::answer::give(name, Answer::Again, by),
+        Verb::PlanUndo => plan::answer::give(name, Answer::Undo, by),
+        Verb::PlanStop => plan::answer::give(name, Answer::Stop, by),
+        _ => Err(format!("palisade-jobs does not know the order `{}`", verb.name)),
+    }
+}
+
+fn preview(order: &JobsOrder) -> Result<Vec<String>, String> {
+    let Some(fault) = fault(order) else { return Ok(Vec::new()) };
+    let outlook = drill::outlook::of(&configuration()?, &fault)?;
+    let refusals = outlook.objections.iter().map(|why| format!("the drill would be refused: {why}"));
+    Ok(refusals.chain(outlook.effects).collect())
+}

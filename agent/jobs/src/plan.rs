@@ -1,0 +1,144 @@
+//! Plans: lists of steps that go on if a host is lost.
+//!
+//! `begin` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
+//! runs: `answer` changes the note, and the job starts again. `check` looks whether a plan could run.
+
+pub(crate) mod answer;
+pub mod check;
+mod power_off;
+mod runner;
+mod step;
+
+use std::collections::BTreeMap;
+
+use palisade_client::Status;
+use palisade_client::notes::NoteHead;
+use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_core::config::{Cluster, Plan, nearest};
+use palisade_core::record::AlarmCode;
+
+use crate::job::Job;
+use crate::notes::{self, Change, Content, Needs};
+use crate::time::now_ms;
+use crate::{agent, one_line};
+
+pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
+    let mut jobs: Vec<Box<dyn Job>> = Vec::new();
+    let running: Vec<String> = status
+        .notes
+        .iter()
+        .filter(|head| head.plan().is_some() && head.runs_on.is_some())
+        .map(|head| head.name.clone())
+        .collect();
+    for note in &running {
+        jobs.push(Box::new(runner::Runner { cluster: cluster.clone(), note: note.clone() }));
+    }
+    if !running.is_empty() {
+        jobs.push(Box::new(power_off::PowerOff { notes: running }));
+    }
+    if !cluster.plans.is_empty() {
+        jobs.push(Box::new(check::CheckPlans));
+    }
+    jobs
+}
+
+/// The name of the note of a plan's last run.
+#[must_use]
+pub fn note(plan: &str) -> String {
+    format!("{}{plan}", NoteHead::PLAN)
+}
+
+/// The plan of this name.
+///
+/// # Errors
+/// There is none.
+pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
+    let all = cluster.all_plans();
+    all.iter().find(|plan| plan.name == name).cloned().ok_or_else(|| {
+        let near = nearest(name, all.iter().map(|plan| plan.name.as_str()));
+        let meant =
+            if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
+        format!("there is no plan `{name}`.{meant} `palisade plan list` shows all plans")
+    })
+}
+
+impl Content for PlanRun {
+    fn head(&self) -> NoteHead {
+        NoteHead {
+            state: self.state_word().to_owned(),
+            summary: self.summary(),
+            runs_on: (self.state == RunState::Running).then(|| self.host.clone()),
+            alarm: self.waits().then_some(AlarmCode::PlanWaits),
+            ..NoteHead::default()
+        }
+    }
+}
+
+/// The order `plan-run`.
+pub(crate) fn begin(cluster: &Cluster, name: &str, by: &str, reason: &str) -> Result<String, String> {
+    let plan = named(cluster, name)?;
+    // Any member may have to go on with it.
+    let lacks = check::lacks_of_members(&agent::status()?, name);
+    if !lacks.is_empty() {
+        return Err(format!("plan {name} could not go on after the loss of a host. {}", lacks.join(". ")));
+    }
+    let began_ms = now_ms();
+    let run = notes::change(&note(name), Needs::Quorum, |last: Option<PlanRun>, status| {
+        if let Some(last) = last.as_ref().filter(|last| !last.is_over()) {
+            return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
+        }
+        let wanted = status.workloads.iter().filter(|workload| workload.desired == "running");
+        let run = PlanRun {
+            plan: name.to_owned(),
+            number: last.map_or(1, |last| last.number.saturating_add(1)),
+            by: one_line(by, 200),
+            reason: reason.to_owned(),
+            began_ms,
+            state: RunState::Running,
+            host: status.host.clone(),
+            at: 0,
+            undoes: false,
+            steps: plan
+                .steps
+                .iter()
+                .map(|step| StepRun {
+                    words: step.to_string(),
+                    state: StepState::Open,
+                    result: String::new(),
+                })
+                .collect(),
+            ran_on: wanted
+                .map(|workload| (workload.name.clone(), workload.runs_on().unwrap_or_default().to_owned()))
+                .collect(),
+            lives: BTreeMap::new(),
+        };
+        let text = format!("plan {name}: {by} begins run {} ({reason})", run.number);
+        Ok(Change::told(run, text))
+    })?;
+    Ok(format!(
+        "plan {name} has begun, with {} steps. `palisade plan show {name}` shows how far it is",
+        run.steps.len()
+    ))
+}
+
+/// The most bytes of the result of a step (SAFE-12).
+const RESULT_MAX: usize = 300;
+
+/// Gives the present step its state and its result.
+fn mark(run: &mut PlanRun, state: StepState, result: &str) {
+    if let Some(step) = run.steps.get_mut(run.at) {
+        (step.state, step.result) = (state, one_line(result, RESULT_MAX));
+    }
+}
+
+/// Turns to the next step, in the direction of the run.
+fn go_on(run: &mut PlanRun) {
+    run.state = RunState::Running;
+    run.lives.clear();
+    match (run.undoes, run.at) {
+        (true, 0) => run.state = RunState::Undone,
+        (true, _) => run.at -= 1,
+        (false, at) if at + 1 >= run.steps.len() => run.state = RunState::Done,
+        (false, _) => run.at += 1,
+    }
+}

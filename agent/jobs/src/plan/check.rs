@@ -1,0 +1,116 @@
+//! Whether a plan could run: its programs on each host, and the repositories and the room for its restores. The job `check-plans` looks weekly.
+
+use std::time::Duration;
+
+use palisade_client::Status;
+use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step};
+
+use super::named;
+use crate::backup::BackupHere;
+use crate::backup::restore::{Restore, Wanted};
+use crate::disks::Room;
+use crate::job::{Job, RunsHere, Stopped, Succeeded};
+use crate::run::Run;
+use crate::{agent, program};
+
+/// What the members lack for a plan. Each sentence begins with its host.
+#[must_use]
+pub fn lacks_of_members(status: &Status, plan: &str) -> Vec<String> {
+    status.view.iter().flat_map(|host| agent::lacks_at(host, Some(plan))).collect()
+}
+
+/// The programs of a plan that this host may have to run, and lacks.
+pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, String> {
+    let (plan, host) = (named(cluster, name)?, agent::status()?.host);
+    let may_run_here = |Program { on, beside, .. }: &Program| {
+        let beside =
+            beside.as_ref().and_then(|name| cluster.workload_named(name)).zip(cluster.host_named(&host));
+        on.iter().all(|on| *on == host)
+            && beside.is_none_or(|(workload, host)| workload.hosts.contains(&host.id))
+    };
+    let mut lacks = Vec::new();
+    for (number, step) in (1..).zip(&plan.steps) {
+        let programs: Vec<&str> = if let Step::Run(own) = step {
+            let all = [Some(&own.run), own.done.as_ref(), own.undo.as_ref()].into_iter().flatten();
+            all.filter_map(|words| words.first().map(String::as_str)).filter(|_| may_run_here(own)).collect()
+        } else if matches!(step, Step::RotateKeys | Step::ReplaceHost(_)) {
+            vec!["ssh"]
+        } else {
+            (*step == Step::PowerOff).then_some("systemctl").into_iter().collect()
+        };
+        let missing = programs.into_iter().filter(|name| program::find(name).is_none());
+        lacks.extend(missing.map(|program| {
+            format!("the program {program} of step {number} of plan {name} is missing, or is not executable")
+        }));
+    }
+    lacks.dedup();
+    Ok(lacks)
+}
+
+/// Why the restores of a plan would fail on this host: no repository has a backup or accepts the login, or the disk has no room.
+#[must_use]
+pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<'_>) -> Vec<String> {
+    let check = |backup: &BackupHere| {
+        let mut last = String::new();
+        for restore in Restore::of_each(backup, Wanted { at: None, only: None, below: None }, run) {
+            let Ok(restore) = restore.map_err(|why| last = why.to_string()) else { continue };
+            // As in a restore: several paths may lie on several disks.
+            let ([place], Some(bytes)) = (restore.paths.as_slice(), restore.snapshot.bytes) else {
+                return Ok(());
+            };
+            let folder = place.target.ancestors().skip(1).find(|folder| folder.exists());
+            return folder.map_or(Ok(()), |folder| Room::new(folder, bytes, u64::MAX).map(drop));
+        }
+        Err(last)
+    };
+    let me = cluster.host_named(&status.host).map(|host| host.id);
+    let restored =
+        cluster.backups.iter().filter(|backup| plan.steps.contains(&Step::Restore(backup.name.clone())));
+    let restored = restored.filter(|backup| {
+        backup
+            .workload
+            .and_then(|id| cluster.workload(id))
+            .zip(me)
+            .is_some_and(|(its, me)| its.hosts.contains(&me))
+    });
+    let fault = |backup| check(&BackupHere::new(cluster, backup, &status.host)).err();
+    restored
+        .filter_map(|backup| {
+            Some(format!("plan {} cannot restore the backup {}: {}", plan.name, backup.name, fault(backup)?))
+        })
+        .collect()
+}
+
+pub(super) struct CheckPlans;
+
+impl Job for CheckPlans {
+    fn name(&self) -> &str {
+        CHECK_PLANS
+    }
+
+    fn every(&self) -> Duration {
+        Duration::from_secs(7 * 24 * 3600)
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::from_secs(3600)
+    }
+
+    fn runs_here(&self, _: &Status) -> RunsHere {
+        RunsHere::Yes
+    }
+
+    /// Only the plans of the file. A cluster may have no use for a shipped plan.
+    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let (cluster, status, mut faults) = (crate::configuration()?, agent::status()?, Vec::new());
+        for plan in &cluster.plans {
+            faults.append(&mut lacks_here(&cluster, &plan.name)?);
+            faults.append(&mut restores_here(&cluster, plan, &status, run));
+        }
+        if faults.is_empty() {
+            Ok("every plan could run on this host".to_owned().into())
+        } else {
+            Err(faults.join(". ").into())
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! What each kind of step does. Steps change the cluster by the same commands as an operator, so no step gets past a proof.
+
+use std::time::{Duration, Instant};
+
+use palisade_client::Status;
+use palisade_client::notices::NotifyEvent;
+use palisade_client::plans::PlanRun;
+use palisade_core::config::{Cluster, Program, Step};
+
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::{agent, notes, notify, program};
+
+/// The commands of Palisade end by themselves. A first backup may take days.
+const COMMAND: Duration = Duration::from_secs(31 * 24 * 3600);
+/// How long a workload may take to answer its check, and the hosts to shut down.
+const SETTLES: Duration = Duration::from_secs(600);
+
+/// The steps of one run.
+#[derive(Clone, Copy)]
+pub(super) struct Steps<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) plan: &'a PlanRun,
+    pub(super) run: &'a Run<'a>,
+}
+
+impl Steps<'_> {
+    /// The step that takes this one back.
+    pub(super) fn inverse(step: &Step) -> Option<Step> {
+        match step {
+            Step::Stop(name) => Some(Step::Start(name.clone())),
+            Step::Start(name) | Step::Resume(name) => Some(Step::Stop(name.clone())),
+            Step::Drain(name) => Some(Step::Undrain(name.clone())),
+            Step::Undrain(name) => Some(Step::Drain(name.clone())),
+            Step::Run(program) => {
+                let mut back = program.clone();
+                (back.run, back.done) = (back.undo.take()?, None);
+                Some(Step::Run(back))
+            }
+            Step::Move(..)
+            | Step::Backup(_)
+            | Step::Prove(_)
+            | Step::Restore(_)
+            | Step::Ask(_)
+            | Step::Notify(_)
+            | Step::PowerOff
+            | Step::RotateKeys
+            | Step::ReplaceHost(_) => None,
+        }
+    }
+
+    /// Whether it does no harm to run it twice, although nothing tells whether it is done. A message is sent only once anyway.
+    pub(super) fn may_be_repeated(step: &Step) -> bool {
+        matches!(step, Step::Backup(_) | Step::Prove(_) | Step::Notify(_))
+    }
+
+    /// Notes in the run what a later step, or the host that goes on, has to know.
+    pub(super) fn note_before(step: &Step, plan: &mut PlanRun, status: &Status) {
+        let running = status
+            .workloads
+            .iter()
+            .filter_map(|workload| Some((workload.name.clone(), workload.runs_on()?.to_owned())));
+        plan.ran_on.extend(running);
+        if *step == Step::PowerOff {
+            plan.lives = status
+                .view
+                .iter()
+                .filter_map(|host| Some((host.clone(), status.host_named(host)?.incarnation.clone()?)))
+                .collect();
+        }
+    }
+
+    /// The host that has to run it. `None`: any.
+    pub(super) fn host(&self, step: &Step, status: &Status) -> Option<String> {
+        let of_workload = |name: &str| {
+            let state = status.workload_named(name)?;
+            let last_primary = state.copies.as_ref().and_then(|copies| copies.last_primary.as_deref());
+            let last = self
+                .plan
+                .ran_on
+                .get(name)
+                .map(String::as_str)
+                .filter(|host| status.view.iter().any(|member| member == host));
+            // If that host is gone, the workload starts on the first member of its `hosts`.
+            let first = || state.can_run_on.as_ref()?.first().map(String::as_str);
+            state.runs_on().or(last_primary).or(last).or_else(first).map(str::to_owned)
+        };
+        if let Step::Run(Program { on, beside, .. }) = step {
+            return on.clone().or_else(|| of_workload(beside.as_ref()?));
+        }
+        if let Step::ReplaceHost(name) = step {
+            return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
+        }
+        of_workload(self.saved_workload(step)?)
+    }
+
+    /// The workload of the backup that the step is about.
+    fn saved_workload(&self, step: &Step) -> Option<&str> {
+        let (Step::Backup(name) | Step::Prove(name) | Step::Restore(name)) = step else { return None };
+        let backup = self.cluster.backups.iter().find(|backup| backup.name == *name)?;
+        Some(&self.cluster.workload(backup.workload?)?.name)
+    }
+
+    /// `None`: nothing tells.
+    pub(super) fn is_done(&self, step: &Step) -> Result<Option<bool>, Stopped> {
+        if let Step::Run(program) = step {
+            let ask = |done| Ok(self.program(done, Duration::from_millis(program.timeout.0))?.is_ok());
+            return program.done.as_deref().map(ask).transpose();
+        }
+        // An agent that restarts tells nothing, and an order does no harm then.
+        let status = agent::status().ok().filter(|status| status.quorate).unwrap_or_default();
+        let (workload, host) =
+            (|name: &str| status.workload_named(name), |name: &str| status.host_named(name));
+        let answers = |name: &str| {
+            let there = workload(name)
+                .filter(|state| state.desired == "running")
+                .and_then(|state| agent::status_at(state.runs_on()?).ok());
+            there.is_some_and(|there| {
+                there
+                    .workload_named(name)
+                    .is_some_and(|state| state.check.iter().all(|check| check.state == "answers"))
+            })
+        };
+        let can_leave = |name: &String| {
+            workload(name).is_some_and(|state| state.can_run_on.iter().flatten().next().is_some())
+        };
+        Ok(Some(match step {
+            Step::Stop(name) => {
+                workload(name).is_some_and(|state| state.desired == "stopped" && state.on.is_empty())
+            }
+            Step::Resume(name) if !self.plan.ran_on.contains_key(name) && !self.plan.undoes => true,
+            Step::Start(name) | Step::Resume(name) => answers(name),
+            Step::Move(name, to) => workload(name).is_some_and(|state| state.runs_on() == Some(to)),
+            Step::Drain(name) => {
+                host(name).is_some_and(|host| host.drained && !host.last_ran.iter().any(can_leave))
+            }
+            Step::Undrain(name) => host(name).is_some_and(|host| !host.drained),
+            Step::ReplaceHost(name) => status.view.contains(name),
+            Step::PowerOff => {
+                let has_ended = |(name, life): (&String, &String)| {
+                    notes::is_gone(name, &status)
+                        || host(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
+                };
+                status.quorate && !self.plan.lives.is_empty() && self.plan.lives.iter().all(has_ended)
+            }
+            Step::Backup(_)
+            | Step::Prove(_)
+            | Step::Restore(_)
+            | Step::Run(_)
+            | Step::Ask(_)
+            | Step::Notify(_)
+            | Step::RotateKeys => return Ok(None),
+        }))
+    }
+
+    /// Returns the last line of the program.
+    pub(super) fn carry_out(&self, step: &Step) -> Result<Option<String>, Stopped> {
+        let PlanRun { plan, number, at, by, .. } = self.plan;
+        if let Step::Notify(text) = step {
+            notify::post(
+                self.cluster,
+                NotifyEvent::Plan,
+                &format!("plan {plan} {number} {at}"),
+                &format!("plan {plan}: {text}"),
+            )?;
+        }
+        let words = step.command(&format!("step {} of plan {plan}, begun by {by}", at + 1));
+        // The job `power-off` of each host does it.
+        let Some(mut words) = words.filter(|_| *step != Step::PowerOff) else {
+            return self.wait_until_done(step).map(|()| None);
+        };
+        if let Step::Run(program) = step {
+            let said = self.program(&words, Duration::from_millis(program.timeout.0))??;
+            return match self.is_done(step)? {
+                Some(false) => Err("its program has succeeded, but its `done` says that it is not done"
+                    .to_owned()
+                    .into()),
+                Some(true) | None => Ok(said),
+            };
+        }
+        // A later step starts a workload that an earlier one has stopped.
+        let is_stopped = |name| {
+            agent::status().is_ok_and(|status| {
+                status.workload_named(name).is_some_and(|state| state.desired == "stopped")
+            })
+        };
+        if matches!(step, Step::Restore(_)) && self.saved_workload(step).is_some_and(is_stopped) {
+            words.push("--no-start".to_owned());
+        }
+        let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
+        words.splice(..1, [own.to_string_lossy().into_owned()]);
+        let said = self.program(&words, COMMAND)??;
+        self.wait_until_done(step)?;
+        // The journal has the words of an order, and the note of a plan with hundreds of them must stay small.
+        Ok(said.filter(|_| self.saved_workload(step).is_some()))
+    }
+
+    pub(super) fn wait_until_done(&self, step: &Step) -> Result<(), Stopped> {
+        let begun = Instant::now();
+        while self.is_done(step)? == Some(false) {
+            if begun.elapsed() > SETTLES {
+                return Err(format!(
+                    "it has had no effect within {} min. See `palisade status`",
+                    SETTLES.as_secs() / 60
+                )
+                .into());
+            }
+            self.run.pause(Duration::from_millis(500))?;
+        }
+        Ok(())
+    }
+
+    /// The last line of a program that has succeeded, or why it has not. An error means that it could not be run to its end.
+    fn program(&self, words: &[String], limit: Duration) -> Result<Result<Option<String>, String>, Stopped> {
+        let (ended, mut lines) =
+            self.run.within(limit, program::of_words(words).env("PALISADE_PLAN", &self.plan.plan), b"")?;
+        if ended.status.code().is_none() {
+            ended.succeeded()?;
+        }
+        Ok(ended.succeeded().map(|()| lines.pop()))
+    }
+}

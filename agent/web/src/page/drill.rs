@@ -1,0 +1,116 @@
+//! Drills: all of them, and the report of one. The same parts make the report on paper.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use palisade_client::drills::{Drill, DrillVerdict};
+use palisade_core::config::Verb;
+
+use super::parts::{label, moment, prose, seconds, table, text};
+use super::{Tab, Visit, live};
+use crate::refusal::Refusal;
+use crate::view::State;
+
+pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
+    live::respond(visit, live::SLOW, |visit| {
+        visit.page(Tab::Drills, |view, _| {
+            let drills: Vec<&Drill> = view.cluster.notes.drills.values().rev().collect();
+            let is_told = |head: &&palisade_client::notes::NoteHead| head.name == "schedule" || (head.drill().is_some() && drills.is_empty());
+            let main = html! {
+                section.verdict {
+                    h1 { "Drills" }
+                    @for head in view.heads().iter().filter(is_told) { p { (prose(&head.summary)) } }
+                    @if visit.app.source.is_fleet() { p { (prose("For all reports, run `palisade drill report` on a host.")) } }
+                    @if visit.visitor.role.may_give(Verb::DrillHost) { p { a href=(visit.link("/orders")) { "Begin a drill" } } }
+                }
+                @if !visit.app.source.is_fleet() { (all(&drills, |drill| Some(visit.link(&format!("/drills/{}", drill.number))))) }
+            };
+            Ok(("Drills".to_owned(), main))
+        })
+    })
+}
+
+pub(super) async fn one(visit: Visit, Path(number): Path<String>) -> Result<Response, Refusal> {
+    live::respond(visit, live::QUICK, move |visit| {
+        visit.page(Tab::Drills, |view, _| {
+            let drill = view.drill(&number)?;
+            let stop =
+                drill.verdict.is_none().then(|| visit.order_link(Verb::DrillStop, "", "End the drill"));
+            Ok((format!("Drill {}: {}", drill.number, drill.state()), report(drill, view.name, stop)))
+        })
+    })
+}
+
+fn verdict(verdict: Option<DrillVerdict>) -> Markup {
+    let state = match verdict {
+        None => return label(State::Planned, "running"),
+        Some(DrillVerdict::Passed) => State::Well,
+        Some(DrillVerdict::NoData) => State::Unknown,
+        Some(DrillVerdict::Failed) => State::Down,
+        Some(DrillVerdict::Aborted) => State::Alarm,
+    };
+    label(state, &verdict.map(|verdict| verdict.to_string()).unwrap_or_default())
+}
+
+/// A table of drills. `link` gives the address of a report.
+pub(crate) fn all(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) -> Markup {
+    let row = |drill: &&Drill| {
+        let number = html! { @if let Some(href) = link(drill) { a href=(href) { "Drill " (drill.number) } } @else { "Drill " (drill.number) } };
+        vec![
+            number,
+            verdict(drill.verdict),
+            text(moment(drill.began_ms)),
+            text(drill.fault.to_string()),
+            prose(&drill.result()),
+        ]
+    };
+    let columns = [("Drill", ""), ("Verdict", ""), ("Began", ""), ("Fault", ""), ("Result", "")];
+    html! {
+        section {
+            h2 { "All drills" }
+            @if drills.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", "fold", &columns, &drills.iter().map(row).collect::<Vec<_>>())) }
+        }
+    }
+}
+
+pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Markup {
+    let measured = drill.workloads.iter().map(|one| {
+        [text(&one.name), verdict(Some(one.verdict))].into_iter().chain(one.cells().map(text)).collect()
+    });
+    let measured: Vec<Vec<Markup>> = measured.collect();
+    let since = |time_ms: u64| seconds(time_ms.cast_signed().saturating_sub(drill.began_ms.cast_signed()));
+    let file = format!("drill-{}.cert", drill.number);
+    let export = format!("palisade drill report {} --certificate {file}", drill.number);
+    html! {
+        section.verdict {
+            h1 { "Drill " (drill.number) " of " (cluster) ": " (drill.fault) }
+            dl.facts {
+                dt { "Verdict" } dd { span role="status" { (verdict(drill.verdict)) } ": " (prose(&drill.result())) }
+                dt { "When" } dd { (moment(drill.began_ms)) @if let Some(end) = drill.ended_ms { " to " (moment(end)) } }
+                dt { "By" } dd { (drill.by) ", with the reason “" (drill.reason) "”" }
+            }
+            @if let Some(order) = order { p.act { (order) } }
+        }
+        div.grid {
+            @if !measured.is_empty() {
+                section {
+                    h2 { "Recovery and data loss " small { "measured from host " (drill.led_by) ", by a client of each service every 10 ms" } }
+                    (table("Recovery and data loss", "fold", &[("Workload", ""), ("Verdict", ""), ("Clients back after", ""), ("Data lost", "")], &measured))
+                    @for why in drill.workloads.iter().filter_map(|one| one.why.as_ref()) { p { (prose(why)) } }
+                }
+            }
+            section {
+                h2 { "What happened" }
+                ol.steps aria-label="Steps, in seconds" { @for event in &drill.events { li { span { (since(event.time_ms)) } span { (prose(&event.text)) } } } }
+            }
+            @if drill.verdict.is_some() {
+                section {
+                    h2 { "How to check this report" }
+                    p { (prose(&format!(
+                        "The journals of the hosts have this report. Export it with `{export}` and check the file on any machine with `palisade audit verify {file}`"
+                    ))) }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Plans: all of them, and one with the progress of its last run. The same parts make the plan on paper.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use palisade_client::plans::{PlanRun, PlanText, RunState, StepState};
+use palisade_core::config::Verb;
+
+use super::parts::{label, moment, prose, table, text, value};
+use super::{Tab, Visit, live};
+use crate::refusal::Refusal;
+use crate::view::State;
+
+pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
+    live::respond(visit, live::SLOW, |visit| {
+        visit.page(Tab::Plans, |view, _| {
+            let notes = &view.cluster.notes;
+            let row = |plan: &PlanText| {
+                let last = notes.runs.get(&plan.name);
+                vec![
+                    html! { a href=(visit.link(&format!("/plans/{}", plan.name))) { (plan.name) } },
+                    last.map_or_else(|| text("never run"), |run| value(view.state != State::Unknown, &state(run))),
+                    text(&plan.about),
+                    text(last.map(|run| moment(run.began_ms)).unwrap_or_default()),
+                ]
+            };
+            let rows: Vec<_> = notes.plans.iter().map(row).collect();
+            let main = html! {
+                section.verdict {
+                    h1 { "Plans" }
+                    @if visit.app.source.is_fleet() {
+                        @for head in view.heads().iter().filter(|head| head.plan().is_some()) { p { (prose(&head.summary)) } }
+                        p { (prose("For all plans, run `palisade plan list` on a host.")) }
+                    }
+                }
+                @if !rows.is_empty() { section { (table("Plans", "fold", &[("Plan", ""), ("State", ""), ("For", ""), ("Last run", "")], &rows)) } }
+            };
+            Ok(("Plans".to_owned(), main))
+        })
+    })
+}
+
+pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
+    live::respond(visit, live::QUICK, move |visit| {
+        visit.page(Tab::Plans, |view, _| {
+            let (plan, run) = (view.plan(&name)?, view.cluster.notes.runs.get(&name));
+            let orders: &[(Verb, &str)] = match run.map(|run| &run.state) {
+                Some(RunState::Running) => &[(Verb::PlanStop, "End the plan")],
+                Some(RunState::Asks(_)) => &[(Verb::PlanNext, "Yes"), (Verb::PlanStop, "No, end the plan"), (Verb::PlanUndo, "Undo the plan")],
+                Some(RunState::Halted(_)) => {
+                    &[(Verb::PlanAgain, "Try again"), (Verb::PlanNext, "Skip the step"), (Verb::PlanUndo, "Undo the plan"), (Verb::PlanStop, "End the plan")]
+                }
+                Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => &[(Verb::PlanRun, "Run the plan")],
+            };
+            let now = html! {
+                @if let Some(run) = run {
+                    dl.facts {
+                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.summary())) } }
+                        dt { "Run " (run.number) } dd { "by " (run.by) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
+                    }
+                }
+                p.act { @for (verb, words) in orders { (visit.order_link(*verb, &name, words)) } }
+            };
+            Ok((format!("Plan {name}"), steps(plan, view.name, run, &now)))
+        })
+    })
+}
+
+fn state(run: &PlanRun) -> Markup {
+    let state = match () {
+        () if run.waits() => State::Alarm,
+        () if run.is_over() => State::Well,
+        () => State::Planned,
+    };
+    label(state, run.state_word())
+}
+
+/// The steps, each with the commands that do it by hand. `now` stands below the title.
+pub(crate) fn steps(plan: &PlanText, cluster: &str, run: Option<&PlanRun>, now: &Markup) -> Markup {
+    html! {
+        section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.about) } (now) }
+        section {
+            h2 { "Steps " small { "with the commands that do them by hand, as root" } }
+            ol.steps aria-label="Steps" {
+                @for (at, step) in plan.steps.iter().enumerate() {
+                    // The plan may have been changed since its last run.
+                    @let done = run.and_then(|run| run.steps.get(at)).filter(|done| done.words == step.words && done.state != StepState::Open);
+                    li.now[run.is_some_and(|run| !run.is_over() && run.at == at)] {
+                        span { (at + 1) }
+                        span {
+                            strong { (step.words) }
+                            @if let Some(done) = done {
+                                " " (label(if done.state == StepState::Failed { State::Down } else { State::Planned }, &done.state.to_string())) " " (prose(&done.result))
+                            }
+                            @for (what, command) in [("", &step.command), ("It is done if this succeeds: ", &step.done), ("To undo it: ", &step.undo)] {
+                                @if let Some(command) = command { br; (what) code { (command) } }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

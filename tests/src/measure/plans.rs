@@ -1,0 +1,82 @@
+//! A plan of ten steps, whose host dies in one of them.
+
+use std::fs;
+
+use serde_json::Value;
+
+use super::databases::WELL;
+use super::drills::{await_note, begin, return_all, text};
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::{Lab, shell};
+use crate::scenario::check;
+
+const NOTE: &str = "plan-ten";
+/// The program of the steps in `drills/hardware.toml`.
+const PROGRAM: &str =
+    "echo $1 >>/srv/steps; while [ -e /srv/hold-$1 ]; do sleep 0.02; done; touch /srv/done-$1";
+const WITH_PROGRAM: [usize; 5] = [1, 3, 6, 9, 10];
+const WITHOUT_DONE: [usize; 3] = [1, 6, 10];
+/// Its `done` succeeds only after the end of its program, so it is the only one that runs again.
+const REPEATED: usize = 3;
+
+/// Runs the plan once for each of these steps, and switches its host off in that step.
+///
+/// # Errors
+/// The plan did not come to its end, or a program ran too often or too seldom.
+pub fn interrupted(steps: &[usize]) -> Result<()> {
+    let lab = begin()?;
+    shell::write(&lab.dir.join("shared/step"), PROGRAM, 0o644)?;
+    for (number, step) in (1..).zip(steps) {
+        let played = return_all(&lab).and_then(|()| play(&lab, number, *step));
+        let told = check::invariants(&lab).and(played);
+        println!(
+            "step {step}: {}",
+            told.map_err(|trouble| Trouble::new(format!("step {step}: {trouble}\n{}", lab.dump())))?
+        );
+    }
+    println!("{} passed, 0 failed", steps.len());
+    Ok(())
+}
+
+fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
+    let (shared, state) = (lab.dir.join("shared"), format!("steps/{}/state", step - 1));
+    let (hold, log) = (shared.join(format!("hold-{step}")), shared.join("steps"));
+    lab.shell("a", &format!("rm -f /srv/done-* && : >/srv/steps && touch /srv/hold-{step} && palisade workload move db --to b --reason test"))?;
+    return_all(lab)?;
+    // Of two operators at the same time, one is refused.
+    let run = |host| {
+        lab.cli(host, &["plan", "run", "ten", "--reason", "test", "--yes", "--no-wait"]).map(|told| told.code)
+    };
+    let (one, other) = std::thread::scope(|scope| {
+        let other = scope.spawn(|| run("a"));
+        (run("c"), other.join())
+    });
+    let mut codes = [one?, other.ok().during("the second operator")??];
+    codes.sort_unstable();
+    if codes != [Some(0), Some(1)] {
+        return Err(Trouble::new(format!("two orders at once have ended with {codes:?}")));
+    }
+
+    let is_this = |plan: &Value| plan.get("number") == Some(&number.into());
+    let host =
+        text(&await_note(lab, "e", NOTE, |plan| is_this(plan) && text(plan, &state) == "begun")?, "host");
+    if WITH_PROGRAM.contains(&step) {
+        lab.wait_until(WELL, "the program", |lab| lab.shell("e", &format!("grep -qx {step} /srv/steps")))?;
+    }
+    lab.machine(&host)?.switch_off()?;
+    fs::remove_file(&hold).during(hold.display())?;
+
+    let mut plan = await_note(lab, "e", NOTE, |plan| text(plan, "state/is") != "running")?;
+    let result = text(&plan, &format!("steps/{}/result", step - 1));
+    if WITHOUT_DONE.contains(&step) && result.contains("may or may not be done") {
+        lab.shell("e", "palisade plan answer ten skip")?;
+        plan = await_note(lab, "e", NOTE, |plan| text(plan, "state/is") != "running")?;
+    }
+    let twice = |each: &usize| vec![each.to_string(); if *each == step && step == REPEATED { 2 } else { 1 }];
+    let (ran, expected) = (shell::read(&log)?, WITH_PROGRAM.iter().flat_map(twice).collect::<Vec<_>>());
+    if text(&plan, "state/is") != "done" || !ran.lines().eq(&expected) {
+        return Err(Trouble::new(format!("the programs {ran:?} have run, and the plan is {plan}")));
+    }
+    lab.wait_until(WELL, "db on d", |lab| (lab.runs_on("db") == ["d"]).then_some(()).during("a run on d"))?;
+    Ok(format!("{host} has died, and the plan is done ({result})"))
+}
