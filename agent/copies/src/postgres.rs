@@ -33,6 +33,10 @@ const AGAIN: Duration = Duration::from_secs(20);
 /// How long a promotion may take. The agent has a limit of its own.
 const PROMOTION: Duration = Duration::from_secs(3600);
 
+/// A promotion fails after so many starts of the server, so that another host takes over from damaged data. The first one may still meet
+/// processes of a server that was killed.
+const STARTS: u32 = 2;
+
 /// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
 const OTHER_COLLATIONS: &str = "palisade-other-collations";
 
@@ -263,6 +267,26 @@ impl Postgres {
         self.server.start()
     }
 
+    /// Starts the server if it is not running, and waits until it has read its log.
+    fn await_session(&self, settings: &CopySettings, end: Instant) -> Result<Session, String> {
+        let mut starts = 0;
+        loop {
+            let is_down = self.server.pid().is_none();
+            starts += u32::from(is_down);
+            let started = if is_down { self.start(settings) } else { Ok(()) };
+            match started.and_then(|()| Session::open(&self.server, "palisade")) {
+                Ok(session) => return Ok(session),
+                Err(why) if starts >= STARTS && self.server.pid().is_none() => {
+                    return Err(format!(
+                        "PostgreSQL does not start, and its log in /var/log/postgresql says why: {why}"
+                    ));
+                }
+                Err(_) if Instant::now() < end => pause(Duration::from_millis(50)),
+                Err(why) => return Err(why),
+            }
+        }
+    }
+
     /// After an upgrade of the operating system, a copy can sort text in another way than its indexes.
     fn check_collations(&self, session: &mut Session) -> Result<(), String> {
         let accepted = self.server.config.join(OTHER_COLLATIONS);
@@ -407,18 +431,7 @@ impl Store for Postgres {
         }
         probe::has_room(&self.server)?;
         let end = Instant::now() + PROMOTION;
-        let mut session = loop {
-            let started = match self.server.pid() {
-                Some(_) => Ok(()),
-                None => self.start(&settings),
-            };
-            match started.and_then(|()| Session::open(&self.server, "palisade")) {
-                Ok(session) => break session,
-                // It still reads its log.
-                Err(_) if Instant::now() < end => pause(Duration::from_millis(50)),
-                Err(why) => return Err(why),
-            }
-        };
+        let mut session = self.await_session(&settings, end)?;
         self.check_collations(&mut session)?;
         // Since its start, PostgreSQL waits for a host that does not exist. So no commit can pass before it waits for the right ones.
         self.server.configure(&settings, None, &WaitsFor::Hosts(waits_for.clone()))?;

@@ -46,7 +46,7 @@ pub(super) struct Primary {
 /// The last that was seen of a standby.
 struct Seen {
     followed: Instant,
-    /// It has hung. It counts again only after it has written this.
+    /// It has hung, or did not count. It counts only after it has written this.
     must_reach: Position,
     behind: Option<Position>,
     reported: Option<bool>,
@@ -189,7 +189,9 @@ impl Primary {
         let others = self.settings.hosts.keys().copied().filter(|host| *host != self.settings.me);
         for host in others.collect::<Vec<_>>() {
             let standby = standbys.iter().find(|standby| standby.host == host);
-            let new = Seen { followed: now + ARRIVAL, must_reach: 0, behind: None, reported: None };
+            // A copy that has left this primary's history streams too, but gets no further. Clients must not wait for a test of it.
+            let must_reach = if self.waits_for.contains(&host) { 0 } else { position };
+            let new = Seen { followed: now + ARRIVAL, must_reach, behind: None, reported: None };
             let seen = self.standbys.entry(host).or_insert(new);
             // Rounded, so that people are not told of each write.
             seen.behind = standby.map(|standby| position.saturating_sub(standby.flushed) >> 20 << 20);

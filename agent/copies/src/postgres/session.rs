@@ -176,9 +176,11 @@ impl Session {
             && self.value("select pending_restart from pg_settings where name = 'archive_mode'")? == "t")
     }
 
-    /// Whether this standby receives writes.
+    /// Whether this standby receives writes. A standby with writes that the primary lacks also streams: again and again, it gets its last
+    /// segment up to the point where the primary has left it.
     pub(crate) fn is_receiving(&mut self) -> Result<bool, String> {
-        Ok(!self.rows("select 1 from pg_stat_wal_receiver where status = 'streaming'")?.is_empty())
+        let query = "select 1 from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn()";
+        Ok(!self.rows(query)?.is_empty())
     }
 
     /// How many milliseconds ago this standby had every write of the primary, if it has those of the primary's last message.
