@@ -79,10 +79,10 @@ export SOURCE_DATE_EPOCH
 
 # A build by other settings (quicker ones, say) may be of any size.
 witness_max=1000000
-palisade_max=13000000
-agent_max=9400000
-jobs_max=5000000
-web_max=7000000
+palisade_max=11600000
+agent_max=9000000
+jobs_max=4000000
+web_max=6000000
 tls_max=800000
 measured=yes
 if env | grep '^CARGO_PROFILE_' | grep -qv '^CARGO_PROFILE_DEV_'; then

@@ -1,8 +1,8 @@
 // Keeps a page up to date. The server sends the page's HTML again and again, and each page works without this script.
 "use strict";
 
-// The server says something each second.
-const SILENCE_MS = 3000;
+// The server says something each second, and the page has to show a silence before the third one is over.
+const SILENCE_MS = 2400;
 const root = document.documentElement;
 let source;
 let parts = [];

@@ -13,8 +13,8 @@ use crate::records::Records;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{State, View};
 
-/// A value is unknown after so many intervals without a report.
-const MISSED_INTERVALS: u32 = 3;
+/// A value is unknown after so many intervals without a report: after two missed reports, and so early that the page shows it within three.
+const MISSED_INTERVALS: f32 = 2.5;
 
 /// What one host has said last.
 pub(crate) struct Report {
@@ -63,7 +63,7 @@ impl Report {
     }
 
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        !self.is_withdrawn && self.age(now) < self.interval * MISSED_INTERVALS
+        !self.is_withdrawn && self.age(now) < self.interval.mul_f32(MISSED_INTERVALS)
     }
 }
 
