@@ -110,10 +110,7 @@ const DISASTERS: [Disaster; 17] = [
         &["started", "view"],
         &[|lab, primary, _| {
             lab.signal(primary, "STOP")?;
-            lab.shell(
-                primary,
-                "head -c 100 /dev/urandom >/run/palisade/standing",
-            )?;
+            lab.shell(primary, "head -c 100 /dev/urandom >/run/palisade/standing")?;
             lab.signal(primary, "KILL")
         }],
     ),

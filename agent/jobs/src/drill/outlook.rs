@@ -4,7 +4,7 @@ use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::status::{Prediction, WorkloadStatus};
 use palisade_client::verdict::{Problem, Topic, Verdict};
 use palisade_client::{PREDICTION, Status};
-use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, Host, ProbeKind};
+use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
 use palisade_core::record::AlarmCode;
 use palisade_ladder::Effect;
 
@@ -119,16 +119,17 @@ impl Facts<'_> {
         objections.extend(plans.map(|head| head.summary.clone()));
         // These change nothing about a takeover, and the first two are the reason to repeat a drill.
         let codes = [AlarmCode::DrillFailed, AlarmCode::TargetMissed, AlarmCode::PrivilegeMissing];
-        let is_clock = |name: &str| {
-            self.cluster
-                .probes
-                .iter()
-                .any(|probe| probe.name == name && matches!(probe.kind, ProbeKind::Clock(_)))
+        // The probe of the quorum may be minutes old, and a drill counts the margin by itself.
+        let is_ignored = |kind: &ProbeKind| {
+            matches!(kind, ProbeKind::Clock(_) | ProbeKind::ClusterProbe(ClusterProbe::Quorum))
+        };
+        let is_ignored = |name: &str| {
+            self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored(&probe.kind))
         };
         let is_harmless = |problem: &Problem| match &problem.topic {
             Topic::Alarm(code, _) => codes.contains(code) || problem.is_planned(),
             Topic::Probe(name) => {
-                is_clock(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
+                is_ignored(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
             }
             Topic::Down(_) | Topic::Missing(_) | Topic::Other => false,
         };
