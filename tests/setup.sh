@@ -21,78 +21,83 @@ if [ "$what" = all ] && command -v cargo >/dev/null 2>&1 && command -v cc >/dev/
 fi
 
 # command -> Debian package that brings it
-missing=
 need() {
     command -v "$1" >/dev/null 2>&1 || [ -x "/usr/sbin/$1" ] || missing="$missing $2"
 }
-need cc gcc
-need ip iproute2
-need nft nftables
-need unshare util-linux
-need nsenter util-linux
-need fsfreeze util-linux
-need mkfs.ext4 e2fsprogs
-need ipmi_sim openipmi
-need mosquitto mosquitto
-if [ "$what" = all ]; then
-    need c++ g++
-    need ipmitool ipmitool
-    need fence_ipmilan fence-agents
-    [ -e /usr/lib/ocf/resource.d/heartbeat/Dummy ] || missing="$missing resource-agents"
-    need python3 python3
-    need curl curl
-    need ping iputils-ping
-    need virsh libvirt-clients
-    need upsc nut-client
-    need upsd nut-server
-    need qemu-system-x86_64 qemu-system-x86
-    need libvirtd libvirt-daemon-system
-    need sshd openssh-server
-    need ssh openssh-client
-    need tgtd tgt
-    # The guests: their kernel comes by guests/build.sh.
-    need xz xz-utils
-    need zstd zstd
-    need nvme nvme-cli
-    need restic restic
-    need rclone rclone
-    need pgbackrest pgbackrest
-    need virtnbdbackup virtnbdbackup
-    need qemu-img qemu-utils
-    need redis-server redis-server
-    need pg_createcluster postgresql
-    need iscsi-inq libiscsi-bin
-    need sg_persist sg3-utils
-    # A part of QEMU that is no command.
-    [ -e "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" ] || missing="$missing qemu-block-extra"
-    need snmpd snmpd
-    need snmpset snmp
-    need haproxy haproxy
-    need nginx nginx
-    need knotd knot
-    need nsupdate bind9-dnsutils
-    need modprobe kmod
-    # The packages, and machines with a systemd that they are installed on.
-    need lintian lintian
-    need debootstrap debootstrap
-    need systemd-nspawn systemd-container
-    # The live view, on a real terminal.
-    need tmux tmux
-    need man man-db
-    need mosquitto_sub mosquitto-clients
-    need openssl openssl
-    # A library that is no command: hosts whose clock is wrong.
-    [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" ] || missing="$missing libfaketime"
-    need promtool prometheus
-    # The page, in a real browser.
-    need chromium chromium
-    need node nodejs
-    need npm npm
-    # Notifications, by a real mail program to a real server.
-    need msmtp msmtp
-    [ -d /usr/lib/python3/dist-packages/aiosmtpd ] || missing="$missing python3-aiosmtpd"
-fi
-if [ -n "$missing" ]; then
+find_missing() {
+    missing=
+    need cc gcc
+    need ip iproute2
+    need nft nftables
+    need unshare util-linux
+    need nsenter util-linux
+    need fsfreeze util-linux
+    need mkfs.ext4 e2fsprogs
+    need ipmi_sim openipmi
+    need mosquitto mosquitto
+    if [ "$what" = all ]; then
+        need c++ g++
+        need ipmitool ipmitool
+        need fence_ipmilan fence-agents
+        [ -e /usr/lib/ocf/resource.d/heartbeat/Dummy ] || missing="$missing resource-agents"
+        need python3 python3
+        need curl curl
+        need ping iputils-ping
+        need virsh libvirt-clients
+        need upsc nut-client
+        need upsd nut-server
+        need qemu-system-x86_64 qemu-system-x86
+        need libvirtd libvirt-daemon-system
+        need sshd openssh-server
+        need ssh openssh-client
+        need tgtd tgt
+        # The guests: their kernel comes by guests/build.sh.
+        need xz xz-utils
+        need zstd zstd
+        need nvme nvme-cli
+        need restic restic
+        need rclone rclone
+        need pgbackrest pgbackrest
+        need virtnbdbackup virtnbdbackup
+        need qemu-img qemu-utils
+        need redis-server redis-server
+        need pg_createcluster postgresql
+        need iscsi-inq libiscsi-bin
+        need sg_persist sg3-utils
+        # A part of QEMU that is no command.
+        [ -e "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" ] || missing="$missing qemu-block-extra"
+        need snmpd snmpd
+        need snmpset snmp
+        need haproxy haproxy
+        need nginx nginx
+        need knotd knot
+        need nsupdate bind9-dnsutils
+        need modprobe kmod
+        # The packages, and machines with a systemd that they are installed on.
+        need lintian lintian
+        need debootstrap debootstrap
+        need systemd-nspawn systemd-container
+        # The live view, on a real terminal.
+        need tmux tmux
+        need man man-db
+        need mosquitto_sub mosquitto-clients
+        need openssl openssl
+        # A library that is no command: hosts whose clock is wrong.
+        [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" ] || missing="$missing libfaketime"
+        need promtool prometheus
+        # The page, in a real browser.
+        need chromium chromium
+        need node nodejs
+        need npm npm
+        # Notifications, by a real mail program to a real server.
+        need msmtp msmtp
+        [ -d /usr/lib/python3/dist-packages/aiosmtpd ] || missing="$missing python3-aiosmtpd"
+    fi
+}
+# Twice, because apt may remove a package that conflicts with a new one, such as qemu-utils from the backports.
+for _ in 1 2; do
+    find_missing
+    [ -n "$missing" ] || break
     echo "setup: installing$missing"
     apt-get update -qq
     # The programs are wanted, not their services.
@@ -104,7 +109,7 @@ if [ -n "$missing" ]; then
     fi
     # shellcheck disable=SC2086 # a list of packages
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
-fi
+done
 
 if ! command -v cargo >/dev/null 2>&1; then
     if [ -x "$HOME/.cargo/bin/cargo" ]; then
