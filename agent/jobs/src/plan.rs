@@ -116,8 +116,8 @@ pub(crate) fn begin(cluster: &Cluster, name: &str, by: &str, reason: &str) -> Re
         Ok(Change::told(run, text))
     })?;
     Ok(format!(
-        "plan {name} has begun, with {} steps. `palisade plan show {name}` shows how far it is",
-        run.steps.len()
+        "run {} of plan {name} has begun. `palisade plan show {name}` shows how far it is",
+        run.number
     ))
 }
 
