@@ -207,15 +207,18 @@ impl Postgres {
         Ok(())
     }
 
-    /// Whether a new copy may never answer, because its primary has ended before the copy had read enough of its log.
+    /// Whether a new copy may never answer, because its primary has ended before the copy had read enough of its log, or because its
+    /// server has not survived the rewind.
     fn has_lost_source(&mut self, settings: &CopySettings, now: Instant) -> bool {
         let (Some((source, next)), Some(primary)) = (&mut self.source, self.following) else { return false };
         if now < *next {
             return false;
         }
         *next = now + UNABLE;
-        source.is_replaced(&self.server, settings, primary)
-            && Session::open(&self.server, "palisade").is_err()
+        let has_died = source.is_rewound && self.server.pid().is_none();
+        has_died
+            || (source.is_replaced(&self.server, settings, primary)
+                && Session::open(&self.server, "palisade").is_err())
     }
 
     /// Whether the running standby follows the primary.

@@ -117,7 +117,7 @@ const DISASTERS: [Disaster; 17] = [
     (
         "data: corrupted file",
         "`cluster.toml` on the primary's host is overwritten, and the agent reloads",
-        &["alarm"],
+        &["configuration"],
         &[|lab, primary, _| {
             lab.shell(primary, "head -c 100 /dev/urandom >/etc/palisade/cluster.toml")?;
             lab.signal(primary, "HUP")

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use palisade_client::copies::CopySettings;
 use palisade_proto::HostId;
@@ -11,7 +11,7 @@ use palisade_proto::copies::{CopyRegister, CopyState};
 
 use super::probe::ROOM;
 use super::server::{Server, standby_name};
-use super::session::{size_there, start_there};
+use super::session::{has_checkpoint_there, size_there, start_there};
 use crate::copy_file::CopyFile;
 use crate::files::{at, free_bytes, output, sync_folder};
 
@@ -27,6 +27,9 @@ pub(super) enum Old {
     Remove,
 }
 
+/// The longest `checkpoint_timeout` of PostgreSQL.
+const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
+
 /// A copy was made anew.
 pub(super) struct Done {
     /// For people.
@@ -38,6 +41,8 @@ pub(super) struct Done {
 /// The primary from which a copy was made. The copy is whole only when it has read this primary's log.
 pub(super) struct Source {
     start: String,
+    /// The copy was rewound, so a copy of all data may still help if it does not start.
+    pub(super) is_rewound: bool,
 }
 
 impl Source {
@@ -72,11 +77,15 @@ pub(super) fn remake(
     server.write_password(settings)?;
     let address = host.address.to_string();
     let login = server.login(&address, &standby_name(settings.me));
-    let source = Source { start: start_there(server, settings, &address)? };
+    let start = start_there(server, settings, &address)?;
     let rewound = match old {
-        Old::Rewind if control.exists() => rewind(server, &login),
+        Old::Rewind if control.exists() => {
+            await_checkpoint(server, settings, &address)?;
+            rewind(server, &login)
+        }
         Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
     };
+    let source = Source { start, is_rewound: rewound.is_ok() };
     let done = match rewound {
         Ok(done) => done,
         Err(why) => {
@@ -88,6 +97,19 @@ pub(super) fn remake(
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;
     Ok((done, source))
+}
+
+/// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that
+/// never starts. An immediate checkpoint would hold up the primary's clients.
+fn await_checkpoint(server: &Server, settings: &CopySettings, address: &str) -> Result<(), String> {
+    let end = Instant::now() + CHECKPOINT;
+    while !has_checkpoint_there(server, settings, address)? {
+        if Instant::now() > end {
+            return Err("the primary has not completed a checkpoint since its promotion".to_owned());
+        }
+        crate::pause(Duration::from_millis(500));
+    }
+    Ok(())
 }
 
 /// Takes back the writes that the primary lacks, which is quick.

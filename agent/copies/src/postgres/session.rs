@@ -214,6 +214,16 @@ pub(crate) fn start_there(server: &Server, settings: &CopySettings, address: &st
     ask_there(server, settings, address, "select extract(epoch from pg_postmaster_start_time())::text")
 }
 
+/// Whether the last checkpoint of the primary on another host is on its present timeline.
+pub(crate) fn has_checkpoint_there(
+    server: &Server,
+    settings: &CopySettings,
+    address: &str,
+) -> Result<bool, String> {
+    let query = "select (left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8))::text from pg_control_checkpoint()";
+    Ok(ask_there(server, settings, address, query)? == "true")
+}
+
 /// The bytes of all databases of the server on another host.
 pub(crate) fn size_there(server: &Server, settings: &CopySettings, address: &str) -> Result<u64, String> {
     let size =
