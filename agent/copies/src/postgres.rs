@@ -305,9 +305,14 @@ impl Postgres {
 
     /// SAFE-13: after a restart of this program, an order comes before the first look. It must not be taken for one to a standby.
     fn notice_primary(&mut self) -> Result<(), String> {
-        match self.primary.is_none() && self.server.is_primary() {
-            true => self.find_primary(self.settings()?.clone()),
-            false => Ok(()),
+        if self.primary.is_some() || !self.server.is_primary() {
+            return Ok(());
+        }
+        let settings = self.settings()?.clone();
+        match self.server.configured(&settings) {
+            // Promoted by hand during a takeover, in which the agent stops nothing. It starts again as a standby.
+            WaitsFor::NotPromoted => self.server.stop(),
+            WaitsFor::Hosts(_) | WaitsFor::Test(_) => self.find_primary(settings),
         }
     }
 

@@ -53,6 +53,8 @@ pub(super) enum Fault {
     StandbyIsPromoted,
     PasswordChanges,
     RebuildOnFullDisk,
+    /// The rounds meet this by chance.
+    PromotedInTakeover,
 }
 
 const FAULTS: [Fault; 17] = [
@@ -171,6 +173,7 @@ pub(super) fn story(lab: &Lab) -> String {
 pub fn hangs() -> Result<()> {
     let (mut lab, writers) = begin(None)?;
     for fault in [
+        Fault::PromotedInTakeover,
         Fault::StandbyDies,
         Fault::PostmasterIsKilled,
         Fault::PostmasterStops,
@@ -286,6 +289,19 @@ pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) ->
         }
         Fault::DiskFills => lab.shell(primary, FILL),
         Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster 15 main promote"),
+        Fault::PromotedInTakeover => {
+            let begun = clock_ms();
+            // The other host then claims the database well before the proof.
+            lab.bmc(primary)?.knob("delay", Some("1"))?;
+            lab.machine(primary)?.switch_off()?;
+            lab.wait_until(WELL, "the claim", |lab| {
+                let is_claimed =
+                    lab.journal(other)?.iter().any(|line| line.kind == "claimed" && line.boot_ms > begun);
+                is_claimed.then_some(()).during("its record")
+            })?;
+            inject(lab, Fault::StandbyIsPromoted, primary, other)?;
+            lab.bmc(primary)?.knob("delay", None)
+        }
         Fault::PasswordChanges => lab.shell(primary, OTHER_PASSWORD),
         Fault::RebuildOnFullDisk => {
             lab.shell(other, FILL)?;
