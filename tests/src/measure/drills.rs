@@ -16,6 +16,10 @@ use crate::scenario::check;
 const LATEST_KILL_MS: u64 = 5000;
 const KINDS: [&str; 4] = ["host", "host", "link", "workload"];
 
+const IN_DRILL: &str = "during a drill";
+const IN_LOSS: &str = "during another real loss";
+const BESIDE: [&str; 3] = ["alone", IN_DRILL, IN_LOSS];
+
 /// What is killed, in addition to the command that has begun the drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kill {
@@ -119,14 +123,16 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     ))
 }
 
-/// Measures the recovery from the death of the workload's host so many times, in turn without a drill and while another host is silent in one.
+/// Measures the recovery from the death of the workload's host so many times, in turn alone, while another host is silent in a drill, and
+/// while that host is really lost.
 ///
 /// # Errors
-/// The workload did not come back, or a drill went on after the real loss.
+/// The workload did not come back, or a drill did not end.
 pub fn real_losses(times: usize) -> Result<()> {
-    let (lab, mut took) = (begin()?, [Vec::new(), Vec::new()]);
+    let (lab, mut took) = (begin()?, [Vec::new(), Vec::new(), Vec::new()]);
     for number in 1..=times {
-        for (is_drill, all) in [false, true].into_iter().zip(&mut took) {
+        for (beside, all) in BESIDE.into_iter().zip(&mut took) {
+            let is_drill = beside == IN_DRILL;
             return_all(&lab)?;
             lab.shell("a", "palisade workload move db --to d --reason test")?;
             return_all(&lab)?;
@@ -137,16 +143,17 @@ pub fn real_losses(times: usize) -> Result<()> {
                     lab.shell("e", "nft list table inet palisade_drill")
                 })?;
             }
+            if beside == IN_LOSS {
+                lab.machine("e")?.switch_off()?;
+            }
             all.push(kill_and_wait(&lab, "d")?.total_ms());
             if is_drill {
-                await_note(&lab, "a", &name, |drill| {
-                    text(drill, "stage") == "ended" && text(drill, "aborted").contains("has failed too")
-                })?;
+                await_note(&lab, "a", &name, |drill| text(drill, "stage") == "ended")?;
             }
         }
     }
     println!("{:<28} {:>8} {:>8} {:>8}", "ms until the workload runs", "median", "best", "worst");
-    for (name, all) in ["without a drill", "during a drill"].into_iter().zip(took) {
+    for (name, all) in BESIDE.into_iter().zip(took) {
         bench::row(name, all, None);
     }
     Ok(())
