@@ -168,7 +168,7 @@ const acts = {
     assert.ok(delays.length >= 5, `too few steps were shown: ${Object.keys(shown)}`);
     figure(`from a record to the page, ms: ${delays.join(" ")}`);
     await enter(page, "section:has(h2:text('Last incident')) a");
-    await shows(page, ".fall", /Lost.*Noticed.*Proven dead.*Workloads back on b/);
+    await shows(page, ".fall", /Lost.*Noticed.*Proven dead.*Workloads back on b.*Clients back at 10\.77/);
     await inspect(page);
     await enter(page, "nav a:text('Incidents')");
     await shows(page, "h1", /^Incidents$/);

@@ -50,7 +50,7 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
     let attentive = changed("a", |status| status.hosts[1].needs_attention = true);
     let late = changed("c", |status| status.workloads[0].on.clear());
     let cases: [(&str, Vec<Aged>, &str, &str); 12] = [
-        ("all report", vec![fine("a", 29), fine("b", 0), fine("c", 9)], "All is well", "a"),
+        ("all report", vec![fine("a", 24), fine("b", 0), fine("c", 9)], "All is well", "a"),
         ("all are silent", vec![fine("a", 31), fine("b", 30), fine("c", 99)], "Unknown", "b"),
         ("a member is silent", vec![fine("a", 1), fine("b", 30), fine("c", 1)], "1 alarm", "a"),
         ("a member has never reported", vec![fine("a", 1), fine("b", 1)], "1 alarm", "a"),
