@@ -64,7 +64,7 @@ find_missing() {
         need pg_createcluster postgresql
         need iscsi-inq libiscsi-bin
         need sg_persist sg3-utils
-        # A part of QEMU that is no command.
+        # A module of QEMU, which has no command.
         [ -e "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" ] || missing="$missing qemu-block-extra"
         need snmpd snmpd
         need snmpset snmp
@@ -82,7 +82,7 @@ find_missing() {
         need man man-db
         need mosquitto_sub mosquitto-clients
         need openssl openssl
-        # A library that is no command: hosts whose clock is wrong.
+        # The library for hosts with a wrong clock has no command.
         [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" ] || missing="$missing libfaketime"
         need promtool prometheus
         # The page, in a real browser.

@@ -25,7 +25,7 @@ pub(crate) fn begin(cluster: &Cluster, fault: Fault, by: &str, reason: &str) -> 
     ))
 }
 
-/// The schedule's order. A drill that is refused gets a report too, because nobody would see the reason otherwise. Returns whether it began.
+/// The schedule's order. A drill that is refused gets a report too, because no operator would see the reason otherwise. Returns whether it began.
 pub(super) fn begin_scheduled(cluster: &Cluster, fault: Fault, status: &Status) -> Result<bool, String> {
     let refusal = allowed(cluster, &fault).err();
     let mut drill = Drill { is_scheduled: true, ..new(status, fault, SCHEDULE, "a regular drill") };

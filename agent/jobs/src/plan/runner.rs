@@ -170,7 +170,7 @@ impl Runner {
                 done,
                 &format!("on {}{}", plan.host, said.map(|said| format!(": {said}")).unwrap_or_default()),
             ),
-            // Nobody may be there after a power failure, and the other workloads must start. The cluster keeps trying this one.
+            // After a power failure, no operator may be there, and the other workloads must start. The cluster keeps trying this one.
             (Err(Stopped::Failed(why)), Step::Resume(_)) => end(&plan, StepState::Failed, &why),
             (Err(why), _) => Err(why),
         }
