@@ -117,6 +117,9 @@ emulating() {
     await scenarios
     [ -z "$deep" ] && broken=2 || broken=100
     step "restores that are broken off" "$target/shipped/lab" backups --broken $broken
+    # Most of its time is the wait for the watchdogs.
+    step "a site is lost, and comes back" "$target/shipped/lab" sites
+    [ -z "$deep" ] || step "the same with an asynchronous copy" "$target/shipped/lab" sites --async
     await machines
     step "guests" "$target/shipped/lab" guests
 }
@@ -150,6 +153,8 @@ computing() {
     if [ -n "$deep" ]; then
         step "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
         step "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
+        step "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
+        step "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
         step "exploration" "$target/sim/explore"
         step "fuzzing" sh tests/fuzz.sh 120
     fi

@@ -501,8 +501,8 @@ components:
         order:
           type: string
           enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start, acknowledge,
-            drill-host, drill-link, drill-workload, drill-stop, plan-run, plan-next, plan-again, plan-undo, plan-stop]
-        about: { type: string, maxLength: 64, description: "The host, the workload or the plan. Not for `disarm`, `arm`, `acknowledge` and `drill-stop`" }
+            site-away, site-back, drill-host, drill-link, drill-workload, drill-stop, plan-run, plan-next, plan-again, plan-undo, plan-stop]
+        about: { type: string, maxLength: 64, description: "The host, the site, the workload or the plan. Not for `disarm`, `arm`, `acknowledge` and `drill-stop`" }
         length_ms: { type: integer, minimum: 0, description: Only for `maintenance-on` and `disarm` }
         reason: { type: string, maxLength: 500, description: One line for the journal }
         signed: { type: string, description: The output of `palisade order make` }

@@ -49,6 +49,17 @@ pub(crate) enum Effect<'a> {
     Drained(&'a str),
     /// This host is out of the cluster.
     Out(&'a str),
+    /// This site runs no workload that the other site could run, and those that have left it run.
+    Away(&'a str),
+    /// A host of a site could take a workload over now.
+    MayRunAt {
+        /// The workload.
+        workload: &'a str,
+        /// The site.
+        site: &'a str,
+        /// The host that runs the workload, and decides about a move.
+        from: &'a str,
+    },
 }
 
 impl Waiting {
@@ -65,13 +76,14 @@ impl Waiting {
         let (mut last, mut told) = (String::new(), false);
         while begun.elapsed() < LONGEST {
             let late = begun.elapsed() >= SILENT;
-            if let Some(status) = look(late) {
+            if let Some(status) = effect.look(late) {
                 match effect.seen(&status) {
                     Seen::Done(done) => {
                         print(&format!("{done}\n"));
                         return Ok(ExitCode::SUCCESS);
                     }
-                    Seen::Failed(why) => return Err(Failure::failed(why)),
+                    Seen::Stuck(state) if !late => last = state,
+                    Seen::Failed(why) | Seen::Stuck(why) => return Err(Failure::failed(why)),
                     Seen::NotYet(state) => last = state,
                 }
                 if let Some(alarm) = effect.alarm(&status).filter(|_| late) {
@@ -106,6 +118,8 @@ enum Seen {
     Failed(String),
     /// With the state so far.
     NotYet(String),
+    /// Nothing is under way. The news of the order may not have reached all hosts yet.
+    Stuck(String),
 }
 
 impl<'a> Effect<'a> {
@@ -114,6 +128,14 @@ impl<'a> Effect<'a> {
         let status = socket::status(Path::new(SOCKET)).ok();
         let from = status.as_ref().and_then(|status| runner(find(status, workload)?)).map(str::to_owned);
         Self::Moved { workload, from, left: false }
+    }
+
+    fn look(&self, late: bool) -> Option<Status> {
+        if let Self::MayRunAt { from, .. } = self {
+            socket::status_at(Path::new(SOCKET), from).ok()
+        } else {
+            look(late)
+        }
     }
 
     /// Why a workload that is to run does not, once its hosts have tried.
@@ -181,8 +203,59 @@ impl<'a> Effect<'a> {
                     state => Seen::NotYet(format!("the state of {name} is `{state}`")),
                 }
             }
+            Self::Away(site) => away(status, site),
+            Self::MayRunAt { workload: name, site, .. } => {
+                let is_there = |host: &str| status.site_of(host) == Some(site);
+                match find(status, name) {
+                    Some(one) if can_run(one, is_there) => {
+                        Seen::Done(format!("workload {name} can run at site {site}"))
+                    }
+                    Some(one) if is_copied_to(status, one, is_there) => Seen::NotYet(format!(
+                        "the copy of {name} at site {site} does not have every write yet"
+                    )),
+                    Some(_) | None => Seen::Stuck(format!(
+                        "no host of site {site} can run workload {name}. To see the cause, run `palisade status`"
+                    )),
+                }
+            }
         }
     }
+}
+
+fn away(status: &Status, site: &str) -> Seen {
+    let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
+    let has_arrived = |workload: &WorkloadStatus| runner(workload).is_some_and(is_elsewhere);
+    let concerned = status.workloads.iter().filter(|one| one.desired == "running" && !has_arrived(one));
+    let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
+        let is_taken = one.on.iter().any(|host| is_elsewhere(host));
+        is_taken
+            || can_run(one, is_elsewhere)
+            || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere))
+    });
+    let names =
+        |all: &[&WorkloadStatus]| all.iter().map(|one| one.name.as_str()).collect::<Vec<_>>().join(", ");
+    match (moving.as_slice(), stuck.as_slice()) {
+        ([], []) => Seen::Done(format!("site {site} runs no workloads")),
+        ([], stuck) if stuck.iter().all(|one| runner(one).is_some()) => Seen::Done(format!(
+            "site {site} runs only workloads that the other site cannot run: {}",
+            names(stuck)
+        )),
+        ([], stuck) => Seen::Stuck(format!(
+            "the order was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
+            names(stuck)
+        )),
+        (moving, _) => Seen::NotYet(format!("the other site does not run {} yet", names(moving))),
+    }
+}
+
+fn can_run(workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
+    workload.can_run_on.iter().flatten().any(|host| is_meant(host))
+}
+
+/// Whether such a member has a copy of the workload's data, which may still be catching up.
+fn is_copied_to(status: &Status, workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
+    let mut copies = workload.copies.iter().flat_map(|copies| &copies.hosts);
+    copies.any(|copy| is_meant(&copy.host) && status.view.contains(&copy.host))
 }
 
 fn find<'a>(status: &'a Status, workload: &str) -> Option<&'a WorkloadStatus> {
@@ -214,7 +287,7 @@ mod tests {
             let seen = steps.iter().map(|(on, not_yet_on)| effect.seen(&status(on, not_yet_on)));
             seen.map(|seen| match seen {
                 Seen::Done(text) => format!("done: {text}"),
-                Seen::Failed(text) => format!("failed: {text}"),
+                Seen::Failed(text) | Seen::Stuck(text) => format!("failed: {text}"),
                 Seen::NotYet(text) => text,
             })
             .collect::<Vec<_>>()

@@ -16,11 +16,18 @@ pub(crate) type Verdict = Result<Proven, String>;
 /// and do not reach it.
 pub(crate) fn gaps_of(cluster: &Cluster, devices: &[Device]) -> Result<Vec<String>, Failure> {
     let me = identity::host_in(cluster).map(|host| host.id);
-    let others: Vec<Device> = devices.iter().filter(|device| Some(device.fences) != me).cloned().collect();
+    let others: Vec<Device> =
+        reached(cluster, devices).filter(|device| Some(device.fences) != me).cloned().collect();
     let tried = others.iter().zip(verdicts(cluster, &others)?);
     Ok(tried
         .filter_map(|(device, verdict)| Some(format!("device `{}`: {}", device.name, verdict.err()?)))
         .collect())
+}
+
+/// The devices that this host is meant to reach. With `power_from = "site"`, the other site checks its own.
+pub(crate) fn reached<'a>(cluster: &'a Cluster, devices: &'a [Device]) -> impl Iterator<Item = &'a Device> {
+    let me = identity::host_in(cluster).map(|host| host.id);
+    devices.iter().filter(move |device| me.is_none_or(|me| cluster.reaches(me, device)))
 }
 
 pub(crate) fn verdicts(cluster: &Cluster, devices: &[Device]) -> Result<Vec<Verdict>, Failure> {

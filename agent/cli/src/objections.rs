@@ -16,6 +16,7 @@ use palisade_proto::broker::special_space;
 use zeroize::Zeroizing;
 
 use super::parcel;
+use crate::this_host::parts_here;
 
 /// The result of the checks on this host.
 pub(crate) struct Judged {
@@ -45,7 +46,7 @@ pub(crate) fn judge(cluster: &Cluster) -> Judged {
 pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (mut doubts, mut wrong) = (Vec::new(), Vec::new());
     let Some(me) = identity::host_in(cluster) else { return (doubts, wrong) };
-    for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id)) {
+    for workload in parts_here(cluster).workloads.iter().filter(|workload| workload.hosts.contains(&me.id)) {
         let told = |why: String| format!("workload `{}`: {why}", workload.name);
         for part in &workload.parts {
             match &part.kind {

@@ -85,6 +85,7 @@ pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
     let message = socket::give(socket, verb.path, body, |missing, known| match verb.names() {
         Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
         Names::Workload => unknown(to, known),
+        Names::Site => unknown_name("site", name, known),
         Names::Host | Names::Plan | Names::Nothing => unknown(name, known),
     })?;
     print(&format!("{message}\n"));
@@ -109,7 +110,7 @@ fn typed_on(socket: &Path, verb: Verb, options: &TypedOrder) -> Ended {
     let body = OrderBody::new(host, reason);
     terminal::accept(&losses(socket, verb, &body), true)?;
     if !yes {
-        typed(host)?;
+        typed("host", host)?;
     }
     send(socket, verb, &body).map_err(|failure| {
         // A host does not fence itself, with or without a quorum.
@@ -120,14 +121,19 @@ fn typed_on(socket: &Path, verb: Verb, options: &TypedOrder) -> Ended {
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
 pub(crate) fn look(socket: &Path, verb: Verb, options: &TypedOrder) -> Result<Status, Failure> {
-    let TypedOrder { host, yes, .. } = options;
     let status = socket::status(socket)?;
-    known(&status, host)?;
+    warn(&status, verb, &options.host, options.yes)?;
+    Ok(status)
+}
+
+/// The same with a status that is known.
+pub(crate) fn warn(status: &Status, verb: Verb, host: &str, yes: bool) -> Result<(), Failure> {
+    known(status, host)?;
     if !yes {
         let warning = verb.warning.unwrap_or_default().replace("{}", host);
-        print(&format!("{warning}\n{}", blast_radius(&status, host)));
+        print(&format!("{warning}\n{}", blast_radius(status, host)));
     }
-    Ok(status)
+    Ok(())
 }
 
 /// Whoever runs this, for the record.
@@ -139,6 +145,21 @@ pub(crate) fn caller() -> String {
 pub(crate) fn known(status: &Status, host: &str) -> Result<(), Failure> {
     let names: Vec<String> = status.hosts.iter().map(|host| host.name.clone()).collect();
     if names.iter().any(|name| name == host) { Ok(()) } else { Err(unknown(host, &names)) }
+}
+
+pub(crate) fn known_site(status: &Status, site: &str) -> Result<(), Failure> {
+    let names: Vec<String> = status.sites.iter().map(|site| site.name.clone()).collect();
+    match () {
+        () if names.is_empty() => Err(no_sites()),
+        () if names.iter().any(|name| name == site) => Ok(()),
+        () => Err(unknown_name("site", site, &names)),
+    }
+}
+
+pub(crate) fn no_sites() -> Failure {
+    Failure::usage(
+        "this cluster has no sites. SITES.md in /usr/share/doc/palisade shows how to spread a cluster over two sites",
+    )
 }
 
 pub(crate) fn unknown(host: &str, known: &[String]) -> Failure {
@@ -191,17 +212,18 @@ fn blast_radius(status: &Status, host: &str) -> String {
     format!("The host's state is `{state}`. Workloads last known to run on it: {workloads}.\n")
 }
 
-pub(crate) fn typed(host: &str) -> Result<(), Failure> {
+/// Has the operator type the name of a host, or of a site.
+pub(crate) fn typed(what: &str, name: &str) -> Result<(), Failure> {
     let input = std::io::stdin();
     if !input.is_terminal() {
-        return Err(Failure::usage(
-            "without a terminal you cannot type the host's name to confirm. Add --yes",
-        ));
+        return Err(Failure::usage(format!(
+            "without a terminal you cannot type the {what}'s name to confirm. Add --yes"
+        )));
     }
-    print("Type the host's name to continue: ");
+    print(&format!("Type the {what}'s name to continue: "));
     let mut line = String::new();
     input.lock().read_line(&mut line).map_err(|error| Failure::failed(error.to_string()))?;
-    if line.trim() == host {
+    if line.trim() == name {
         Ok(())
     } else {
         Err(Failure::failed("nothing was done, because you typed another name"))

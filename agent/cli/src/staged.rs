@@ -150,6 +150,7 @@ pub(crate) fn unable(cluster: &Cluster) -> Vec<(String, String)> {
 /// The units that this host is to run and does not have; `load_state` is systemd's word for each.
 fn missing_units(cluster: &Cluster, load_state: impl Fn(&str) -> String) -> Vec<String> {
     let Some(me) = identity::host_in(cluster) else { return Vec::new() };
+    let cluster = crate::this_host::parts_here(cluster);
     let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
     let units = ours.flat_map(|workload| {
         let units = workload.parts.iter().filter_map(|part| {

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -59,6 +60,12 @@ pub(crate) fn towards(peer: IpAddr) -> io::Result<IpAddr> {
 pub(crate) fn output_of(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output();
     output.map_or_else(|_| String::new(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// The configuration without the parts of workloads that exist only at the other site.
+pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
+    let whole = Arc::new(cluster.clone());
+    palisade_agent::identity::host_in(cluster).map_or_else(|| Arc::clone(&whole), |me| whole.on_host(me.id))
 }
 
 /// The parts of workloads that run on this host, each with its workload and how it is ended.

@@ -135,6 +135,10 @@ fn fencing(status: &Status) -> Option<Part> {
     let sound = |path: &&FencePathStatus| path.proven_ms.is_some() && path.error.is_none();
     let others = || status.paths_to_others();
     let (there, of) = (others().filter(sound).count(), others().count());
+    // The only host of a site may reach the devices of no other host.
+    if of == 0 && !status.sites.is_empty() && !status.fence_paths.is_empty() {
+        return None;
+    }
     if of == 0 {
         return whole("fence_paths", 25, false, || {
             "no fence device for another host is configured".to_owned()

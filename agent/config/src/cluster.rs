@@ -25,6 +25,7 @@ use crate::probe::{Probe, ProbeId};
 use crate::reminders::Reminders;
 use crate::secret::{KeyRef, RawKey, keys};
 use crate::setting::{Setting, Table};
+use crate::site::Site;
 use crate::source::{Source, Text, shown};
 use crate::storage::Storage;
 use crate::telemetry::Telemetry;
@@ -42,14 +43,16 @@ pub(crate) const TABLE: Table = Table::new(
         &[
             Setting::needed("name", "1 to 32 of a-z, 0-9 and -", "\"edge-a\"")
                 .means("the cluster's name, also in MQTT topics"),
-            Setting::new("profile", "default or fast", "default", "\"fast\"")
-                .means("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker"),
+            Setting::new("profile", "default, fast or wan", "default", "\"fast\"")
+                .means("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker, and `wan` for two sites with a round trip of up to 200 ms"),
             Setting::new("on_quorum_loss", "stop or keep", "stop", "\"keep\"").means(
                 "what a host without quorum does with its workloads after `grace`: stop kills the workloads, and keep lets them run. With keep, other hosts can start the workloads only once this host is confirmed off or isolated. [watchdog] cannot be used with keep",
             ),
             Setting::new("direct_cable", "true or false", "false", "true").means(
                 "write `true` if two hosts are connected by a cable without a switch. `palisade confirm` then also works while the link is down",
             ),
+            Setting::new("preferred_site", "site", "none", "\"north\"")
+                .means("the site that goes on if only the link between the two sites breaks"),
             keys("[ { id = 1, file = \"/etc/palisade/cluster.key\" } ]"),
         ],
     );
@@ -82,6 +85,8 @@ pub struct Cluster {
     pub fencing: Fencing,
     /// The hosts by rising id: 2 to 32 of them.
     pub hosts: Vec<Host>,
+    /// None or two, by their names.
+    pub sites: Vec<Site>,
     /// Every fence device, in the order of the file.
     pub devices: Vec<Device>,
     /// The storages that workloads may name.
@@ -132,8 +137,10 @@ impl Cluster {
                 quarantine_after: 0,
                 quarantine_window: Duration(0),
                 ends_power_failure: false,
+                power_from_own_site: false,
             },
             hosts: Vec::new(),
+            sites: Vec::new(),
             devices: Vec::new(),
             storages: Vec::new(),
             workloads: Vec::new(),
@@ -160,6 +167,9 @@ impl Cluster {
         }
         if self.timing.lease != old.timing.lease || self.timing.drift != old.timing.drift {
             return Err("`lease` and `drift` can be changed only while all agents are stopped".to_owned());
+        }
+        if self.moves_a_host(old) {
+            return Err("the `site` of a host can be changed only while all agents are stopped".to_owned());
         }
         // An armed watchdog would go unfed; it runs with the time-out that it was opened with, and peers were told a bound that
         // follows from it.
@@ -257,6 +267,7 @@ pub(crate) struct RawCluster {
     pub(crate) on_quorum_loss: Option<Text>,
     #[serde(default)]
     pub(crate) direct_cable: bool,
+    pub(crate) preferred_site: Option<Text>,
     pub(crate) keys: Spanned<Vec<RawKey>>,
 }
 

@@ -44,6 +44,7 @@ impl Cluster {
         canonical.health(self);
         canonical.clients(self);
         canonical.copies(self);
+        canonical.sites(self);
         let mut digest = [0; 8];
         digest.iter_mut().zip(canonical.0.finalize()).for_each(|(byte, hashed)| *byte = hashed);
         digest
@@ -120,7 +121,7 @@ impl Canonical {
         self.text("clients");
         self.list(with_some.into_iter(), |canonical, workload| {
             canonical.number(u64::from(workload.id.0));
-            let mut addresses: Vec<IpAddr> = workload.addresses().collect();
+            let mut addresses: Vec<IpAddr> = workload.addresses_at_all_sites().collect();
             addresses.sort_unstable();
             canonical.addresses(&addresses);
         });

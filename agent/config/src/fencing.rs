@@ -21,6 +21,9 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("whether a fenced host is powered on again"),
             Setting::new("after_power_failure", "on or off", "off", "\"on\"")
                 .means("whether hosts that are off because of a power failure are powered on when the power is back"),
+            Setting::new("power_from", "cluster or site", "cluster", "\"site\"").means(
+                "which hosts can reach the BMCs and other power switches of a host. With site, only hosts of the same site use them",
+            ),
             Setting::new("quarantine_after", "0 to 4", "3", "0")
                 .means("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
             Setting::new("quarantine_window", "time", "1h", "\"1h\"")
@@ -47,6 +50,8 @@ pub struct Fencing {
     pub quarantine_window: Duration,
     /// Whether hosts that are off because of a power failure are powered on after it.
     pub ends_power_failure: bool,
+    /// Whether the devices that switch the power of a host can be reached only from its own site.
+    pub power_from_own_site: bool,
 }
 
 /// Whether fences are ordered.
@@ -77,6 +82,7 @@ pub(crate) struct RawFencing {
     after_off: Option<Text>,
     after_power_failure: Option<Text>,
     mode: Option<Text>,
+    pub(crate) power_from: Option<Text>,
     quarantine_after: Option<Number>,
     quarantine_window: Option<Text>,
 }
@@ -111,6 +117,10 @@ impl Source<'_> {
             Some(text) => self.choice(text, "`after_power_failure`", &[("on", true), ("off", false)])?,
             None => false,
         };
+        let power_from_own_site = match &raw.power_from {
+            Some(text) => self.choice(text, "`power_from`", &[("cluster", false), ("site", true)])?,
+            None => false,
+        };
         Ok(Fencing {
             budget,
             budget_window,
@@ -119,6 +129,7 @@ impl Source<'_> {
             quarantine_after,
             quarantine_window,
             ends_power_failure,
+            power_from_own_site,
         })
     }
 }

@@ -123,7 +123,9 @@ impl Cluster {
         let cluster_name = source.cluster_name(&raw.cluster)?;
         let profile = match &raw.cluster.profile {
             Some(text) => {
-                source.choice(text, "profile", &[("default", Profile::Default), ("fast", Profile::Fast)])?
+                let profiles =
+                    [("default", Profile::Default), ("fast", Profile::Fast), ("wan", Profile::Wan)];
+                source.choice(text, "profile", &profiles)?
             }
             None => Profile::Default,
         };
@@ -136,6 +138,7 @@ impl Cluster {
         };
         let keys = source.keys(raw.cluster.keys.span(), raw.cluster.keys.get_ref())?;
         let hosts = source.hosts(&raw.host)?;
+        let sites = source.sites(&raw, &hosts)?;
         let mut timing = source.timing(&raw.timing, profile, &mut settings)?;
         for other in overrides {
             other.apply(&mut timing);
@@ -161,6 +164,7 @@ impl Cluster {
         let devices = source.devices(&raw_devices, &hosts, &storages, &mut settings)?;
         let health = source.health(&raw.health)?;
         let workloads = source.workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
+        let workloads = source.at_sites(&raw.workload, &raw_parts, workloads, &sites)?;
         source.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
         let backups = source.backups(&raw.backup, &workloads)?;
         let channels = source.channels(&raw.notify)?;
@@ -186,7 +190,8 @@ impl Cluster {
         let orders = raw.orders.as_ref().map(|raw| source.orders(raw, telemetry.is_some(), &operators));
 
         let kills = on_quorum_loss == OnQuorumLoss::Stop;
-        let harms = harms(&timing, watchdog.as_ref(), witness.is_some(), kills, hosts.len());
+        let harms =
+            harms(&timing, watchdog.as_ref(), witness.is_some(), kills, hosts.len(), !sites.is_empty());
         let hazards = [
             source.doubled(&raw.workload, &raw_parts),
             source.robbed(&raw.workload, &raw_parts, &hosts, &devices),
@@ -215,6 +220,7 @@ impl Cluster {
             monitoring: listen.transpose()?,
             fencing,
             hosts,
+            sites,
             devices,
             storages,
             workloads,

@@ -32,6 +32,9 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("the addresses of the host's agent, for UDP and TCP. Use two addresses, on separate networks"),
             Setting::new("memory", "size", "not counted", "\"64GiB\"")
                 .means("the memory that the host has for workloads"),
+            Setting::new("site", "name", "none", "\"north\"").means(
+                "where the host stands, in a cluster with two sites. Write it for all hosts or for none. Change it only while all agents are stopped",
+            ),
         ],
     );
 
@@ -49,6 +52,8 @@ pub struct Host {
     pub links: Vec<SocketAddr>,
     /// The memory for workloads, in bytes. `None`: it is not counted.
     pub memory: Option<u64>,
+    /// The name of its site, if the cluster has sites.
+    pub site: Option<String>,
 }
 
 impl Host {
@@ -70,6 +75,7 @@ pub(crate) struct RawHost {
     machine: Text,
     links: Spanned<Vec<Text>>,
     memory: Option<Text>,
+    pub(crate) site: Option<Text>,
 }
 
 impl Source<'_> {
@@ -118,7 +124,8 @@ impl Source<'_> {
                 ));
             };
             let memory = self.memory(raw.memory.as_ref())?;
-            hosts.push(Host { id, name, machine, links: own, memory });
+            let site = raw.site.as_ref().map(|site| self.label(site, "site")).transpose()?;
+            hosts.push(Host { id, name, machine, links: own, memory, site });
         }
         self.doubt_local_links(raw, &hosts);
         hosts.sort_by_key(|host| host.id);

@@ -1,6 +1,7 @@
 //! The timing check (SAFE-10): which time-outs contradict one another. A configuration with one refuses to load.
 
 use palisade_proto::Duration;
+use palisade_proto::mutant::{self, Mutant};
 
 use crate::contradiction::{Contradiction, Findings, Relation};
 use crate::device::Device;
@@ -71,6 +72,7 @@ pub(crate) fn harms(
     with_witness: bool,
     kills: bool,
     hosts: usize,
+    has_sites: bool,
 ) -> Vec<Harm> {
     use Relation::{Above, AtLeast, Below};
     let mut harms = Vec::new();
@@ -86,16 +88,25 @@ pub(crate) fn harms(
         Duration(timing.voter_lease().0.saturating_add(timing.heartbeat.times(2).0)),
     );
     if kills && with_witness && hosts > 1 {
-        // A lost host's vote may answer a request that is one heartbeat old. The half that ranks lower asks the witness two heartbeats late.
-        let late = timing.heartbeat.times(3).0.saturating_add(timing.broker_round_trip.0);
+        // A lost host's vote may answer a request that is one heartbeat old. The half that ranks lower asks the witness late.
+        let hesitation = timing.hesitation(has_sites && !mutant::on(Mutant::SiteSuspectTooLong));
+        let late = [timing.heartbeat.0, hesitation.0, timing.broker_round_trip.0];
+        let late = late.into_iter().fold(0, u64::saturating_add);
+        let (by_grace, by_watchdog) = match has_sites {
+            true => (
+                "timing.lease + timing.grace - 3*timing.heartbeat - 2*timing.broker_round_trip",
+                "timing.lease + 3/4*watchdog.timeout - 3*timing.heartbeat - 2*timing.broker_round_trip",
+            ),
+            false => (
+                "timing.lease + timing.grace - 3*timing.heartbeat - timing.broker_round_trip",
+                "timing.lease + 3/4*watchdog.timeout - 3*timing.heartbeat - timing.broker_round_trip",
+            ),
+        };
         let end = |length: Duration| Duration(timing.lease.0.saturating_add(length.0).saturating_sub(late));
         require(
             suspect,
             Below,
-            (
-                "timing.lease + timing.grace - 3*timing.heartbeat - timing.broker_round_trip",
-                end(timing.grace),
-            ),
+            (by_grace, end(timing.grace)),
             &["timing.suspect", "timing.grace", "timing.broker_round_trip"],
             "if half of the hosts are lost, the other half kills its own workloads before the witness votes for it",
         );
@@ -104,10 +115,7 @@ pub(crate) fn harms(
             require(
                 suspect,
                 Below,
-                (
-                    "timing.lease + 3/4*watchdog.timeout - 3*timing.heartbeat - timing.broker_round_trip",
-                    end(Duration(watchdog.timeout.0 / 4 * 3)),
-                ),
+                (by_watchdog, end(Duration(watchdog.timeout.0 / 4 * 3))),
                 &["timing.suspect", "watchdog.timeout", "timing.broker_round_trip"],
                 "if half of the hosts are lost, the watchdogs reset the other half before the witness votes for it",
             );

@@ -31,9 +31,8 @@ impl Cluster {
 
     /// How many hosts can fail at once and leave the others a quorum.
     fn may_fail(&self) -> usize {
-        let hosts = self.hosts.len();
-        // PROTOCOL, "Quorum": more than half, or half and the witness.
-        if self.witness.is_some() { hosts / 2 } else { hosts.saturating_sub(1) / 2 }
+        let needed = self.needed(self.hosts.iter().map(|host| host.id));
+        self.hosts.len().saturating_sub(needed.least(self.witness.is_some()))
     }
 
     fn no_longer_fenced(&self, new: &Self, host: &Host) -> Option<String> {

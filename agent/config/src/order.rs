@@ -31,6 +31,8 @@ pub enum About {
     Host(fn(HostId, Given) -> Request),
     /// One workload.
     Workload(fn(WorkloadId, Given) -> Request),
+    /// One site, by its name.
+    Site(fn(String, Given) -> Request),
     /// The whole cluster.
     All(fn(Given) -> Request),
     /// `palisade-jobs` carries the order out, and the engine never sees it.
@@ -48,6 +50,8 @@ pub enum Names {
     Workload,
     /// A plan.
     Plan,
+    /// A site.
+    Site,
 }
 
 impl Declaration {
@@ -57,6 +61,7 @@ impl Declaration {
         match self.about {
             About::Host(_) => Names::Host,
             About::Workload(_) => Names::Workload,
+            About::Site(_) => Names::Site,
             About::All(_) => Names::Nothing,
             About::Jobs(names) => names,
         }
@@ -337,6 +342,20 @@ orders! {
         from_afar: false,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| Request::Kill { workload, reason, by }))
     }
+    /// Drain all hosts of a site at once.
+    SiteAway {
+        name: "site-away",
+        path: "/v1/site/away",
+        words: "move the workloads away from site {}",
+        ..plain(About::Site(|site, Given { reason, by, .. }| Request::Site { site, away: true, reason, by }))
+    }
+    /// Let them run workloads again. `palisade site back` then moves the workloads home.
+    SiteBack {
+        name: "site-back",
+        path: "/v1/site/back",
+        words: "let site {} run workloads again",
+        ..plain(About::Site(|site, Given { reason, by, .. }| Request::Site { site, away: false, reason, by }))
+    }
 }
 
 impl Verb {
@@ -384,6 +403,8 @@ pub enum Request {
     Exempt { host: HostId, length: Duration, reason: String, by: String },
     /// Kill a workload on this host. The coordinator places it anew.
     Kill { workload: WorkloadId, reason: String, by: String },
+    /// Drain all hosts of a site, or let them run workloads again.
+    Site { site: String, away: bool, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -398,6 +419,12 @@ pub struct Statement {
 }
 
 impl Request {
+    /// The site that the order is about.
+    #[must_use]
+    pub fn site(&self) -> Option<&str> {
+        if let Self::Site { site, .. } = self { Some(site) } else { None }
+    }
+
     /// The same for its record: which order it is, the host or the workload that it is about, and the rest.
     #[must_use]
     pub fn told(&self) -> (Verb, Option<HostId>, Option<WorkloadId>, Given) {
@@ -446,6 +473,8 @@ impl Request {
             Self::Exempt { host: id, length, reason, by } => {
                 host(Verb::Exempt, id, Given { length: *length, ..given(reason, by) })
             }
+            Self::Site { away: true, reason, by, .. } => (Verb::SiteAway, None, None, given(reason, by)),
+            Self::Site { away: false, reason, by, .. } => (Verb::SiteBack, None, None, given(reason, by)),
             Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
             Self::RebuildCopy { workload: id, on, reason, by } => {
                 workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })

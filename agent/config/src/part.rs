@@ -40,6 +40,8 @@ pub struct Part {
     pub stop_timeout: Option<Duration>,
     /// The check whether this part answers.
     pub check: Option<Probe>,
+    /// The only site at which this part exists.
+    pub site: Option<String>,
 }
 
 /// How a person hands over a part that runs without the agent.

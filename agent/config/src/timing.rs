@@ -18,11 +18,11 @@ pub(crate) type Settings = BTreeMap<String, Range<usize>>;
 
 pub(crate) const TABLE: Table = Table::new(
         "[timing]",
-        "Time-outs. Values that contradict one another are rejected. `profile = \"fast\"` has its own defaults.",
+        "Time-outs. Values that contradict one another are rejected. The profiles `fast` and `wan` have their own defaults.",
         &[
-            Setting::new("heartbeat", "time", "200ms (fast: 50ms)", "\"200ms\"")
+            Setting::new("heartbeat", "time", "200ms (fast: 50ms, wan: 250ms)", "\"200ms\"")
                 .means("how often a host sends a heartbeat"),
-            Setting::new("lease", "time", "1s (fast: 250ms)", "\"1s\"")
+            Setting::new("lease", "time", "1s (fast: 250ms, wan: 2s)", "\"1s\"")
                 .means("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
             Setting::new("suspect", "time", "1.02 times `lease`", "\"1500ms\"")
                 .means("how long a host may be unreachable before it counts as lost"),
@@ -45,7 +45,7 @@ pub(crate) const TABLE: Table = Table::new(
             ),
             Setting::new("order_deadline", "time", "20s", "\"30s\"")
                 .means("how long one fence may take, with all retries"),
-            Setting::new("broker_round_trip", "time", "200ms (fast: 50ms)", "\"200ms\"")
+            Setting::new("broker_round_trip", "time", "200ms (fast: 50ms, wan: 500ms)", "\"200ms\"")
                 .means("the expected time until the witness answers through its broker"),
         ],
     );
@@ -58,6 +58,8 @@ pub enum Profile {
     Default,
     /// Lease 250 ms, for quiet networks with a fast broker.
     Fast,
+    /// Lease 2 s, for round trips of up to 200 ms between hosts and to the broker.
+    Wan,
 }
 
 /// All time-outs of the protocol.
@@ -97,6 +99,7 @@ impl Timing {
         let (heartbeat, lease, suspect, broker_round_trip) = match profile {
             Profile::Default => (200, 1000, 1020, 200),
             Profile::Fast => (50, 250, 260, 50),
+            Profile::Wan => (250, 2000, 2040, 500),
         };
         Self {
             heartbeat: Duration::ms(heartbeat),
@@ -118,6 +121,17 @@ impl Timing {
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
         if mutant::on(Mutant::NoDrift) { self.lease } else { voter_length(self.lease, self.drift) }
+    }
+
+    /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two sites may be differently far
+    /// from the broker.
+    #[must_use]
+    pub fn hesitation(&self, has_sites: bool) -> Duration {
+        Duration(self.heartbeat.times(2).0.saturating_add(if has_sites {
+            self.broker_round_trip.0
+        } else {
+            0
+        }))
     }
 
     pub(crate) fn digest(&self, canonical: &mut Canonical) {

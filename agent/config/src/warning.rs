@@ -54,6 +54,18 @@ impl Cluster {
                 "the witness's broker runs on host `{name}`: if `{name}` fails, the witness is unreachable too. Run the broker on another machine"
             ));
         }
+        for workload in &self.workloads {
+            let told = |why| {
+                format!("workload `{}` does not start by itself if its site is lost: {why}", workload.name)
+            };
+            warnings.extend(self.max_loss_ends_early(workload).map(told));
+        }
+        if !self.sites.is_empty() && self.watchdog.is_none() {
+            warnings.push(
+                "the cluster has two sites and no [watchdog]: if a site loses its power together with its BMCs, its workloads stay stopped until an operator runs `palisade confirm`. Add a [watchdog]"
+                    .to_owned(),
+            );
+        }
         for host in &self.hosts {
             self.warn_of_host(host, &mut warnings);
         }

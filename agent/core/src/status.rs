@@ -5,9 +5,11 @@ mod drills;
 mod notes;
 mod restore;
 mod since;
+mod sites;
 
 use std::net::IpAddr;
 
+use palisade_proto::Needed;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Level, Policy};
@@ -19,6 +21,7 @@ pub use drills::{Exempt, PredictedWorkload, Prediction};
 pub use notes::NoteHead;
 pub use restore::RestoredData;
 pub use since::Since;
+pub use sites::{SiteState, SiteStatus};
 
 /// A witness that has answered within this is there. It is asked more often than once a second.
 const WITNESS_FRESH_MS: u64 = 30_000;
@@ -54,6 +57,9 @@ pub struct Status {
     pub former_lives: Vec<String>,
     /// Each configured host.
     pub hosts: Vec<HostStatus>,
+    /// The two sites, if the hosts have any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SiteStatus>,
     /// Each configured workload.
     pub workloads: Vec<WorkloadStatus>,
     /// The witness.
@@ -102,15 +108,23 @@ impl Status {
     /// is no quorum. A witness counts that answers: it is asked for its support only once half are lost.
     #[must_use]
     pub fn quorum_margin(&self) -> i64 {
-        let margin = quorum_margin(self.electorate.len(), self.view.len(), self.witness_answers());
+        let margin =
+            quorum_margin(self.needed(self.electorate.iter()), self.view.len(), self.witness_answers());
         if self.quorate { margin } else { margin.min(-1) }
     }
 
     /// The same after this host has left the cluster, as it does before a reboot.
     #[must_use]
     pub fn quorum_margin_without(&self, host: &str) -> i64 {
-        let others = |names: &[String]| names.iter().filter(|name| *name != host).count();
-        quorum_margin(others(&self.electorate), others(&self.view), self.witness_answers())
+        let needed = self.needed(self.electorate.iter().filter(|name| *name != host));
+        quorum_margin(needed, self.view.iter().filter(|name| *name != host).count(), self.witness_answers())
+    }
+
+    /// How many votes are a quorum if these hosts are the voters.
+    pub fn needed<'a>(&self, voters: impl Iterator<Item = &'a String> + Clone) -> Needed {
+        let [one, other] = self.sites.as_slice() else { return Needed::of_hosts(voters.count()) };
+        let at = |site: Option<&str>| voters.clone().filter(|name| self.site_of(name) == site).count();
+        Needed::of_sites([at(Some(&one.name)), at(Some(&other.name))], at(None))
     }
 
     /// The host of this name.
@@ -137,11 +151,9 @@ impl Status {
     }
 }
 
-/// How many of the hosts that `stand` together can fall silent, out of `counted` ones, before the rest has no quorum.
-pub(crate) fn quorum_margin(counted: usize, stand: usize, witness_answers: bool) -> i64 {
-    let by_half = counted > 0 && counted.is_multiple_of(2) && witness_answers;
-    // PROTOCOL, "Quorum": more than half, or half and the witness.
-    let needed = if by_half { counted / 2 } else { counted / 2 + 1 };
+/// How many of the hosts that `stand` together can fall silent before the rest has no quorum.
+pub(crate) fn quorum_margin(needed: Needed, stand: usize, witness_answers: bool) -> i64 {
+    let needed = needed.least(witness_answers);
     let stand = i64::try_from(stand).unwrap_or(i64::MAX);
     stand.saturating_sub(i64::try_from(needed).unwrap_or(i64::MAX))
 }
@@ -153,6 +165,9 @@ pub struct HostStatus {
     pub name: String,
     /// Its id.
     pub id: u8,
+    /// Its site, if the hosts have any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// `member`, `joining`, `suspect`, `fencing`, `isolated` (cut from storage or network, its power not yet proven off), `dead`,
     /// `left`, `away`, `unheard`, or `maintenance` once it is out for that.
     pub state: String,
@@ -204,6 +219,9 @@ pub struct WorkloadStatus {
     pub name: String,
     /// Its id.
     pub id: u8,
+    /// The site of the first of its hosts, if the hosts have any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<String>,
     /// `running` or `stopped`.
     pub desired: String,
     /// Who says that it runs or claims it.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, Incarnation, Seq, Time};
+use palisade_proto::{Duration, Incarnation, Needed, Seq, Time};
 
 /// Asks whose answer can still count: a lease's worth at one ask each 10 ms, with a margin for the fast profile.
 const MAX_ASKS: usize = 256;
@@ -125,8 +125,8 @@ impl Support {
         hosts.chain(self.witness_until.map(|until| (None, until)))
     }
 
-    /// PROTOCOL, "Quorum": hosts > n/2, or n even and hosts == n/2 and the witness.
-    pub(crate) fn tally(&self, electorate: &BTreeSet<Incarnation>, now: Time) -> Tally {
+    /// PROTOCOL, "Quorum": the votes that run, and whether they are enough.
+    pub(crate) fn tally(&self, electorate: &BTreeSet<Incarnation>, needed: Needed, now: Time) -> Tally {
         let running = self.grants.iter().filter(|(voter, until)| now < **until && electorate.contains(voter));
         let (votes, mut expiries): (Vec<Incarnation>, Vec<Time>) =
             running.map(|(voter, until)| (*voter, *until)).unzip();
@@ -134,13 +134,11 @@ impl Support {
         expiries.sort_unstable_by(|a, b| b.cmp(a));
         let witness_until = self.witness_until.filter(|until| now < *until);
         // The quorum lasts as long as the last-but-(k-1) of its k votes.
-        let needed = if mutant::on(Mutant::HalfIsQuorum) { counted.div_ceil(2) } else { counted / 2 + 1 };
-        let by_hosts = expiries.get(needed.saturating_sub(1)).copied();
-        let by_half = (counted > 0 && counted.is_multiple_of(2))
-            .then(|| expiries.get(counted / 2 - 1).copied().zip(witness_until))
-            .flatten()
-            .map(|(hosts, witness)| hosts.min(witness));
-        Tally { votes, witness: witness_until.is_some(), counted, until: by_hosts.max(by_half) }
+        let last_of = |votes: usize| expiries.get(votes.saturating_sub(1)).copied();
+        let by_hosts = last_of(needed.alone);
+        let with_witness = needed.with_witness.and_then(last_of).zip(witness_until);
+        let by_witness = with_witness.map(|(hosts, witness)| hosts.min(witness));
+        Tally { votes, witness: witness_until.is_some(), counted, until: by_hosts.max(by_witness) }
     }
 }
 
@@ -155,6 +153,10 @@ mod tests {
 
     fn support() -> Support {
         Support::new(Duration::ms(1000))
+    }
+
+    fn tally(support: &Support, electorate: &BTreeSet<Incarnation>, now: Time) -> Tally {
+        support.tally(electorate, Needed::of_hosts(electorate.len()), now)
     }
 
     #[test]
@@ -182,7 +184,7 @@ mod tests {
                 support.witness_granted(8);
             }
             assert_eq!(
-                support.tally(&electorate, Time(200)).until.is_some(),
+                tally(&support, &electorate, Time(200)).until.is_some(),
                 quorate,
                 "{votes} of {counted}, witness {witness}"
             );
@@ -195,8 +197,8 @@ mod tests {
         let mut support = support();
         support.asked(7, Time(100));
         support.granted(host(0), 7, Time(200));
-        assert_eq!(support.tally(&electorate, Time(1099)).until, Some(Time(1100)));
-        assert_eq!(support.tally(&electorate, Time(1100)).until, None);
+        assert_eq!(tally(&support, &electorate, Time(1099)).until, Some(Time(1100)));
+        assert_eq!(tally(&support, &electorate, Time(1100)).until, None);
     }
 
     #[test]
@@ -204,7 +206,7 @@ mod tests {
         let mut support = support();
         support.asked(7, Time(100));
         support.granted(host(1), 7, Time(200));
-        assert_eq!(support.tally(&[host(0)].into(), Time(200)).until, None);
+        assert_eq!(tally(&support, &[host(0)].into(), Time(200)).until, None);
     }
 
     /// Counterexample 3 of PROTOCOL: a view flapping A-B-A counts a replaced grant.
@@ -219,7 +221,7 @@ mod tests {
         support.view_changed(false);
         support.granted(host(0), 7, Time(200));
         support.granted(host(0), 8, Time(200));
-        assert_eq!(support.tally(&electorate, Time(200)).until, None);
+        assert_eq!(tally(&support, &electorate, Time(200)).until, None);
     }
 
     #[test]
@@ -229,7 +231,7 @@ mod tests {
         support.asked(7, Time(100));
         support.view_changed(true);
         support.granted(host(0), 7, Time(200));
-        assert_eq!(support.tally(&electorate, Time(200)).until, Some(Time(1100)));
+        assert_eq!(tally(&support, &electorate, Time(200)).until, Some(Time(1100)));
     }
 
     #[test]

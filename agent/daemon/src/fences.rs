@@ -66,6 +66,8 @@ pub(crate) struct Known {
     access: Access,
     /// Of this host itself: proven now and then, never kept warm, since nobody fences itself.
     own: bool,
+    /// Only the hosts of the other site can reach it, so its path is not tested.
+    is_far: bool,
     /// Never spoken to: why.
     refused: Option<Failure>,
 }
@@ -148,7 +150,8 @@ pub(crate) fn known(cluster: &Cluster, me: HostId) -> Result<Vec<Known>, String>
         let access = access(device, cluster, Some(me))
             .map_err(|error| format!("device `{}`: {error}", device.name))?;
         let refused = refusal(cluster, (id, device), me, own_bmc.as_ref());
-        Ok(Known { device: device.clone(), access, own: device.fences == me, refused })
+        let (own, is_far) = (device.fences == me, !cluster.reaches(me, device));
+        Ok(Known { device: device.clone(), access, own, is_far, refused })
     };
     (0u16..).map(DeviceId).zip(&cluster.devices).map(one).collect()
 }
@@ -197,6 +200,7 @@ struct Held {
     access: Access,
     handle: DeviceHandle,
     own: bool,
+    is_far: bool,
     /// Passes on what each proof came to.
     watch: AbortHandle,
 }
@@ -213,13 +217,16 @@ impl Fences {
         let mut old = std::mem::take(&mut self.devices);
         for (index, known) in known.into_iter().enumerate() {
             let id = DeviceId(u16::try_from(index).unwrap_or(u16::MAX));
-            let same = old.iter().position(|held| held.device == known.device && held.access == known.access);
+            let is_same = |held: &Held| {
+                (&held.device, &held.access, held.is_far) == (&known.device, &known.access, known.is_far)
+            };
+            let same = old.iter().position(is_same);
             let handle = same.map(|at| old.swap_remove(at).handle.clone());
             let handle = handle.unwrap_or_else(|| {
-                let reprove = self.reprove(&known.device, known.own);
+                let reprove = (!known.is_far).then(|| self.reprove(&known.device, known.own));
                 match known.refused {
-                    Some(failure) => palisade_devices::spawn(Refused(failure), Some(reprove)),
-                    None => known.access.spawn(self.me, Some(reprove)),
+                    Some(failure) => palisade_devices::spawn(Refused(failure), reprove),
+                    None => known.access.spawn(self.me, reprove),
                 }
             });
             let watch = tokio::spawn(pass_on(id, handle.clone(), self.replies.clone())).abort_handle();
@@ -228,6 +235,7 @@ impl Fences {
                 access: known.access,
                 handle,
                 own: known.own,
+                is_far: known.is_far,
                 watch,
             });
         }
@@ -235,7 +243,7 @@ impl Fences {
 
     fn interest(&mut self, warm: bool) {
         if std::mem::replace(&mut self.warm, warm) != warm {
-            for held in &self.devices {
+            for held in self.devices.iter().filter(|held| !held.is_far) {
                 held.handle.pace(Some(self.reprove(&held.device, held.own)));
             }
         }

@@ -70,12 +70,12 @@ impl Wanted {
             Names::Nothing if !self.name.is_empty() => {
                 return Err("this order applies to all hosts: leave out the name".to_owned());
             }
-            Names::Host | Names::Workload | Names::Plan if !named => {
+            Names::Host | Names::Workload | Names::Plan | Names::Site if !named => {
                 return Err(format!(
-                    "the name of the host, workload or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
+                    "the name of the host, site, workload or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
                 ));
             }
-            Names::Nothing | Names::Host | Names::Workload | Names::Plan => {}
+            Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site => {}
         }
         let takes_host = matches!(self.verb, Verb::Move | Verb::RebuildCopy);
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
@@ -117,6 +117,11 @@ impl Wanted {
         Ok(match verb.about {
             About::Host(request) => request(host(&name)?, given),
             About::Workload(request) => request(workload(&name)?, given),
+            About::Site(request) if cluster.site_named(&name).is_some() => request(name, given),
+            About::Site(_) => {
+                let known = cluster.sites.iter().map(|site| site.name.clone()).collect();
+                return Err(Outcome::UnknownHost { name, known });
+            }
             About::All(request) => request(given),
             About::Jobs(_) => return Err(Outcome::refused("palisade-jobs has to carry out this order")),
         })

@@ -1,11 +1,14 @@
 //! The way to the witness: an MQTT session of its own, apart from telemetry. Seals asks, opens answers, measures the
 //! round trip. It never judges an answer, and silence here is never evidence of anything (SAFE-11).
 
+mod left;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_proto::seal::{Keyring, KeyringError, Kind, Opener, Sealer, Sender};
@@ -16,11 +19,12 @@ use tokio::sync::mpsc;
 
 use crate::counters::Counters;
 use crate::mqtt::{self, Session, Settings, Talk};
+use left::Relay;
 
 /// Asks that may wait for the session: more than a round trip's worth is late anyway.
 pub(crate) const ASKS_MAX: usize = 4;
-/// Answers that may wait for the run loop.
-pub(crate) const ANSWERS_MAX: usize = 16;
+/// Answers that may wait for the run loop, or the words of all hosts of a site that they have left.
+pub(crate) const ANSWERS_MAX: usize = 32;
 /// Asks whose answer is still awaited, for the round trip.
 const UNANSWERED_MAX: usize = 16;
 /// Messages that may wait for the socket.
@@ -36,6 +40,8 @@ pub(crate) struct Transport {
     session: Session,
     /// Mean of the last round trips in us, each new one weighing an eighth; 0: none yet.
     round_trip_us: AtomicU64,
+    /// The broker does not pass on that a host has left.
+    drops_left: AtomicBool,
 }
 
 impl Transport {
@@ -55,6 +61,10 @@ impl Transport {
         if let Some(trouble) = self.session.trouble() {
             let what = format!("no connection to the witness's broker: {trouble}");
             return Some((AlarmCode::WitnessBrokerFailed, what));
+        }
+        if self.drops_left.load(Relaxed) {
+            let what = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a takeover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
+            return Some((AlarmCode::WitnessBrokerFailed, what.to_owned()));
         }
         let measured_ms = self.round_trip().map_or(0, |trip| trip.as_millis());
         (measured_ms.saturating_mul(2) >= u128::from(lease.0)).then(|| {
@@ -80,6 +90,16 @@ pub(crate) struct Access {
     pub(crate) keyring: Keyring,
     /// At its broker.
     pub(crate) broker: mqtt::Access,
+    /// The cluster's own keys, if its hosts say through the broker that they have left.
+    pub(crate) of_cluster: Option<Keyring>,
+}
+
+/// What the engine sends to the witness's broker.
+pub(crate) enum Out {
+    /// For the witness.
+    Ask(Box<Ask>),
+    /// For the other hosts: this life has left.
+    Left(Seq),
 }
 
 /// Keeps the session up until `asks` closes.
@@ -88,8 +108,8 @@ pub(crate) async fn run(
     me: Incarnation,
     access: Access,
     way: Arc<Transport>,
-    asks: mpsc::Receiver<Box<Ask>>,
-    answers: mpsc::Sender<WitnessAnswer>,
+    asks: mpsc::Receiver<Out>,
+    answers: mpsc::Sender<Input>,
     counters: Arc<Counters>,
 ) -> Result<(), KeyringError> {
     let Some(witness) = &cluster.witness else {
@@ -110,6 +130,7 @@ pub(crate) async fn run(
         sealer: Sealer::new(&access.keyring, Kind::Ask, Sender::Host(me.host), me.life)?,
         opener: Opener::new(access.keyring, Kind::Answer),
         unanswered: VecDeque::with_capacity(UNANSWERED_MAX),
+        relay: access.of_cluster.map(|keyring| Relay::new(&cluster.name, me, keyring)).transpose()?,
         way: way.clone(),
         answers,
         counters,
@@ -124,8 +145,9 @@ struct Asking {
     sealer: Sealer,
     opener: Opener<LIVES>,
     unanswered: VecDeque<(Seq, Instant)>,
+    relay: Option<Relay>,
     way: Arc<Transport>,
-    answers: mpsc::Sender<WitnessAnswer>,
+    answers: mpsc::Sender<Input>,
     counters: Arc<Counters>,
 }
 
@@ -148,17 +170,23 @@ impl Asking {
 }
 
 impl Talk for Asking {
-    type Out = Box<Ask>;
+    type Out = Out;
 
     fn topic(&self) -> Option<&str> {
         Some(&self.answer_topic)
     }
 
-    fn connected(&mut self, _client: &AsyncClient) {
+    fn connected(&mut self, client: &AsyncClient) {
         self.unanswered.clear();
+        self.relay.iter_mut().for_each(|relay| relay.connected(client));
     }
 
-    fn say(&mut self, ask: Box<Ask>, client: &AsyncClient) {
+    fn say(&mut self, out: Out, client: &AsyncClient) {
+        let ask = match out {
+            Out::Ask(ask) => ask,
+            Out::Left(seq) if self.relay.as_mut().is_some_and(|relay| relay.say(seq, client)) => return,
+            Out::Left(_) => return self.counters.witness_unsent.count(),
+        };
         let payload = match self.seal(&ask) {
             Ok(payload) => payload,
             Err(error) => return tracing::error!("cannot encrypt a request to the witness: {error}"),
@@ -178,6 +206,13 @@ impl Talk for Asking {
     }
 
     fn hear(&mut self, publish: Publish) {
+        if let Some(relay) = self.relay.as_mut().filter(|relay| relay.is_about(&publish)) {
+            let passed_on = |who| self.answers.try_send(Input::Left(who)).is_ok();
+            if !relay.hear(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {
+                self.counters.witness_dropped.count();
+            }
+            return;
+        }
         // A retained answer is an old one: never published so, hence not the witness's.
         let answer = if publish.retain { None } else { self.open(&publish.payload) };
         let Some(answer) = answer else {
@@ -188,8 +223,10 @@ impl Talk for Asking {
             && let Some((_, asked)) = self.unanswered.drain(..=at).next_back()
         {
             self.way.measured(asked.elapsed());
+            // The ask was published after the test of the broker, so the echo would be here by now.
+            self.way.drops_left.store(self.relay.as_ref().is_some_and(|relay| !relay.has_echoed()), Relaxed);
         }
-        if self.answers.try_send(answer).is_err() {
+        if self.answers.try_send(Input::Answer(answer)).is_err() {
             self.counters.witness_dropped.count();
         }
     }

@@ -72,6 +72,7 @@ fn names(status: &Status) -> Names {
     Names {
         devices: status.fence_paths.iter().map(|path| (path.device.clone(), path.fences.clone())).collect(),
         hosts: status.hosts.iter().map(|host| host.name.clone()).collect(),
+        sites: status.hosts.iter().filter_map(|host| Some((host.name.clone(), host.site.clone()?))).collect(),
         workloads: workloads.collect(),
     }
 }

@@ -2,6 +2,7 @@
 
 mod fleet;
 mod guards;
+mod sites;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -68,6 +68,13 @@ fn seeds_with_copies_lose_nothing() {
     passes(sim::Plot::Copies, (0..40).chain(rare));
 }
 
+/// PROTOCOL, "Sites": all invariants with two sites, and each story a few times.
+#[test]
+fn seeds_with_sites_pass() {
+    passes(sim::Plot::Sites, 0..60);
+    passes(sim::Plot::SiteStories, 0..36);
+}
+
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
     let run = |seed| sim::run(sim::History { seed, plot: Some(plot) }, false).failure;
     let failed = seeds.filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));

@@ -9,7 +9,7 @@ use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
 use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, workload};
 use palisade_tests::measure::{
-    backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi,
+    backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi, sites,
     throughput,
 };
 use palisade_tests::scenario::{self, parse};
@@ -89,6 +89,15 @@ enum Command {
         /// Plays faults that the cluster has to repair alone instead.
         #[arg(long, conflicts_with = "deaths")]
         hangs: bool,
+    },
+    /// The main one of two sites loses power with its BMCs, returns, and gets its workloads back.
+    Sites {
+        /// How often.
+        #[arg(long, default_value_t = 1)]
+        times: usize,
+        /// Writes of the database do not wait for its copy at the other site.
+        #[arg(long = "async")]
+        is_async: bool,
     },
     /// Drills in a row, whose programs are killed at random moments.
     Drills {
@@ -225,6 +234,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,
         Command::Databases { rounds, seed, budget, .. } => databases::rounds(rounds, seed, budget)?,
+        Command::Sites { times, is_async } => sites::run(times, is_async)?,
         Command::Drills { losses: Some(times), .. } => drills::real_losses(times)?,
         Command::Drills { count, seed, .. } => drills::interrupted(count, seed)?,
         Command::Plans { steps } => {

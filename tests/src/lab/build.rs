@@ -11,7 +11,7 @@ use super::network::Network;
 use super::power::Machine;
 use super::services::{Service, WitnessCluster};
 use super::trouble::{Result, Trouble};
-use super::{Binaries, Lab, cleanup, disk, install, port, previous_palisade, shell, snmp};
+use super::{Binaries, Lab, cleanup, disk, install, port, previous_palisade, shell, snmp, third_place};
 use crate::machines;
 
 impl Lab {
@@ -45,7 +45,10 @@ impl Lab {
         }
         let network = Network::build(&id, hardware)?;
         let generations = vec![0; hardware.hosts.len()];
-        let keys = Keys::fresh()?.with_operators(&hardware.operators, &dir)?;
+        let mut keys = Keys::fresh()?.with_operators(&hardware.operators, &dir)?;
+        if hardware.sites.is_some() {
+            keys.third_place = third_place::secrets(&dir.join("broker"))?;
+        }
         let mut lab = Self {
             id,
             dir,
@@ -56,6 +59,7 @@ impl Lab {
             broker: None,
             witness: None,
             central: None,
+            dns: None,
             snmpd: None,
             spy: None,
             watch: None,
@@ -76,6 +80,13 @@ impl Lab {
         }
         if hardware.witness {
             lab.install_witness(&cgroup)?;
+        }
+        if hardware.sites.is_some() {
+            let mut dns =
+                Service::dns(lab.network.netns("broker"), &cgroup.join("infra"), &lab.dir.join("dns"))?;
+            dns.start()?;
+            dns.listening()?;
+            lab.dns = Some(dns);
         }
         if hardware.snmp.is_some() {
             lab.install_snmpd(&cgroup)?;
@@ -129,6 +140,7 @@ impl Lab {
             clock: self.hardware.clock.get(host).cloned(),
             folders: self.hardware.folders.clone(),
             jobs: self.hardware.jobs,
+            watchdog: self.hardware.watchdog.is_some(),
             image: image.transpose()?,
         };
         machine.save()?;
@@ -150,7 +162,9 @@ impl Lab {
 
     fn install_broker(&mut self, cgroup: &Path) -> Result<()> {
         let infra = cgroup.join("infra");
-        let mut broker = Service::broker(self.network.netns("broker"), &infra, &self.dir.join("broker"))?;
+        let more = if self.hardware.sites.is_some() { third_place::LISTENER } else { "" };
+        let mut broker =
+            Service::broker(self.network.netns("broker"), &infra, &self.dir.join("broker"), more)?;
         broker.start()?;
         broker.listening()?;
         self.broker = Some(broker);
@@ -170,7 +184,11 @@ impl Lab {
             let set = self.hardware.timing.get(key).and_then(|value| value.as_str());
             set.unwrap_or(otherwise).to_owned()
         };
-        let lease = timing("lease", if self.hardware.profile == "fast" { "250ms" } else { "1s" });
+        let lease = match self.hardware.profile.as_str() {
+            "fast" => timing("lease", "250ms"),
+            "wan" => timing("lease", "2s"),
+            _ => timing("lease", "1s"),
+        };
         let drift = timing("drift", "1%");
         let served =
             WitnessCluster { name: cluster::NAME, key: &self.keys.witness, lease: &lease, drift: &drift };
@@ -188,6 +206,7 @@ impl Lab {
                 clock: None,
                 folders: Vec::new(),
                 jobs: false,
+                watchdog: false,
                 image: Some(machines::image(systemd, machines::WITNESS)?),
             };
             machines::lay_out_witness(&machine.dir, &served)?;

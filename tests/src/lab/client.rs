@@ -51,7 +51,7 @@ pub fn ask(lab: &Lab, name: &str, limit: Duration) -> Result<Answer> {
                     setns(netns, CloneFlags::CLONE_NEWNET).during("the client's network namespace")?;
                     let address: IpAddr = address.parse().during("an address of the workload")?;
                     while answer.get().is_none() && Instant::now() < end {
-                        match ask_once(SocketAddr::new(address, workload::PORT), name) {
+                        match ask_once(SocketAddr::new(address, workload::PORT), name, TRY) {
                             Some(host) => drop(answer.set(Answer { host, at_ms: clock_ms() })),
                             None => wait::pause(PAUSE),
                         }
@@ -65,10 +65,18 @@ pub fn ask(lab: &Lab, name: &str, limit: Duration) -> Result<Answer> {
     answer.into_inner().ok_or_else(|| Trouble::new(format!("{name} answered no client within {limit:?}")))
 }
 
-fn ask_once(address: SocketAddr, name: &str) -> Option<String> {
-    let mut service = TcpStream::connect_timeout(&address, TRY).ok()?;
-    service.set_read_timeout(Some(TRY)).ok()?;
+/// The host on which the workload says that it runs.
+pub(super) fn ask_once(address: SocketAddr, name: &str, limit: Duration) -> Option<String> {
+    let mut service = TcpStream::connect_timeout(&address, limit).ok()?;
+    service.set_read_timeout(Some(limit)).ok()?;
     let mut said = String::new();
     service.read_to_string(&mut said).ok()?;
     Some(said.trim().strip_prefix(name)?.trim().to_owned())
+}
+
+/// The longest time since `since_ms` between two of these moments, or since the last one.
+pub(super) fn longest_gap_ms(times: impl Iterator<Item = u64>, since_ms: u64) -> u64 {
+    let times = times.filter(|at_ms| *at_ms > since_ms);
+    let times: Vec<u64> = std::iter::once(since_ms).chain(times).chain([clock_ms()]).collect();
+    times.windows(2).filter_map(|pair| pair.get(1)?.checked_sub(*pair.first()?)).max().unwrap_or(0)
 }

@@ -13,7 +13,9 @@ use super::packets::PEER_PORT;
 use super::port;
 use super::shell;
 use super::snmp;
+use super::third_place;
 use super::trouble::{Context, Result};
+use super::watchdog;
 
 /// The cluster's name in every lab (labs do not see one another).
 pub const NAME: &str = "lab";
@@ -27,6 +29,8 @@ pub struct Keys {
     pub witness: String,
     /// Signs for an operator, by name: the private key's file, and the line of the public one.
     operators: BTreeMap<String, (String, String)>,
+    /// The files with which hosts at two sites reach the third place, by name.
+    pub(super) third_place: Vec<(&'static str, String)>,
 }
 
 impl Keys {
@@ -35,7 +39,12 @@ impl Keys {
     /// # Errors
     /// The kernel gives no random bytes.
     pub fn fresh() -> Result<Self> {
-        Ok(Self { cluster: random_hex()?, witness: random_hex()?, operators: BTreeMap::new() })
+        Ok(Self {
+            cluster: random_hex()?,
+            witness: random_hex()?,
+            operators: BTreeMap::new(),
+            third_place: Vec::new(),
+        })
     }
 
     /// The same, with a key for each operator; `dir` is where they are made.
@@ -82,6 +91,9 @@ pub fn install(etc: &Path, file: &str, hardware: &Hardware, keys: &Keys) -> Resu
             shell::write(&etc.join(name), &format!("{secret}\n"), 0o600)?;
         }
     }
+    for (name, content) in &keys.third_place {
+        shell::write(&etc.join(name), content, 0o600)?;
+    }
     for (name, (private, _)) in &keys.operators {
         shell::write(&etc.join(name), private, 0o600)?;
     }
@@ -116,10 +128,19 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
     for probe in &hardware.probe {
         let _ = writeln!(file, "[[probe]]\n{probe}");
     }
-    if hardware.witness {
+    if let Some(settings) = &hardware.watchdog {
+        let device = watchdog::DEVICE;
         let _ = writeln!(
             file,
-            "[witness]\nbroker = \"mqtt://{BROKER_ADDRESS}:1883\"\n\
+            "[watchdog]\ndevice = \"{device}\"\nruns_while_frozen = true\nnever_paused = true\n{settings}"
+        );
+    }
+    if hardware.witness {
+        let (scheme, port, login) =
+            if hardware.sites.is_some() { ("mqtts", 8883, third_place::LOGIN) } else { ("mqtt", 1883, "") };
+        let _ = writeln!(
+            file,
+            "[witness]\nbroker = \"{scheme}://{BROKER_ADDRESS}:{port}\"\n{login}\
              keys = [ {{ id = 1, file = \"/etc/palisade/witness.key\" }} ]\n"
         );
     }
@@ -132,9 +153,10 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
             (1..=hardware.links).map(|link| format!("\"{}:{PEER_PORT}\"", hardware::host_address(link, id)));
         let machine = hardware::machine_uuid(id, machines.get(id).copied().unwrap_or(0));
         let links = links.collect::<Vec<_>>().join(", ");
+        let site = hardware.site_of(host).map(|site| format!("site = \"{site}\"\n")).unwrap_or_default();
         let _ = writeln!(
             file,
-            "[[host]]\nid = {id}\nname = \"{host}\"\nmachine = \"{machine}\"\nlinks = [{links}]\n"
+            "[[host]]\nid = {id}\nname = \"{host}\"\nmachine = \"{machine}\"\nlinks = [{links}]\n{site}"
         );
     }
     for host in known {
@@ -204,12 +226,13 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
         // In one line each: a table of its own would take in what follows.
         let settings: String =
             workload.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-        let before = workload.before.iter().map(|part| toml::Value::Table(part.clone()).to_string());
+        let inline = |part: &toml::Table| toml::Value::Table(part.clone()).to_string();
+        let (before, after) = (workload.before.iter().map(inline), workload.after.iter().map(inline));
         let address = workload.address.iter().map(|address| format!("{{ address = \"{address}\" }}"));
-        let parts = if workload.before.is_empty() && workload.address.is_none() {
+        let parts = if workload.before.is_empty() && workload.after.is_empty() && workload.address.is_none() {
             part
         } else {
-            let all = before.chain([format!("{{ {part} }}")]).chain(address);
+            let all = before.chain([format!("{{ {part} }}")]).chain(address).chain(after);
             format!("parts = [ {} ]", all.collect::<Vec<_>>().join(", "))
         };
         let _ = writeln!(

@@ -37,6 +37,10 @@ pub struct Hardware {
     /// Whether a broker and a witness stand beside the hosts.
     #[serde(default)]
     pub witness: bool,
+    /// Present: the hosts stand at two sites, and the broker, the witness, a DNS server and the clients at a third place.
+    pub sites: Option<Sites>,
+    /// Present: each host has a fake watchdog, and these settings are copied into the cluster file's `[watchdog]` table.
+    pub watchdog: Option<toml::Table>,
     /// Whether a broker and central monitoring stand beside the hosts, which tell it all.
     #[serde(default)]
     pub telemetry: bool,
@@ -97,6 +101,21 @@ pub struct Hardware {
     #[serde(default)]
     pub workload: Vec<Workload>,
 }
+
+/// The two sites, `north` and `south`, and the links between them and to the third place.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Sites {
+    /// The hosts of the site `south`. All others are at the site `north`.
+    pub south: Vec<String>,
+    /// The round trip between any two of the three places.
+    pub round_trip_ms: u64,
+    /// So many of 1000 frames between two places are lost.
+    pub loss_permille: u64,
+}
+
+/// The names of the sites.
+pub const SITES: [&str; 2] = ["north", "south"];
 
 /// Which agent a host begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -185,6 +204,9 @@ pub struct Workload {
     /// Parts that start before its program, as in the cluster file.
     #[serde(default)]
     pub before: Vec<toml::Table>,
+    /// Parts that start last.
+    #[serde(default)]
+    pub after: Vec<toml::Table>,
     /// An address that clients reach it by, with the prefix length of its network. A scenario that writes none gets one, and `"none"` is
     /// for one that is about something else.
     pub address: Option<String>,
@@ -260,6 +282,7 @@ impl Hardware {
             unit: false,
             service: None,
             before: Vec::new(),
+            after: Vec::new(),
             address: None,
             settings: toml::Table::new(),
         };
@@ -271,6 +294,8 @@ impl Hardware {
             later: Vec::new(),
             links: 1,
             witness,
+            sites: None,
+            watchdog: None,
             telemetry: false,
             jobs: false,
             tables: String::new(),
@@ -312,10 +337,13 @@ impl Hardware {
             .chain(mistaken)
             .chain(self.workload.iter().flat_map(|workload| &workload.hosts));
         let named = named.chain(self.systemd.iter().flat_map(|systemd| &systemd.bare));
-        for name in named {
+        for name in named.chain(self.sites.iter().flat_map(|sites| &sites.south)) {
             if !self.hosts.contains(name) {
                 return Err(Trouble::new(format!("{name}: no such host in `hosts`")));
             }
+        }
+        if self.sites.is_some() && (self.links > 1 || !self.witness || self.systemd.is_some()) {
+            return Err(Trouble::new("[sites]: write `witness = true`, and neither `links` nor [systemd]"));
         }
         let without = !self.disk.is_empty() || self.switch.is_some() || self.telemetry;
         if self.systemd.is_some() && without {
@@ -327,6 +355,21 @@ impl Hardware {
             return Err(Trouble::new("a workload is a unit, and no host has a systemd: write [systemd]"));
         }
         Ok(self)
+    }
+
+    /// The site of a host, if the hosts have any.
+    #[must_use]
+    pub fn site_of(&self, host: &str) -> Option<&'static str> {
+        let [north, south] = SITES;
+        self.sites
+            .as_ref()
+            .map(|sites| if sites.south.iter().any(|name| name == host) { south } else { north })
+    }
+
+    /// Whether each BMC can be reached only from the site of its host. Otherwise, the BMCs are wired to the third place.
+    #[must_use]
+    pub fn has_bmcs_at_sites(&self) -> bool {
+        self.fencing.get("power_from").and_then(|value| value.as_str()) == Some("site")
     }
 
     /// The id of a host, its position in `hosts`.

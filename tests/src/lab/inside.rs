@@ -42,11 +42,12 @@ pub(super) const LAID_OUT: &str = "/run/lab-laid-out";
 /// The host could not be laid out.
 pub fn main(dir: &Path) -> Result<()> {
     let machine = Machine::load(dir)?;
-    lay_out(&machine)?;
+    let signals: SigSet = [Signal::SIGCHLD, Signal::SIGUSR1].into_iter().collect();
+    lay_out(&machine, &signals)?;
     if machine.jobs {
         keep_jobs_running(&machine)?;
     }
-    supervise(&machine)
+    supervise(&machine, &signals)
 }
 
 /// As the shipped unit does. [`supervise`] reaps the shell.
@@ -57,7 +58,7 @@ fn keep_jobs_running(machine: &Machine) -> Result<()> {
     shell.env_clear().env("PATH", PATH).current_dir("/").spawn().map(drop).during("starting palisade-jobs")
 }
 
-fn lay_out(machine: &Machine) -> Result<()> {
+fn lay_out(machine: &Machine, signals: &SigSet) -> Result<()> {
     let dir = &machine.dir;
     fresh("proc", "/proc", None)?;
     bind(&dir.join("boot_id"), "/proc/sys/kernel/random/boot_id")?;
@@ -97,6 +98,12 @@ fn lay_out(machine: &Machine) -> Result<()> {
         // As at each boot, the folders of Debian's packages.
         shell::run("systemd-tmpfiles", &["--create", "--prefix=/run/postgresql"])?;
     }
+    if machine.watchdog {
+        // Its thread must not take the signals that `supervise` waits for.
+        signals.thread_block().during("blocking signals")?;
+        super::watchdog::plug_in(machine)?;
+        signals.thread_unblock().during("unblocking signals")?;
+    }
     sethostname(&machine.name).during("host name")?;
     shell::write(Path::new(LAID_OUT), "", 0o444)
 }
@@ -113,14 +120,11 @@ fn bind(outer: &Path, inner: &str) -> Result<()> {
 /// Keeps the agent running, as systemd's `Restart=always` does, and reaps what has no parent any more.
 ///
 /// The file `want` says `run` or `stop` (what `systemctl start` and `systemctl stop` would have said); SIGUSR1 makes it read again.
-fn supervise(machine: &Machine) -> Result<()> {
-    let mut signals = SigSet::empty();
-    signals.add(Signal::SIGCHLD);
-    signals.add(Signal::SIGUSR1);
+fn supervise(machine: &Machine, signals: &SigSet) -> Result<()> {
     signals.thread_block().during("blocking signals")?;
     let fd =
-        SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK).during("signalfd")?;
-    let mut agent = start_if_wanted(machine, &signals)?;
+        SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK).during("signalfd")?;
+    let mut agent = start_if_wanted(machine, signals)?;
     loop {
         let timeout = if agent.is_none() && wanted(machine) {
             PollTimeout::try_from(RESTART_AFTER).unwrap_or(PollTimeout::NONE)
@@ -140,7 +144,7 @@ fn supervise(machine: &Machine) -> Result<()> {
             }
         }
         if agent.is_none() && rang == 0 {
-            agent = start_if_wanted(machine, &signals)?;
+            agent = start_if_wanted(machine, signals)?;
         }
     }
 }

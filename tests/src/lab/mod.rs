@@ -14,16 +14,21 @@ pub mod disk;
 pub mod hardware;
 pub mod inside;
 pub mod journal;
+mod link;
 pub mod network;
 pub mod packets;
 pub mod port;
 pub mod power;
+pub(crate) mod random;
 pub mod services;
 pub mod shell;
 pub mod snmp;
 pub mod spy;
+pub mod third_place;
 pub mod trouble;
+pub mod visitor;
 pub mod wait;
+mod watchdog;
 pub mod workload;
 pub mod writers;
 
@@ -81,6 +86,8 @@ pub struct Lab {
     pub witness: Option<Service>,
     /// Central monitoring, when the hosts tell it anything.
     pub central: Option<Service>,
+    /// The DNS server at the third place, when the hosts stand at two sites.
+    pub dns: Option<Service>,
     /// The switch's own agent, when it speaks SNMP.
     pub snmpd: Option<Service>,
     /// Who looks whether a host shows its secrets, once it does.

@@ -1,10 +1,13 @@
 //! Wires: bridges in a namespace of their own, a veth for every link of every host, and nft rules that cut them.
 
+mod sites;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::addresses::Mac;
-use super::hardware::{self, Hardware};
+use super::hardware::{self, Hardware, SITES};
+use super::link::Link;
 use super::shell;
 use super::trouble::{Context, Result, Trouble};
 
@@ -43,6 +46,8 @@ pub struct Network {
     id: String,
     ends: BTreeMap<String, End>,
     faults: Vec<Fault>,
+    /// Between the sites, if there are any.
+    link: Option<Link>,
 }
 
 impl Network {
@@ -51,7 +56,7 @@ impl Network {
     /// # Errors
     /// `ip` or `nft` failed (not root, or a part is not installed).
     pub fn build(id: &str, hardware: &Hardware) -> Result<Self> {
-        let mut network = Self { id: id.into(), ends: BTreeMap::new(), faults: Vec::new() };
+        let mut network = Self { id: id.into(), ends: BTreeMap::new(), faults: Vec::new(), link: None };
         let switch = network.netns("switch");
         let mut batch = format!("netns add {switch}\n");
         for part in ["bmc", "broker", "witness"] {
@@ -108,6 +113,9 @@ impl Network {
                 let _ = writeln!(batch, "address add {CLIENT_IPV6}/64 dev {CLIENT_PORT} nodad");
             }
             shell::feed("ip", &["-n", &network.netns(CLIENT), "-batch", "-"], &batch)?;
+        }
+        if let Some(sites) = &hardware.sites {
+            network.link = Some(network.spread(hardware, sites)?);
         }
         Ok(network)
     }
@@ -210,7 +218,14 @@ impl Network {
             "table bridge lab {}\ndelete table bridge lab\ntable bridge lab {\n chain forward {\n  \
              type filter hook forward priority 0; policy accept;\n",
         );
-        for fault in &self.faults {
+        let is_of_site =
+            |fault: &&Fault| SITES.contains(&fault.from.as_str()) || SITES.contains(&fault.to.as_str());
+        if let Some(link) = &self.link {
+            link.cut(
+                self.faults.iter().filter(is_of_site).map(|fault| (fault.from.as_str(), fault.to.as_str())),
+            )?;
+        }
+        for fault in self.faults.iter().filter(|fault| self.link.is_none() || !is_of_site(fault)) {
             let (from, to) = (self.end(&fault.from)?, self.end(&fault.to)?);
             for from_port in &from.ports {
                 for to_port in &to.ports {

@@ -54,6 +54,9 @@ pub struct Machine {
     /// Whether it keeps `palisade-jobs` running.
     #[serde(default)]
     pub jobs: bool,
+    /// Whether it has a fake watchdog.
+    #[serde(default)]
+    pub watchdog: bool,
     /// Present: it boots systemd, from a disk of its own over this image. Otherwise the lab's own first process keeps an agent running.
     pub image: Option<PathBuf>,
 }

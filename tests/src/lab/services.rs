@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::network::BROKER_ADDRESS;
 use super::shell;
 use super::snmp;
+use super::third_place;
 use super::trouble::{Context, Result, Trouble};
 use super::wait;
 
@@ -19,6 +20,8 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 type Socket = (&'static str, &'static str);
 /// Port 1883, listening.
 const BROKER_SOCKET: Socket = ("tcp", ":075B 00000000:0000 0A");
+/// Port 53, listening.
+const DNS_SOCKET: Socket = ("tcp", ":0035 00000000:0000 0A");
 /// 10.77.1.252, port 161, of any peer.
 const SNMPD_SOCKET: Socket = ("udp", "FC014D0A:00A1 00000000:0000 07");
 
@@ -47,19 +50,19 @@ impl Service {
         }
     }
 
-    /// The broker, listening in its namespace.
+    /// The broker, listening in its namespace. `more` is added to its configuration.
     ///
     /// # Errors
     /// Its files cannot be written.
-    pub fn broker(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
+    pub fn broker(netns: String, cgroup: &Path, dir: &Path, more: &str) -> Result<Self> {
         shell::make_dir(dir)?;
         let conf = format!(
-            "listener 1883 {BROKER_ADDRESS}\nallow_anonymous true\nuser root\nmax_queued_messages 0\n"
+            "per_listener_settings true\nlistener 1883 {BROKER_ADDRESS}\nallow_anonymous true\nuser root\nmax_queued_messages 0\n"
         );
         // Killed, it knows afterwards who had subscribed a second before.
         let keeps =
             format!("persistence true\npersistence_location {}/\nautosave_interval 1\n", dir.display());
-        let conf = conf + &keeps;
+        let conf = conf + &keeps + more;
         shell::write(&dir.join("mosquitto.conf"), &conf, 0o644)?;
         let broker = Self::new("broker", netns, cgroup, dir, "mosquitto -c mosquitto.conf".into());
         Ok(Self { opens: Some(BROKER_SOCKET), ..broker })
@@ -90,6 +93,18 @@ impl Service {
         let heard = || fs::read_to_string(&log).is_ok_and(|log| log.contains(topic));
         let heard = wait::until_quick(Instant::now() + START_LIMIT, heard);
         heard.then_some(()).during("central monitoring's subscription")
+    }
+
+    /// The DNS server of the zone `lan`, at the broker's address.
+    ///
+    /// # Errors
+    /// Its files cannot be written.
+    pub fn dns(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
+        shell::make_dir(dir)?;
+        shell::write(&dir.join("knot.conf"), &third_place::dns_config(dir), 0o600)?;
+        shell::write(&dir.join("lan.zone"), third_place::ZONE, 0o644)?;
+        let dns = Self::new("dns", netns, cgroup, dir, "/usr/sbin/knotd --config knot.conf".into());
+        Ok(Self { opens: Some(DNS_SOCKET), ..dns })
     }
 
     /// The switch's agent, in the bridges' namespace.

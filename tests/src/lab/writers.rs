@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns};
 use postgres::{Client, Config, NoTls};
 
 use super::trouble::{Context, Result, Trouble};
-use super::{Lab, clock_ms, wait};
+use super::{Lab, client, clock_ms, wait};
 
 /// A write that takes longer may hang for ever, so another client goes on.
 const PATIENCE_MS: u64 = 700;
@@ -89,10 +89,7 @@ impl Writers {
     /// The longest time without an acknowledged row since this moment.
     #[must_use]
     pub fn longest_gap_ms(&self, since_ms: u64) -> u64 {
-        let all = self.shared.acknowledged();
-        let times = all.iter().map(|(_, at_ms)| *at_ms).filter(|at_ms| *at_ms > since_ms);
-        let times: Vec<u64> = std::iter::once(since_ms).chain(times).chain([clock_ms()]).collect();
-        times.windows(2).filter_map(|pair| Some(pair.get(1)? - pair.first()?)).max().unwrap_or(0)
+        client::longest_gap_ms(self.shared.acknowledged().iter().map(|(_, at_ms)| *at_ms), since_ms)
     }
 
     /// Looks whether the database has every row that it has acknowledged.
@@ -100,7 +97,23 @@ impl Writers {
     /// # Errors
     /// It lacks some, or does not answer.
     pub fn check(&self) -> Result<usize> {
-        let acknowledged: BTreeSet<u32> = self.shared.acknowledged().iter().map(|(row, _)| *row).collect();
+        let (count, missing) = (self.acknowledged(), self.missing()?);
+        let Some((first, _)) = missing.first() else { return Ok(count) };
+        Err(Trouble::new(format!("{} acknowledged rows are missing, the first is {first}", missing.len())))
+    }
+
+    /// Accepts that acknowledged rows are missing. Returns when each of them was acknowledged.
+    ///
+    /// # Errors
+    /// The database does not answer.
+    pub fn forget_missing(&self) -> Result<Vec<u64>> {
+        let missing = self.missing()?;
+        self.shared.acknowledged().retain(|row| !missing.contains(row));
+        Ok(missing.into_iter().map(|(_, at_ms)| at_ms).collect())
+    }
+
+    fn missing(&self) -> Result<Vec<(u32, u64)>> {
+        let mut acknowledged = self.shared.acknowledged().clone();
         let shared = self.shared.clone();
         let read = move || -> Result<BTreeSet<u32>> {
             let mut client = shared.connect()?;
@@ -116,15 +129,8 @@ impl Writers {
             there
         });
         let there = reader.join().ok().during("the reader")??;
-        let missing: Vec<&u32> = acknowledged.difference(&there).collect();
-        if missing.is_empty() {
-            return Ok(acknowledged.len());
-        }
-        Err(Trouble::new(format!(
-            "{} acknowledged rows are missing, the first is {:?}",
-            missing.len(),
-            missing.first()
-        )))
+        acknowledged.retain(|(row, _)| !there.contains(row));
+        Ok(acknowledged)
     }
 }
 

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::bench::{in_turn, median};
-use super::databases::{Random, WELL};
+use super::databases::WELL;
 use crate::lab::hardware::Hardware;
+use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, shell, wait};
 use crate::scenario::check;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::bench;
 use crate::lab::hardware::Hardware;
+use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::writers::Writers;
 use crate::lab::{Lab, clock_ms, disk, shell, wait};
@@ -76,26 +77,6 @@ const FAULTS: [Fault; 17] = [
     Fault::PasswordChanges,
     Fault::RebuildOnFullDisk,
 ];
-
-/// A small generator of random numbers (xorshift), so that a seed repeats a run.
-pub(super) struct Random(u64);
-
-impl Random {
-    pub(super) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub(super) fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % end
-    }
-
-    pub(super) fn one_of<'a, T>(&mut self, all: &'a [T]) -> Result<&'a T> {
-        all.get(usize::try_from(self.below(all.len() as u64)).unwrap_or(0)).during("a random choice")
-    }
-}
 
 /// Plays so many rounds, each with one to three faults.
 ///
@@ -224,11 +205,14 @@ pub(super) fn begin_on(mut hardware: Hardware, budget: Option<u8>) -> Result<(La
 
 fn set_up(lab: &mut Lab) -> Result<Writers> {
     let script = shell::read(&folder().join(SET_UP))?;
-    ["b", "a"].into_iter().try_for_each(|host| lab.shell(host, &script))?;
+    let hosts = lab.hardware.workload.first().map(|database| database.hosts.clone()).unwrap_or_default();
+    hosts.iter().rev().try_for_each(|host| lab.shell(host, &script))?;
     lab.wait_until(WELL, "the first start", |lab| roles(lab).map(drop))?;
     lab.shell("a", TABLE)?;
     let writers = Writers::start(lab, ADDRESS)?;
-    return_all(lab, &writers)?;
+    if lab.hardware.sites.is_none() {
+        return_all(lab, &writers)?;
+    }
     Ok(writers)
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::backups;
 use super::databases::{self, Fault, LARGEST_BUDGET, WELL, inject, return_all, roles};
+use super::sites::{self, Sites};
 use crate::lab::hardware::{Hardware, Workload};
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::writers::Writers;
@@ -143,13 +144,6 @@ const DISASTERS: [Disaster; 17] = [
     ),
 ];
 
-const OF_SITES: [&str; 4] = [
-    "a whole site lost",
-    "the main site's database lost",
-    "the main site's storage lost",
-    "a cut between two sites",
-];
-
 /// Prints the table in Markdown, or those of its rows whose name contains a text of `only`.
 ///
 /// # Errors
@@ -182,8 +176,25 @@ pub fn run(only: &[String]) -> Result<()> {
         }
     }
     restores(is_wanted)?;
-    for name in OF_SITES.map(|name| format!("takeover: {name}")).iter().filter(|name| is_wanted(name)) {
-        println!("| {name} | not measured: Palisade has no settings for a second site | | | |");
+    at_sites(is_wanted)
+}
+
+fn at_sites(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
+    let wanted: Vec<_> = sites::DISASTERS.iter().filter(|disaster| is_wanted(disaster.name)).collect();
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let mut sites = Sites::begin(false)?;
+    for disaster in wanted {
+        let (detection_ms, gaps) = sites.strike(disaster)?;
+        let (detection, recovery) = (seconds(detection_ms), seconds(gaps.database.max(gaps.by_name)));
+        sites.bring_back()?;
+        println!(
+            "| {} | {} | {detection} | {recovery} | 0 of {} rows |",
+            disaster.name,
+            disaster.done,
+            sites.writers.check()?
+        );
     }
     Ok(())
 }

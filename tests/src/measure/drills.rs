@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::databases::{Random, WELL};
+use super::databases::WELL;
 use super::{bench, kill_and_wait, ready};
 use crate::lab::hardware::Hardware;
+use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, api, clock_ms, shell, wait};
 use crate::scenario::check;

@@ -12,6 +12,7 @@ pub mod pacemaker;
 pub mod plans;
 pub mod quiet;
 pub mod scsi;
+pub mod sites;
 pub mod throughput;
 
 use std::time::Duration;

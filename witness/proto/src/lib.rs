@@ -13,6 +13,7 @@ pub mod fuzz;
 pub mod ids;
 pub mod message;
 pub mod mutant;
+pub mod quorum;
 #[cfg(feature = "seal")]
 pub mod seal;
 pub mod time;
@@ -22,5 +23,6 @@ pub mod wire;
 pub use arbiter::{Arbiter, Ignored};
 pub use ids::{HostId, Incarnation, LifeName, MAX_HOSTS, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 pub use message::{Ask, AskKind, Founding, Heartbeat, Names, Seq, Verdict, WitnessAnswer};
+pub use quorum::Needed;
 pub use time::{Drift, Duration, Time};
 pub use voter::{Refusal, Voter};

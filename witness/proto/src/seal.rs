@@ -8,7 +8,7 @@
 //! | bytes | what |
 //! |---|---|
 //! | 1 | wire version |
-//! | 1 | kind: 1 heartbeat, 2 ask, 3 answer |
+//! | 1 | kind: 1 heartbeat, 2 ask, 3 answer, 4 left |
 //! | 1 | id of the root key |
 //! | 1 | sender: a host's id, or 255 for the witness |
 //! | 8 | name of the sender's life; of the witness: its start id |
@@ -46,6 +46,8 @@ pub enum Kind {
     Ask,
     /// Witness to host.
     Answer,
+    /// Host to host through the witness's broker: the life in the header has left. It has no message.
+    Left,
 }
 
 impl Kind {
@@ -54,6 +56,7 @@ impl Kind {
             Self::Heartbeat => 1,
             Self::Ask => 2,
             Self::Answer => 3,
+            Self::Left => 4,
         }
     }
 
@@ -62,6 +65,7 @@ impl Kind {
             1 => Some(Self::Heartbeat),
             2 => Some(Self::Ask),
             3 => Some(Self::Answer),
+            4 => Some(Self::Left),
             _ => None,
         }
     }
@@ -69,8 +73,12 @@ impl Kind {
     /// Whether this is what such a sender says.
     const fn is_said_by(self, sender: Sender) -> bool {
         match (self, sender) {
-            (Self::Heartbeat | Self::Ask, Sender::Host(_)) | (Self::Answer, Sender::Witness) => true,
-            (Self::Heartbeat | Self::Ask, Sender::Witness) | (Self::Answer, Sender::Host(_)) => false,
+            (Self::Heartbeat | Self::Ask | Self::Left, Sender::Host(_)) | (Self::Answer, Sender::Witness) => {
+                true
+            }
+            (Self::Heartbeat | Self::Ask | Self::Left, Sender::Witness) | (Self::Answer, Sender::Host(_)) => {
+                false
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `palisade confirm`: an operator states that a host is dead. The statement is shown before it is made, and it can be signed.
 
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
@@ -9,18 +10,28 @@ use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::Verb;
 
 use crate::command::{Ended, Failure, print};
-use crate::orders::{TypedOrder, look, send, typed};
+use crate::orders::{known_site, send, typed, warn};
 use crate::signature::sign;
 use crate::socket;
 
 /// A host that has said nothing for longer is not asked.
 const HEARD: Duration = Duration::from_secs(5);
 
-/// Confirm that a host is dead, after you have checked it yourself. Its workloads then start elsewhere.
+/// Confirm that a host or a whole site is dead, after you have checked it yourself. Its workloads then start elsewhere.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    #[command(flatten)]
-    order: TypedOrder,
+    /// The host's name in the configuration.
+    #[arg(required_unless_present = "site")]
+    host: Option<String>,
+    /// Confirm all hosts of this site, instead of one host.
+    #[arg(long, value_name = "SITE", conflicts_with = "host")]
+    site: Option<String>,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Skip the confirmation, in which you type the name of the host or site.
+    #[arg(long)]
+    yes: bool,
     /// What you checked yourself, such as "both power cords are out". It becomes part of your statement that the host is dead.
     #[arg(long, value_name = "TEXT")]
     checked: String,
@@ -48,11 +59,7 @@ fn with_quorum(socket: &Path, status: Status) -> Status {
 }
 
 fn confirm(socket: &Path, options: &Options) -> Ended {
-    let Options { order, checked, key } = options;
-    let TypedOrder { host, reason, yes } = order;
-    let status = with_quorum(socket, look(socket, Verb::Confirm, order)?);
-    let life = status.hosts.iter().find(|known| known.name == *host);
-    let life = life.and_then(|known| known.incarnation.clone()).unwrap_or_else(|| NO_LIFE.to_owned());
+    let Options { host, site, reason, checked, key, yes } = options;
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let (checked, reason) = (words(checked), words(reason));
     if checked.is_empty() || reason.is_empty() {
@@ -60,21 +67,46 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
             "--checked and --reason must not be empty, because they become part of your statement that the host is dead",
         ));
     }
-    let cluster = status.cluster;
-    let statement = Statement {
-        cluster,
-        host: host.clone(),
-        life,
-        checked,
-        reason: reason.clone(),
-        time: SystemTime::now(),
+    let status = socket::status(socket)?;
+    let (what, name, hosts) = match site {
+        Some(site) => ("site", site.clone(), unproven_at(&status, site)?),
+        None => ("host", host.clone().unwrap_or_default(), Vec::from_iter(host.clone())),
     };
-    let text = statement.text();
-    if !yes {
-        print(&format!("\n{text}\n"));
-        typed(host)?;
+    hosts.iter().try_for_each(|host| warn(&status, Verb::Confirm, host, *yes))?;
+    let status = with_quorum(socket, status);
+    let statement = |host: &String| {
+        let life = status.host_named(host).and_then(|known| known.incarnation.clone());
+        let (cluster, life) = (status.cluster.clone(), life.unwrap_or_else(|| NO_LIFE.to_owned()));
+        let (checked, reason) = (checked.clone(), reason.clone());
+        Statement { cluster, host: host.clone(), life, checked, reason, time: SystemTime::now() }.text()
+    };
+    let statements: Vec<String> = hosts.iter().map(statement).collect();
+    if !yes && !hosts.is_empty() {
+        print(&format!("\n{}\n", statements.join("\n")));
+        typed(what, &name)?;
     }
-    let signature = key.as_deref().map(|key| sign(key, NAMESPACE, &text)).transpose()?;
-    let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
-    send(socket, Verb::Confirm, &body)
+    for (host, text) in hosts.iter().zip(statements) {
+        let signature = key.as_deref().map(|key| sign(key, NAMESPACE, &text)).transpose()?;
+        let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
+        send(socket, Verb::Confirm, &body)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The hosts of a site for which a proof is missing.
+fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, Failure> {
+    known_site(status, site)?;
+    let hosts = || status.hosts_at(site).map(|host| &host.name);
+    if let Some(member) = hosts().find(|host| **host == status.host || status.view.contains(host)) {
+        return Err(Failure::failed(format!(
+            "nothing was done, because {member} at site {site} is running. To confirm a single host, give its name instead of --site"
+        )));
+    }
+    let is_proven = |state: &str| ["dead", "left", "maintenance"].contains(&state);
+    let unproven: Vec<String> =
+        status.hosts_at(site).filter(|host| !is_proven(&host.state)).map(|host| host.name.clone()).collect();
+    if unproven.is_empty() {
+        print(&format!("no host of site {site} needs a statement: each is confirmed off or has left\n"));
+    }
+    Ok(unproven)
 }

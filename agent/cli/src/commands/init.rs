@@ -129,7 +129,13 @@ pub(crate) fn run(options: &Options) -> Ended {
     };
     for ((name, seen), links) in known.iter().zip(links) {
         let links = links.into_iter().map(|link| (link, this_host::PORT).into()).collect();
-        let host = DraftHost { name: (*name).to_owned(), machine: seen.machine.clone(), links, bmc: None };
+        let host = DraftHost {
+            name: (*name).to_owned(),
+            site: None,
+            machine: seen.machine.clone(),
+            links,
+            bmc: None,
+        };
         draft.hosts.push(host);
     }
     // Mistakes in the arguments show before the command asks for a password.

@@ -14,6 +14,7 @@ commands! {
     Unfence(unfence),
     Confirm(confirm),
     Host(host),
+    Site(site),
     Maintenance(maintenance),
     Disarm(disarm),
     Arm(arm),

@@ -380,7 +380,7 @@ mod tests {
         let dir = TempDir::new();
         for (order, about, length, says) in [
             ("confirm", Some("h1"), None, "cannot be sent as a signed order"),
-            ("fence", None, None, "the name of the host, workload or plan must be"),
+            ("fence", None, None, "the name of the host, site, workload or plan must be"),
             ("fence", Some("h1"), Some("1h"), "does not accept a length of time"),
             ("disarm", None, None, "needs a length of time"),
             ("disarm", None, Some("soon"), "not a valid length of time"),

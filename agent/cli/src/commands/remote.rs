@@ -151,11 +151,11 @@ fn take_step(step: &Step) -> Ended {
         Step::Returned => {
             let cluster = configuration(Path::new(CONFIG))?;
             let me = identity::host_in(&cluster);
-            print(&me.map(|me| returned::text(&cluster, me)).unwrap_or_default());
+            print(&me.map(|me| returned::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
         }
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                release(&configuration(Path::new(CONFIG))?)?;
+                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))?;
             }
         }
     }
@@ -226,7 +226,7 @@ fn running(cluster: &Cluster) -> Vec<String> {
     if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
         return Vec::new();
     }
-    this_host::running(cluster).map(|(workload, _)| workload.name.clone()).collect()
+    this_host::running(&this_host::parts_here(cluster)).map(|(workload, _)| workload.name.clone()).collect()
 }
 
 fn release(cluster: &Cluster) -> Result<(), Failure> {

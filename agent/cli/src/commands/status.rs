@@ -130,6 +130,7 @@ fn render(status: &Status, now: SystemTime) -> String {
         list(&status.view),
         status.electorate.len(),
     ));
+    text.push_str(&super::site::lines(status));
     text.push_str(&hosts(status));
     text.push_str(&workloads(status));
     text.push_str(&copy::lines(status));

@@ -50,7 +50,7 @@ impl Sheet {
 #[derive(Debug, PartialEq, Eq)]
 enum About<'a> {
     Everything,
-    /// By its name, or a workload.
+    /// By its name, or a workload or a site.
     Host(&'a str),
     /// A record's number, and whose journal.
     Record(u64, Option<&'a str>),
@@ -100,14 +100,14 @@ fn hosts(records: &Records, names: &Names) -> Vec<String> {
     hosts
 }
 
-/// Explain from the journal why something happened to a host or workload. No agent needs to run.
+/// Explain from the journal why something happened to a host, workload or site. No agent needs to run.
 ///
 /// The first line names the cause. The next lines list the steps with their times, as many as fit on the screen. The last lines say what
 /// was not done, and why. Without an argument, the command lists all incidents, one per line.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A host or workload, to explain its last incident. Or the number of a journal record, such as 17 (b:17 if several journals are given).
-    #[arg(value_name = "HOST|WORKLOAD|RECORD")]
+    /// A host, workload or site, to explain its last incident. Or the number of a journal record, such as 17 (b:17 if several journals are given).
+    #[arg(value_name = "HOST|WORKLOAD|SITE|RECORD")]
     about: Option<String>,
     /// Print every step, even if it does not fit on the screen.
     #[arg(long)]
@@ -159,11 +159,13 @@ fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, 
         About::Host(host) if known.iter().any(|known| known == host) => {
             Ok(incident::of_host(&records.moments, host, names))
         }
-        About::Host(name) => incident::of_workload(&records.moments, name, names).ok_or_else(|| {
-            let mut workloads = incident::workloads(&records.moments);
-            workloads.extend(names.workloads.keys().cloned());
-            Failure::failed(page::unknown_name(name, &known, &workloads))
-        }),
+        About::Host(name) => incident::of_workload(&records.moments, name, names)
+            .or_else(|| incident::of_site(&records.moments, name, names))
+            .ok_or_else(|| {
+                let mut workloads = incident::workloads(&records.moments);
+                workloads.extend(names.workloads.keys().cloned());
+                Failure::failed(page::unknown_name(name, &known, &workloads))
+            }),
         About::Record(n, writer) => incident::of_record(&records.moments, *n, *writer, names)
             .ok_or_else(|| Failure::failed(page::unknown_record(*n))),
         About::Everything => Err(Failure::usage("give the name of a host or the number of a journal record")),
@@ -225,6 +227,11 @@ fn names(config: &Path) -> Names {
     Names {
         devices: cluster.devices.iter().filter_map(host).collect(),
         hosts: cluster.hosts.iter().map(|host| host.name.clone()).collect(),
+        sites: cluster
+            .hosts
+            .iter()
+            .filter_map(|host| Some((host.name.clone(), host.site.clone()?)))
+            .collect(),
         workloads: cluster.workloads.iter().map(workload).collect(),
     }
 }
@@ -298,7 +305,10 @@ fn render(account: &Account, left_out: u64, sheet: Sheet) -> String {
     let missing = account.steps.len() - kept.len();
     if missing > 0 {
         undone.push(clipped(
-            &page::steps_left_out(missing, account.workload.as_ref().unwrap_or(&account.host)),
+            &page::steps_left_out(
+                missing,
+                account.workload.as_ref().or(account.site.as_ref()).unwrap_or(&account.host),
+            ),
             sheet,
         ));
     }
@@ -382,6 +392,7 @@ mod tests {
     fn account(steps: usize) -> Account {
         Account {
             host: "host-2".to_owned(),
+            site: None,
             workload: None,
             life: Some("0123456789abcdef".to_owned()),
             cause: incident::Cause::Fenced,

@@ -106,7 +106,10 @@ fn hosts(status: &Status, outages: &[Outage]) -> Vec<Problem> {
         // An alarm tells of hosts in maintenance.
         others.filter(|host| host.maintenance_ms.is_none())
     };
-    let is_told = |host: &&HostStatus| outages.iter().any(|outage| outage.hosts.contains(&host.name));
+    let is_told = |host: &&HostStatus| {
+        outages.iter().any(|outage| outage.hosts.contains(&host.name))
+            || status.lost_site().is_some_and(|(_, site)| host.site.as_deref() == Some(site))
+    };
     let missing = others().filter(|host| host.state != MEMBER && !is_told(host)).map(|host| {
         let mut problem =
             Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state));

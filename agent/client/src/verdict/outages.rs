@@ -73,10 +73,14 @@ fn no_quorum(status: &Status) -> Option<Outage> {
             all_of(several)
         )),
     };
+    let site = status.lost_site().and_then(|(at, _)| Some((at, status.alarms.get(at)?)));
+    if let Some((_, alarm)) = site {
+        problem.remedy = Some(alarm.clone());
+    }
     Some(Outage {
         names: vec!["quorum".to_owned()],
         problem,
-        alarms: joins.into_iter().collect(),
+        alarms: joins.into_iter().chain(site.map(|(at, _)| at)).collect(),
         hosts: missing,
     })
 }
@@ -108,11 +112,17 @@ fn with_its_host(status: &Status, workloads: &[&WorkloadStatus], lost: &[String]
         alarms.extend(alarms_about(status, &[AlarmCode::RunsNowhere], name));
     }
     let coordinator = status.coordinator.as_ref().filter(|coordinator| **coordinator != status.host);
-    let remedies: Vec<String> = match coordinator {
-        Some(coordinator) => {
+    let site =
+        status.lost_site().filter(|(_, site)| lost.iter().all(|host| status.site_of(host) == Some(site)));
+    let remedies: Vec<String> = match (site, coordinator) {
+        (Some((at, _)), _) => {
+            alarms.push(at);
+            status.alarms.get(at).cloned().into_iter().collect()
+        }
+        (None, Some(coordinator)) => {
             vec![format!("{coordinator} fences lost hosts: `palisade status` shows there what helps")]
         }
-        None => {
+        (None, None) => {
             let failed = |host: &HostStatus| alarms_about(status, &[AlarmCode::FenceFailed], &host.name);
             alarms.extend(known().flat_map(failed));
             // The alarm says the same, with the answers of the fence devices.

@@ -18,7 +18,7 @@ pub(crate) const PARTS: &str = "parts";
 /// The most parts of one workload.
 const PARTS_MAX: usize = 16;
 /// The settings that a part in a list may have beside its kind.
-const OPTIONAL: [&str; 3] = ["start_timeout", "stop_timeout", CHECK];
+const OPTIONAL: [&str; 4] = ["start_timeout", "stop_timeout", CHECK, "site"];
 const HELP: &str = "write each part as a table, such as parts = [ { systemd = \"db.service\" }, { address = \"10.0.0.50/24\" } ]";
 
 /// One part.
@@ -28,6 +28,7 @@ pub(crate) struct RawPart<'t> {
     /// Of a listed one: its own times for a start and a stop.
     listed: Option<[Option<Text>; 2]>,
     check: Option<Probe>,
+    pub(crate) site: Option<Text>,
     /// A listed one whose settings stand beside its kind: `{ address = "10.0.0.50/24", interface = "br0" }`.
     is_short: bool,
 }
@@ -54,7 +55,7 @@ impl<'t> RawPart<'t> {
         for entry in KINDS {
             if let Some(value) = table.remove(entry.name) {
                 let table = whole(entry, value, DeTable::new(), source)?;
-                parts.push(Self { entry, table, listed: None, check: None, is_short: false });
+                parts.push(Self { entry, table, listed: None, check: None, site: None, is_short: false });
             }
         }
         let Some(list) = table.remove(PARTS) else { return Ok(parts) };
@@ -83,11 +84,12 @@ impl<'t> RawPart<'t> {
         let DeValue::Table(mut rest) = part.into_inner() else {
             return Err(source.error(span, "an entry of `parts` is not a table", HELP));
         };
-        let mut limit = |name| {
+        let mut text = |name| {
             let written = rest.remove(name).map(|value| Text::deserialize(ValueDeserializer::from(value)));
             written.transpose().map_err(|error| source.toml_error(&error))
         };
-        let limits = [limit(OPTIONAL[0])?, limit(OPTIONAL[1])?];
+        let limits = [text(OPTIONAL[0])?, text(OPTIONAL[1])?];
+        let site = text(OPTIONAL[3])?;
         let check = source.check(&mut rest)?;
         let mut found = KINDS.iter().filter_map(|entry| Some((entry, rest.remove(entry.name)?)));
         let (Some((entry, value)), None) = (found.next(), found.next()) else {
@@ -101,7 +103,14 @@ impl<'t> RawPart<'t> {
         };
         drop(found);
         let is_short = matches!(value.get_ref(), DeValue::String(_));
-        Ok(Self { entry, table: whole(entry, value, rest, source)?, listed: Some(limits), check, is_short })
+        Ok(Self {
+            entry,
+            table: whole(entry, value, rest, source)?,
+            listed: Some(limits),
+            check,
+            site,
+            is_short,
+        })
     }
 
     pub(crate) fn is(&self, kind: &str) -> bool {
@@ -161,6 +170,7 @@ impl Source<'_> {
             stop_timeout: limit(own_stop, raw.stop_timeout.as_ref(), stop)?,
             kind: part.read(self)?.0,
             check: part.check.clone(),
+            site: part.site.as_ref().map(|site| site.get_ref().clone()),
         })
     }
 }

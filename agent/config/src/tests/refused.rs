@@ -146,7 +146,7 @@ cluster.toml:3:8: `Edge A` is not a valid cluster name
 cluster.toml:4:11: `slow` is not a valid profile
 4 | profile = "slow"
   |           ^^^^^^
-  fix: write "default" or "fast"
+  fix: write "default" or "fast" or "wan"
 "#,
     );
     // SAFE-3: `keep` arms no watchdog.

@@ -131,9 +131,10 @@ fn a_word_with_a_slip_is_named_with_the_right_one() {
             let needed = of_table.iter().filter(is_needed);
             let mut above: String =
                 needed.map(|other| format!("{} = {}\n", other.name, other.example)).collect();
+            above = above.replace("hosts = [\"a\", \"b\"]", "hosts = [\"b\"]");
             above += match setting.name {
                 "on_failure" => "kind = \"clock\"\n",
-                "proofs" => "systemd = \"x.service\"\n",
+                "proofs" | "other_site" | "replication" => "systemd = \"x.service\"\n",
                 "auth_protocol" | "priv_protocol" => {
                     "user = \"u\"\nauth_password = { file = \"/a\" }\npriv_password = { file = \"/p\" }\n"
                 }

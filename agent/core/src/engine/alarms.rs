@@ -1,9 +1,10 @@
 //! Alarms are for people. Each is recorded once when it begins, and once when it ends.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use palisade_ladder::DeviceId;
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,17 @@ use crate::status::AlarmStatus;
 /// alarms by which the engine decides are never dropped. There is at most one of them for each workload and each host.
 const MAX_ALARMS: usize = 256;
 
+/// The alarms about a host, or about its fence devices, that the loss of its site causes.
+const FOLLOW_A_LOST_SITE: [AlarmCode; 7] = [
+    AlarmCode::ColdStartWaits,
+    AlarmCode::FenceFailed,
+    AlarmCode::FencePathFailed,
+    AlarmCode::HostNotBack,
+    AlarmCode::HostStaysOff,
+    AlarmCode::IsolationFailed,
+    AlarmCode::PowerNotRestored,
+];
+
 /// The subject of an alarm. The alarm ends if its subject is removed from the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum About {
@@ -26,6 +38,8 @@ pub(crate) enum About {
     Device(DeviceId),
     /// By its place in the configuration.
     Storage(usize),
+    /// By its place in the configuration.
+    Site(usize),
 }
 
 impl From<HostId> for About {
@@ -76,6 +90,9 @@ impl<A: Into<About>> From<(A, AlarmCode)> for Key {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Alarms {
     standing: BTreeMap<Key, String>,
+    /// Those of them that are neither recorded nor shown, because the alarm about their site says enough.
+    #[serde(default)]
+    covered: BTreeSet<Key>,
     /// The names of what they are about.
     #[serde(skip, default = "Cluster::none")]
     cluster: Arc<Cluster>,
@@ -86,7 +103,7 @@ pub(crate) struct Alarms {
 impl Alarms {
     /// None yet. `me` is the host that raises them.
     pub(crate) fn new(cluster: Arc<Cluster>, me: HostId) -> Self {
-        Self { standing: BTreeMap::new(), cluster, me: Some(me) }
+        Self { standing: BTreeMap::new(), covered: BTreeSet::new(), cluster, me: Some(me) }
     }
 
     /// Those of a snapshot, which has no names.
@@ -104,19 +121,69 @@ impl Alarms {
             None if full => {}
             None => {
                 self.standing.insert(key, what.clone());
+                if self.is_covered(key) {
+                    self.covered.insert(key);
+                    return;
+                }
                 let (code, about) = (Some(key.1), self.subject(key));
                 let event = Box::new(Event::Alarm(record::Alarm { what, code, about }));
                 actions.push_back(Action::Record { ticket: None, event });
+                if key.1 == AlarmCode::SiteLost {
+                    self.cover_earlier(actions);
+                }
+            }
+        }
+    }
+
+    /// Alarms about the hosts of a site may be earlier than the one about the site. For the journal, they end.
+    fn cover_earlier(&mut self, actions: &mut VecDeque<Action>) {
+        let earlier = self.shown().filter(|(key, _)| self.is_covered(**key));
+        for (key, what) in earlier.map(|(key, what)| (*key, what.clone())).collect::<Vec<_>>() {
+            self.clear(actions, key);
+            self.raise_for(actions, key, what);
+        }
+    }
+
+    /// PROTOCOL, "Sites", rule 8: whether this alarm only repeats that a site is lost.
+    fn is_covered(&self, Key(about, code): Key) -> bool {
+        let host = match about {
+            About::Host(host) => Some(host),
+            About::Device(DeviceId(at)) => {
+                self.cluster.devices.get(usize::from(at)).map(|device| device.fences)
+            }
+            About::Cluster | About::Workload(_) | About::Probe(_) | About::Storage(_) | About::Site(_) => {
+                None
+            }
+        };
+        FOLLOW_A_LOST_SITE.contains(&code)
+            && host.is_some_and(|host| self.is_site_lost(host))
+            && !mutant::on(Mutant::SiteAlarmsEach)
+    }
+
+    /// Whether the alarm about the site of this host stands.
+    pub(crate) fn is_site_lost(&self, host: HostId) -> bool {
+        let at = self.cluster.sites.iter().position(|site| site.has(host));
+        at.is_some_and(|at| self.stands((About::Site(at), AlarmCode::SiteLost)))
+    }
+
+    /// A site is back. A fence path that failed meanwhile counts only if it fails again.
+    fn uncover(&mut self, actions: &mut VecDeque<Action>) {
+        for key in std::mem::take(&mut self.covered) {
+            if let Some(what) = self.standing.remove(&key).filter(|_| key.1 != AlarmCode::FencePathFailed) {
+                self.raise_for(actions, key, what);
             }
         }
     }
 
     pub(crate) fn clear(&mut self, actions: &mut VecDeque<Action>, key: impl Into<Key>) {
         let key = key.into();
-        if let Some(what) = self.standing.remove(&key) {
+        if let Some(what) = self.standing.remove(&key).filter(|_| !self.covered.remove(&key)) {
             let (code, about) = (Some(key.1), self.subject(key));
             let event = Box::new(Event::AlarmCleared(record::AlarmCleared { what, code, about }));
             actions.push_back(Action::Record { ticket: None, event });
+            if key.1 == AlarmCode::SiteLost {
+                self.uncover(actions);
+            }
         }
     }
 
@@ -154,6 +221,9 @@ impl Alarms {
                 let storage = self.cluster.storages.get(at).map(|storage| storage.name.clone());
                 Subject { host: here(), storage, ..nothing }
             }
+            About::Site(at) => {
+                Subject { site: self.cluster.sites.get(at).map(|site| site.name.clone()), ..nothing }
+            }
         }
     }
 
@@ -169,7 +239,7 @@ impl Alarms {
     pub(crate) fn reconfigure(&mut self, actions: &mut VecDeque<Action>, new: &Arc<Cluster>) {
         let old = Arc::clone(&self.cluster);
         let gone = |about: About| match about {
-            About::Cluster => false,
+            About::Cluster | About::Site(_) => false,
             About::Host(host) => old.host(host).is_some() && new.host(host).is_none(),
             // One that was missing from the configuration, and is back in it, is guarded again.
             About::Workload(id) => old.workload(id).is_some() != new.workload(id).is_some(),
@@ -202,7 +272,11 @@ impl Alarms {
             // Since when it has stood is not the engine's to say: an agent that starts again raises it anew.
             (what.clone(), AlarmStatus { code: key.1, about: self.subject(*key), for_ms: None })
         };
-        self.standing.iter().map(told).unzip()
+        self.shown().map(told).unzip()
+    }
+
+    fn shown(&self) -> impl Iterator<Item = (&Key, &String)> {
+        self.standing.iter().filter(|(key, _)| !self.covered.contains(key))
     }
 
     /// Whether one stands that the other hosts do not have as well.
@@ -212,7 +286,8 @@ impl Alarms {
             AlarmCode::FencingShadowed,
             AlarmCode::HostDrained,
             AlarmCode::HostInMaintenance,
+            AlarmCode::SiteLost,
         ];
-        self.standing.keys().any(|Key(_, code)| !shared.contains(code))
+        self.shown().any(|(Key(_, code), _)| !shared.contains(code))
     }
 }

@@ -85,7 +85,12 @@ impl Engine {
         let (verb, host, workload, given) = request.told();
         let host = host.map(|host| self.about_host(host));
         let about = host.or(workload.map(|id| self.about_workload(id))).unwrap_or_default();
-        let name = about.host.as_ref().or(about.workload.as_ref()).map_or("", String::as_str);
+        let about = Subject { site: request.site().map(str::to_owned), ..about };
+        let name = [&about.host, &about.workload, &about.site]
+            .into_iter()
+            .flatten()
+            .next()
+            .map_or("", String::as_str);
         let mut words = verb.words.replace("{}", name);
         if let Some(to) = given.to {
             words += &format!(" to {}", self.name(to));

@@ -17,7 +17,7 @@ impl Engine {
     /// Why it cannot be taken while this life runs; the old one stays.
     pub fn handle_cluster(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
         self.begin(now);
-        let taken = self.take_cluster(cluster);
+        let taken = self.take_cluster(cluster.on_host(self.me.host));
         let outcome = match &taken {
             Ok(()) => "the new configuration file is now in use".to_owned(),
             Err(why) => {

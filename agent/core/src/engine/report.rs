@@ -196,16 +196,18 @@ impl Engine {
         let quorate = self.is_quorate(now);
         let (dead, former_lives) = self.dead_and_former();
         let (alarms, alarm_codes) = self.alarms.all();
-        let unreached = (0u16..).zip(&self.cluster.devices).map(|(id, device)| {
-            let path = self.fences.path(palisade_ladder::DeviceId(id));
-            FencePathStatus {
-                device: device.name.clone(),
-                fences: self.name(device.fences).to_owned(),
-                proven_ms: path.and_then(|path| path.proven).map(|at| now.since(at).0),
-                tested_ms: path.and_then(|path| path.tested).map(|at| now.since(at).0),
-                error: path.and_then(|path| path.error.clone()),
-            }
-        });
+        let devices = (0u16..).zip(&self.cluster.devices);
+        let unreached =
+            devices.filter(|(_, device)| self.cluster.reaches(self.me.host, device)).map(|(id, device)| {
+                let path = self.fences.path(palisade_ladder::DeviceId(id));
+                FencePathStatus {
+                    device: device.name.clone(),
+                    fences: self.name(device.fences).to_owned(),
+                    proven_ms: path.and_then(|path| path.proven).map(|at| now.since(at).0),
+                    tested_ms: path.and_then(|path| path.tested).map(|at| now.since(at).0),
+                    error: path.and_then(|path| path.error.clone()),
+                }
+            });
         Status {
             cluster: self.cluster.name.clone(),
             host: self.name(self.me.host).to_owned(),
@@ -228,6 +230,7 @@ impl Engine {
             dead: names(&mut dead.into_iter()),
             former_lives: names(&mut former_lives.into_iter()),
             hosts: self.cluster.hosts.iter().map(|host| self.host_status(host, now)).collect(),
+            sites: self.cluster.sites.iter().map(|site| self.site_status(site)).collect(),
             workloads: self
                 .cluster
                 .workloads
@@ -332,6 +335,7 @@ impl Engine {
         HostStatus {
             name: host.name.clone(),
             id: id.number(),
+            site: host.site.clone(),
             state: state.to_owned(),
             drained: self.is_drained(id),
             maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
@@ -402,6 +406,7 @@ impl Engine {
         WorkloadStatus {
             name: workload.name.clone(),
             id: id.0,
+            home: self.cluster.home_of(workload).map(|site| site.name.clone()),
             desired: if is_stopped { "stopped".to_owned() } else { "running".to_owned() },
             on: those(&|_| true),
             not_yet_on: those(&|busy| busy != Busy::Runs),

@@ -130,13 +130,15 @@ pub enum AlarmCode {
     PlanWaits,
     /// A real recovery took longer than the workload's target.
     TargetMissed,
+    /// No host of the other site is reachable.
+    SiteLost,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 62] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 63] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -199,6 +201,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 62] = [
     (AlarmCode::DrillFailed, "workload drill"),
     (AlarmCode::PlanWaits, "workload plan"),
     (AlarmCode::TargetMissed, "workload target"),
+    (AlarmCode::SiteLost, "zone"),
 ];
 
 impl AlarmCode {
@@ -236,9 +239,18 @@ pub struct Subject {
     /// The storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
+    /// The site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
 }
 
 impl Subject {
+    /// Whether it names this host, or the site at which the host stands.
+    #[must_use]
+    pub fn includes(&self, host: &str, site: Option<&str>) -> bool {
+        self.host.as_deref() == Some(host) || (site.is_some() && self.site.as_deref() == site)
+    }
+
     /// Whether it is the whole cluster.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
@@ -255,6 +267,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::TargetMissed), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::SiteLost), AlarmCode::Other as usize));
     }
 }

@@ -82,7 +82,7 @@ fn only_a_workload_that_runs_here_is_killed_and_a_prediction_changes_nothing() {
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
 
     let (before, actions) = (bench.engine.status(Time(bench.now)), bench.done.len());
-    assert!(bench.engine.predict_loss(b.host, Time(bench.now)).is_some());
+    assert!(bench.engine.predict_loss(&[b.host], Time(bench.now)).is_some());
     bench.drain();
     assert_eq!((bench.engine.status(Time(bench.now)), bench.done.len()), (before, actions));
 }

@@ -35,6 +35,7 @@ mod power;
 mod reload;
 mod replay;
 mod retries;
+mod sites;
 mod standing;
 mod taker;
 mod timing;

@@ -2,7 +2,7 @@
 
 use palisade_proto::mutant::{Mutant, break_rule};
 
-use crate::{budget, copies, drills, migration, neighbours, power};
+use crate::{budget, copies, drills, migration, neighbours, power, sites};
 
 /// A rule is broken for the whole process, so no other test may run in it: nextest gives each test a process of its own.
 #[test]
@@ -36,6 +36,11 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyDeadSpeak => copies::safe_13_a_delayed_word_of_a_dead_host_changes_no_register,
             Mutant::CopyNewcomerTakes => copies::safe_13_a_host_that_joins_takes_no_register,
             Mutant::CopyRemadeWhileNamed => copies::safe_13_a_copy_that_counts_is_not_made_anew,
+            Mutant::SiteChangesLive => sites::rule_3_a_reload_moves_no_host_to_another_site,
+            Mutant::SiteAlarmsEach => sites::rule_8_a_site_that_stays_dark_has_one_alarm,
+            Mutant::SiteSuspectTooLong => {
+                sites::rule_10_the_survivors_must_get_the_witness_before_their_grace_ends
+            }
             other => panic!("no test here is about {}", other.name()),
         };
         test();

@@ -133,6 +133,11 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
         "The state of a host: the label `state` names it, and the value is always 1.",
         status.hosts.iter().map(|host| (labels(&[("host", &host.name), ("state", &host.state)]), 1)),
     );
+    text.gauge(
+        "site_state",
+        "The state of a site: the label `state` names it, and the value is always 1.",
+        status.sites.iter().map(|site| (labels(&[("site", &site.name), ("state", site.state.name())]), 1)),
+    );
     let heard = status
         .hosts
         .iter()

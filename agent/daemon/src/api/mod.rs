@@ -74,10 +74,12 @@ pub(crate) enum ApiRequest {
     },
     /// The same from afar, or something that is not taken.
     FromAfar(FromAfar),
-    /// What the loss of a host would lead to.
+    /// What the loss of a host, or of a site, would lead to.
     Prediction {
-        /// Its name.
-        host: String,
+        /// The name of the host.
+        host: Option<String>,
+        /// The name of the site.
+        site: Option<String>,
         /// Where the answer goes.
         reply: oneshot::Sender<Option<Prediction>>,
     },

@@ -267,7 +267,7 @@ fn plans(shared: &Shared) -> Vec<PlanText> {
 async fn predict(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let (reply, answer) = oneshot::channel();
     let prediction =
-        ask(shared, ApiRequest::Prediction { host: query.host.unwrap_or_default(), reply }, answer).await?;
+        ask(shared, ApiRequest::Prediction { host: query.host, site: query.site, reply }, answer).await?;
     let none = || {
         Refusal(
             StatusCode::CONFLICT,
@@ -304,6 +304,8 @@ struct Query {
     at: Option<String>,
     /// The host that the records are about.
     host: Option<String>,
+    /// The site that the question is about.
+    site: Option<String>,
     /// The number of the record before which the records end.
     before: Option<u64>,
     /// The number of the record with which the records begin.
@@ -320,11 +322,12 @@ impl Query {
             match part.split_once('=') {
                 Some(("at", name)) if is_name(name) => parsed.at = Some(name.to_owned()),
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
+                Some(("site", name)) if is_name(name) => parsed.site = Some(name.to_owned()),
                 Some(("plan", name)) if is_name(name) => name.clone_into(&mut parsed.plan),
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what = "a query may have only the parts host=NAME, at=HOST, plan=NAME, before=NUMBER and from=NUMBER";
+                    let what = "a query may have only the parts host=NAME, site=NAME, at=HOST, plan=NAME, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }

@@ -78,6 +78,13 @@ impl Cause {
 
 /// The cause of an incident with its headline, and whether the host has come back since.
 pub(crate) fn tell(facts: &Facts<'_>) -> (Cause, String) {
+    let (cause, headline) = of_host_alone(facts);
+    let site = facts.lost_site().filter(|_| cause != Cause::Alarm);
+    (cause, line(headline, [site.as_ref().map(words::lost_site)]))
+}
+
+/// The same without a word about a lost site.
+pub(super) fn of_host_alone(facts: &Facts<'_>) -> (Cause, String) {
     let (cause, headline) = happened(facts);
     (cause, line(headline, [facts.stays_away().map(|alarm| words::since(&alarm))]))
 }

@@ -159,6 +159,7 @@ fn prelude(moments: &[Moment], at: usize, host: &str) -> Vec<usize> {
 /// Puts the records together to incidents of one host, one record after another.
 pub(super) struct Finder {
     pub(super) host: String,
+    pub(super) site: Option<String>,
     /// Which host each device fences.
     devices: BTreeMap<String, String>,
     /// The hosts that have lost this host, and have not found it again.
@@ -218,6 +219,7 @@ impl Finder {
     pub(super) fn new(host: &str, names: &Names) -> Self {
         Self {
             host: host.to_owned(),
+            site: names.sites.get(host).cloned(),
             devices: names.devices.clone(),
             lost_by: BTreeSet::new(),
             stopping: BTreeSet::new(),

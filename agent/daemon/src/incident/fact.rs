@@ -79,10 +79,10 @@ pub(super) enum KeptOut {
 
 impl KeptOut {
     /// The orders that begin and end it.
-    fn verbs(self) -> (Verb, Verb) {
+    fn verbs(self) -> (&'static [Verb], &'static [Verb]) {
         match self {
-            Self::Drained => (Verb::Drain, Verb::Undrain),
-            Self::InMaintenance => (Verb::MaintenanceOn, Verb::MaintenanceOff),
+            Self::Drained => (&[Verb::Drain, Verb::SiteAway], &[Verb::Undrain, Verb::SiteBack]),
+            Self::InMaintenance => (&[Verb::MaintenanceOn], &[Verb::MaintenanceOff]),
         }
     }
 
@@ -108,16 +108,23 @@ pub(super) enum HostOrder<'a> {
 
 impl<'a> HostOrder<'a> {
     /// The order that is in force at that time.
-    pub(super) fn find(all: &'a [Moment], host: &str, kept_out: KeptOut, at: &Moment) -> Option<Self> {
+    pub(super) fn find(
+        all: &'a [Moment],
+        host: &str,
+        site: Option<&str>,
+        kept_out: KeptOut,
+        at: &Moment,
+    ) -> Option<Self> {
         let (begins, ends) = kept_out.verbs();
+        let is_any =
+            |order: &Fact<'_, Operator>, verbs: &[Verb]| verbs.iter().any(|verb| order.is_granted(*verb));
         let before = || all.iter().rev().filter(|moment| moment.ms <= at.ms);
         let order_of = |moment| {
             Fact::<Operator>::of(moment).filter(|order| {
-                order.about.host.as_deref() == Some(host)
-                    && (order.is_granted(begins) || order.is_granted(ends))
+                order.about.includes(host, site) && (is_any(order, begins) || is_any(order, ends))
             })
         };
-        if let Some(order) = before().find_map(order_of).filter(|order| order.is_granted(begins)) {
+        if let Some(order) = before().find_map(order_of).filter(|order| is_any(order, begins)) {
             return Some(Self::Order(order));
         }
         // Of the newest records that say so, the oldest: the others repeat it.
@@ -126,7 +133,7 @@ impl<'a> HostOrder<'a> {
         // By the clock of the host that took it, an order can be later than its effect on another host.
         let mut after =
             all.iter().filter(|moment| (at.ms..=reported.at.ms + CLOCKS_DIFFER_MS).contains(&moment.ms));
-        let order = after.find_map(order_of).filter(|order| order.is_granted(begins));
+        let order = after.find_map(order_of).filter(|order| is_any(order, begins));
         Some(order.map_or(Self::Reported(reported), Self::Order))
     }
 

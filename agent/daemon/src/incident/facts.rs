@@ -30,6 +30,8 @@ pub(super) const OUTAGE_MS: i64 = 2_000;
 pub(super) struct Facts<'a> {
     /// The host that it happened to.
     pub(super) host: &'a str,
+    /// Its site.
+    site: Option<String>,
     /// The workload, if it happened to one workload of the host.
     pub(super) workload: Option<&'a str>,
     /// The incident's records.
@@ -65,7 +67,15 @@ impl<'a> Facts<'a> {
             // What troubled the host before may have nothing to do with the workload.
             (before.alarms, before.ills) = Default::default();
         }
-        Self { host, workload, moments, all, began: all.get(incident.began), before }
+        Self {
+            host,
+            site: names.sites.get(host).cloned(),
+            workload,
+            moments,
+            all,
+            began: all.get(incident.began),
+            before,
+        }
     }
 
     /// The problems of the host when the incident began: alarms about it, and its failing probes.
@@ -258,7 +268,7 @@ impl<'a> Facts<'a> {
 
     /// The operator's order that kept workloads away from the host at that time.
     pub(super) fn ordered(&self, kept_out: KeptOut, at: &Moment) -> Option<HostOrder<'a>> {
-        HostOrder::find(self.all, self.host, kept_out, at)
+        HostOrder::find(self.all, self.host, self.site.as_deref(), kept_out, at)
     }
 
     /// Whether an operator's order is known only from another host.
@@ -289,6 +299,12 @@ impl<'a> Facts<'a> {
     /// An alarm of this kind: the first that was raised, or one about the host that stood before.
     pub(super) fn alarm(&self, code: AlarmCode) -> Option<Fact<'a, Alarm>> {
         self.each().chain(self.before.alarms.iter().copied()).find(|alarm| alarm.code == Some(code))
+    }
+
+    /// The alarm that a whole site was unreachable: the host's own, or in the host's journal the other one.
+    pub(super) fn lost_site(&self) -> Option<Fact<'a, Alarm>> {
+        let is_meant = |alarm: &Fact<'_, Alarm>| self.own(alarm.at) || alarm.about.site == self.site;
+        self.each().filter(is_meant).find(|alarm| alarm.code == Some(AlarmCode::SiteLost))
     }
 
     /// Whether it still stands when the records end, which may be long after the incident.

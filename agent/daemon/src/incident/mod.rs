@@ -14,6 +14,7 @@ mod golden;
 mod moment;
 mod places;
 mod records;
+mod site;
 mod step;
 pub mod story;
 #[cfg(test)]
@@ -38,6 +39,7 @@ pub use cause::Cause;
 pub(crate) use extent::ANY_LIFE;
 pub use extent::hosts;
 pub use moment::{Moment, event, merge};
+pub use site::of_site;
 pub use step::Step;
 pub use workload::workloads;
 
@@ -48,6 +50,8 @@ pub struct Names {
     pub devices: BTreeMap<String, String>,
     /// Every host.
     pub hosts: Vec<String>,
+    /// The site of each host, if the hosts have any.
+    pub sites: BTreeMap<String, String>,
     /// Every workload, with what it needs.
     pub workloads: BTreeMap<String, Needs>,
 }
@@ -66,8 +70,11 @@ pub struct Needs {
 /// One incident, told.
 #[derive(Clone, Debug, Serialize)]
 pub struct Account {
-    /// The host.
+    /// The host. If the question was about a site, the first of its hosts.
     pub host: String,
+    /// The site, if the question was about one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The workload, if the question was about one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
@@ -168,6 +175,7 @@ fn told(
     told_by.dedup();
     Account {
         host: incident.host.clone(),
+        site: None,
         workload: incident.workload.clone(),
         life: incident.life.clone(),
         cause,
@@ -185,6 +193,7 @@ fn alone(moment: &Moment, at: usize) -> Account {
     let text = moment.entry.sentence();
     Account {
         host: moment.entry.host.clone(),
+        site: None,
         workload: None,
         life: Some(moment.entry.life.clone()),
         cause: Cause::Nothing,
@@ -226,6 +235,7 @@ fn nothing(moments: &[Moment], host: &str) -> Account {
     };
     Account {
         host: host.to_owned(),
+        site: None,
         workload: None,
         life: None,
         cause: Cause::Nothing,

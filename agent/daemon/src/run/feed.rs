@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use palisade_core::action::{Request, Statement as Word};
+use palisade_core::config::Host;
 use palisade_core::record::{self, AlarmCode};
 use palisade_core::status::Status;
 use palisade_proto::Time;
@@ -114,9 +115,11 @@ impl Agent {
                 let name = taker.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
                 drop(reply.send(name));
             }
-            ApiRequest::Prediction { host, reply } => {
-                let host = self.cluster.host_named(&host);
-                drop(reply.send(host.and_then(|host| self.engine.predict_loss(host.id, now))));
+            ApiRequest::Prediction { host, site, reply } => {
+                let is_lost =
+                    |one: &&Host| Some(&one.name) == host.as_ref() || (site.is_some() && one.site == site);
+                let lost: Vec<_> = self.cluster.hosts.iter().filter(is_lost).map(|one| one.id).collect();
+                drop(reply.send(self.engine.predict_loss(&lost, now).filter(|_| !lost.is_empty())));
             }
             ApiRequest::Record(event) => self.record(None, event),
             ApiRequest::Reload { reason, reply } => match self.begin_reload() {

@@ -117,7 +117,7 @@ impl Agent {
                     Reply::Answer(order, result) => Engine::Device(order, result).into(),
                     Reply::Path(device, result) => Engine::FencePath(device, result).into(),
                 },
-                Some(answer) = self.events.answers.recv() => Engine::Answer(answer).into(),
+                Some(heard) = self.events.answers.recv() => heard.into(),
                 Some(report) = self.events.workloads.recv() => match report {
                     Report::Workload(id, report) => Engine::Workload(id, report).into(),
                     Report::Copy(id, report) => Engine::Copy(id, report).into(),

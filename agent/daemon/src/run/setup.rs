@@ -16,7 +16,7 @@ use crate::{config_file, identity, secret, witness};
 
 /// A configuration with its secrets.
 pub(crate) struct Setup {
-    /// The checked configuration.
+    /// The checked configuration, as this host uses it.
     pub(crate) cluster: Arc<Cluster>,
     /// The same with the file's text, for the recording.
     pub(crate) written: Written,
@@ -49,13 +49,18 @@ impl Setup {
         let machine =
             MachineId::parse(&machine).ok_or_else(|| format!("{machine} is not a valid machine UUID"))?;
         let me = cluster.host_of_machine(machine).map(|host| host.id).ok_or_else(|| nobody(path, machine))?;
-        let (keyring, _) = keyring(&cluster, &cluster.keys)?;
+        let cluster = cluster.on_host(me);
+        let (keyring, of_keys) = keyring(&cluster, &cluster.keys)?;
         let mut witness = None;
         let mut witness_fingerprint = None;
         if let Some(configured) = &cluster.witness {
+            let of_cluster = (!cluster.sites.is_empty()).then(|| keyring.clone());
             let (keyring, mut fingerprint) = self::keyring(&cluster, &configured.keys)?;
             let broker = access("witness", &configured.broker, configured.login.as_ref(), &mut fingerprint)?;
-            witness = Some(witness::Access { keyring, broker });
+            if of_cluster.is_some() {
+                fingerprint.update(of_keys.finish().as_ref());
+            }
+            witness = Some(witness::Access { keyring, broker, of_cluster });
             witness_fingerprint = fingerprint.finish().as_ref().try_into().ok();
         }
         let telemetry = telemetry_access(&cluster)?;

@@ -12,7 +12,7 @@ use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_devices::Standing;
 use palisade_devices::scsi::Me;
-use palisade_proto::{Ask, Incarnation, WitnessAnswer};
+use palisade_proto::Incarnation;
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -48,7 +48,7 @@ pub(crate) struct Commands {
     /// Configurations for the health probes.
     pub(crate) health: mpsc::Sender<Arc<Cluster>>,
     /// Absent without a witness.
-    pub(crate) asks: Option<mpsc::Sender<Box<Ask>>>,
+    pub(crate) asks: Option<mpsc::Sender<witness::Out>>,
     /// Absent without telemetry.
     pub(crate) telemetry: Option<mpsc::Sender<Tell>>,
     /// Whether the session with its broker stands.
@@ -67,7 +67,7 @@ pub(crate) struct Events {
     pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
     /// The heads of the notes of `palisade-jobs`.
     pub(crate) notes: tokio::sync::watch::Receiver<Vec<NoteHead>>,
-    pub(crate) answers: mpsc::Receiver<WitnessAnswer>,
+    pub(crate) answers: mpsc::Receiver<Input>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
 }
@@ -79,7 +79,7 @@ pub(crate) enum Control {
     /// Read the configuration again.
     Reload,
     /// Speak to the witness's broker so from now on.
-    Witness(Box<Brokered<Access, Box<Ask>>>),
+    Witness(Box<Brokered<Access, witness::Out>>),
     /// Answer the other hosts of this configuration from now on, and ask them.
     Peers(Arc<Membership>),
     /// Answer monitoring there from now on, and nowhere else.
@@ -263,7 +263,7 @@ struct Controller {
     config: PathBuf,
     me: Incarnation,
     way: Arc<Transport>,
-    answers: mpsc::Sender<WitnessAnswer>,
+    answers: mpsc::Sender<Input>,
     counters: Arc<Counters>,
     health: Health,
     replies: mpsc::Sender<ControlReply>,
@@ -357,7 +357,7 @@ impl Controller {
         let _ = tokio::time::timeout(GOODBYE, goodbyes).await;
     }
 
-    fn witness(&mut self, brokered: Brokered<Access, Box<Ask>>) {
+    fn witness(&mut self, brokered: Brokered<Access, witness::Out>) {
         let Brokered { cluster, access, outbox } = brokered;
         let (me, way, answers, counters) =
             (self.me, self.way.clone(), self.answers.clone(), self.counters.clone());

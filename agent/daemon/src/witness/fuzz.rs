@@ -35,6 +35,7 @@ pub fn witness_answer(bytes: &[u8]) {
         sealer: Sealer::new(&ring(3), Kind::Ask, Sender::Host(me.host), me.life).unwrap(),
         opener: Opener::new(ring(3), Kind::Answer),
         unanswered: (0..UNANSWERED_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
+        relay: None,
         way: Arc::default(),
         answers,
         counters: Arc::default(),
@@ -58,7 +59,7 @@ pub fn witness_answer(bytes: &[u8]) {
     }
     drop(talk);
     let mut came = Vec::new();
-    while let Ok(answer) = heard.try_recv() {
+    while let Ok(Input::Answer(answer)) = heard.try_recv() {
         came.push(answer);
     }
     expected.truncate(ANSWERS_MAX);

@@ -34,9 +34,9 @@ fn me() -> Incarnation {
     Incarnation::new(HostId::new(1).unwrap(), [1; 8])
 }
 
-fn ask(seq: Seq) -> Box<Ask> {
+fn ask(seq: Seq) -> Out {
     let (lease, drift) = (palisade_proto::Duration::ms(1000), Drift { ppm: 10_000 });
-    Box::new(Ask { from: me(), seq, kind: AskKind::Beacon, view: Names::new(), lease, drift })
+    Out::Ask(Box::new(Ask { from: me(), seq, kind: AskKind::Beacon, view: Names::new(), lease, drift }))
 }
 
 /// Answers every ask, after a forged answer to it. The broker keeps a message for the host that is too large, and sends it to each session.
@@ -96,7 +96,8 @@ fn asks_are_answered_again_after_the_broker_was_away() {
         let (answers, mut heard) = mpsc::channel(ANSWERS_MAX);
         let (session_way, session_counters) = (way.clone(), counters.clone());
         let session = async move {
-            let access = Access { keyring: ring(), broker: mqtt::Access::default() };
+            let access =
+                Access { keyring: ring(), broker: mqtt::Access::default(), of_cluster: Some(ring()) };
             super::run(&cluster(port), me(), access, session_way, outbox, answers, session_counters)
                 .await
                 .unwrap();
@@ -104,11 +105,11 @@ fn asks_are_answered_again_after_the_broker_was_away() {
         let play = async {
             let mut seq = 0;
             // The first asks may go before the witness listens: asked until answered, as the engine does.
-            let mut answered = async |heard: &mut mpsc::Receiver<WitnessAnswer>| {
+            let mut answered = async |heard: &mut mpsc::Receiver<Input>| {
                 let mut again = tokio::time::interval(Duration::from_millis(50));
                 loop {
                     tokio::select! {
-                        answer = heard.recv() => return answer.unwrap(),
+                        Some(Input::Answer(answer)) = heard.recv() => return answer,
                         _ = again.tick() => {
                             seq += 1;
                             drop(asks.try_send(ask(seq)));

@@ -153,7 +153,8 @@ pub async fn unguarded(cluster: &Cluster, options: Options) -> Vec<String> {
 /// The problems that the agent of this host would report about this configuration: why the host is not armed, and which workloads are not
 /// installed.
 pub async fn obstacles(cluster: &Cluster, me: HostId, options: Options) -> (Vec<String>, Vec<String>) {
-    let settings = settings(cluster, options).await;
+    let cluster = Arc::new(cluster.clone()).on_host(me);
+    let settings = settings(&cluster, options).await;
     sorted(settings.iter().filter_map(|(workload, autostart)| {
         obstacle(&workload.name, workload.hosts.contains(&me), autostart)
     }))

@@ -91,6 +91,16 @@ pub fn predict(status: &Status, host: &str) -> Result<Prediction, String> {
     agent::get(&format!("{PREDICTION}?host={host}&at={other}"))
 }
 
+/// Where the workloads of a site would start if all of its hosts were proven dead now.
+///
+/// # Errors
+/// No host of the other site with a quorum answers.
+pub fn predict_site(status: &Status, site: &str) -> Result<Prediction, String> {
+    let mut members = [&status.host].into_iter().chain(&status.view);
+    let other = members.find(|host| status.site_of(host) != Some(site));
+    agent::get(&format!("{PREDICTION}?site={site}&at={}", other.ok_or("the other site has no member")?))
+}
+
 pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
     local(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contain(day, minute))
 }

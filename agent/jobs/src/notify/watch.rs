@@ -253,7 +253,8 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
             one(what.clone(), NotifyEvent::Drill, what, Duration::ZERO)
         }
         Topic::Alarm(code, about) => {
-            let about = [&about.host, &about.workload, &about.device, &about.probe, &about.storage];
+            let about =
+                [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
             one(format!("{code:?} {}", about.join(" ")), NotifyEvent::Alarm, &of_host(), ALARM)
         }

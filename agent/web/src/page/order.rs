@@ -70,6 +70,7 @@ fn choice(visit: &Visit, view: &View<'_>, status: &Status) -> Markup {
         Names::Plan => open().filter_map(NoteHead::plan).collect(),
         Names::Host => status.hosts.iter().map(|host| host.name.as_str()).collect(),
         Names::Workload => status.workloads.iter().map(|workload| workload.name.as_str()).collect(),
+        Names::Site => status.sites.iter().map(|site| site.name.as_str()).collect(),
         Names::Nothing => vec![""],
     };
     html! {

@@ -2,7 +2,9 @@
 
 use maud::{Markup, html};
 use palisade_client::readiness::Readiness;
-use palisade_client::status::{CopyStatus, FencePathStatus, HostStatus, WorkloadStatus};
+use palisade_client::status::{
+    CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, WorkloadStatus,
+};
 use palisade_client::verdict::could_start_on;
 use palisade_client::{all_of, span};
 
@@ -42,6 +44,28 @@ impl<'a> Shown<'a> {
 
     fn hears(&self, host: &str) -> bool {
         self.is_fresh && self.heard_ms(host).is_some_and(|ms| ms < HEARD_MS)
+    }
+
+    fn site(&self, site: &SiteStatus) -> Vec<Markup> {
+        let status = &self.report.status;
+        let weight = match site.state {
+            SiteState::Up => State::Well,
+            SiteState::Away => State::Planned,
+            SiteState::Out => State::Alarm,
+            SiteState::Unreachable => State::Down,
+        };
+        let state = html! { (label(weight, site.state.name())) @if site.preferred { ", preferred" } };
+        let hosts: Vec<&str> = status.hosts_at(&site.name).map(|host| host.name.as_str()).collect();
+        let runs: Vec<String> =
+            status.workloads_at(&site.name).map(|one| one.with_home_unless(&site.name)).collect();
+        let heard = hosts.iter().filter_map(|host| self.heard_ms(host)).min();
+        vec![
+            text(&site.name),
+            value(self.is_fresh, &state),
+            text(names(&hosts, "none")),
+            value(self.is_fresh, &text(names(&runs, "nothing"))),
+            seen(self.now(heard)),
+        ]
     }
 
     fn host(&self, host: &HostStatus) -> Vec<Markup> {
@@ -219,7 +243,9 @@ pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
         .filter(|one| one.on.iter().any(|host| !one.not_yet_on.contains(host)))
         .count();
     let failing = status.fence_paths.iter().filter(|path| path.error.is_some()).count();
+    let sites: Vec<_> = status.sites.iter().map(|site| shown.site(site)).collect();
     html! {
+        (shown.section("Sites", "", &[("Site", ""), ("State", ""), ("Hosts", ""), ("Runs", ""), ("Seen", "n")], &sites))
         (shown.section(
             "Hosts",
             &format!("members: {members} of {}", hosts.len()),

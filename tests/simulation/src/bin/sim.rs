@@ -1,6 +1,6 @@
 //! `sim --seed N [--trace] [--only 1,5]`, `sim --seeds A..B`, `sim --recovery N`: histories of whole clusters in virtual time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -37,6 +37,9 @@ struct Arguments {
     /// Print how long recovery takes, over so many seeds for each kind of cluster.
     #[arg(long)]
     recovery: Option<u64>,
+    /// Print how long the stories of two sites take, over so many seeds.
+    #[arg(long, exclusive = true)]
+    stories: Option<u64>,
 }
 
 fn range(text: &str) -> Result<(u64, u64), String> {
@@ -56,6 +59,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let (plot, most_hosts) = (arguments.plot, arguments.most_hosts.unwrap_or(usize::MAX));
     let well = match (arguments.seed, arguments.seeds, arguments.recovery) {
+        _ if arguments.stories.is_some() => arguments.stories.is_some_and(stories),
         (Some(seed), _, _) => one(History { seed, plot }, arguments.only, arguments.trace),
         (None, _, Some(count)) => recovery(count),
         (None, Some((from, to)), None) => many(from, to, plot, most_hosts),
@@ -145,6 +149,28 @@ fn recovery(count: u64) -> bool {
             let [p50, p99, max] = figures.map(|micros| micros / 1000);
             println!("{:<24}{seeds:>8}{p50:>8}{p99:>8}{max:>8}", subject.name);
         }
+    }
+    well
+}
+
+fn stories(count: u64) -> bool {
+    let (mut well, mut times) = (true, BTreeMap::<_, Vec<_>>::new());
+    for seed in 0..count {
+        let told = sim::sites::stories::tell(seed, false);
+        times.entry((told.name, told.round_trip)).or_default().extend(told.took);
+        if let Some(failure) = told.report.failure {
+            well = false;
+            println!("seed {seed} of site-stories: {failure}");
+        }
+    }
+    println!(
+        "{:<52}{:>11}{:>8}{:>8}{:>8}{:>8}",
+        "in ms of virtual time", "round trip", "seeds", "p50", "p99", "max"
+    );
+    for ((name, round_trip), took) in times {
+        let seeds = took.len();
+        let [p50, p99, max] = measure::percentiles(took).unwrap_or_default().map(|micros| micros / 1000);
+        println!("{name:<52}{round_trip:>11}{seeds:>8}{p50:>8}{p99:>8}{max:>8}");
     }
     well
 }

@@ -11,6 +11,7 @@ use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::event::Event;
 use super::machine::Phase;
+use super::sites::Sites;
 use super::world::World;
 use super::{Micros, NAMES, Rng, Setup, ms};
 
@@ -510,12 +511,13 @@ impl World {
         if register.complete.len() > living.len() {
             return Some("a lost copy still counts".to_owned());
         }
-        // A copy that is made now and then never counts, but it has to be of use when the primary is lost.
+        // A copy that is made now and then, or asynchronously, does not count, but it has to be of use when the primary is lost.
         let is_sound = |host: &usize| {
             let (copy, writes) = (&database.copies[*host], &database.copies[primary].writes);
-            match self.setup.copied_every {
-                Some(_) => copy.state == CopyState::Usable && writes.starts_with(&copy.writes),
-                None => counts(*host),
+            let is_far = |sites: Sites| sites.is_async && sites.of(*host) != sites.of(primary);
+            match self.setup.copied_every.is_some() || self.setup.sites.is_some_and(is_far) {
+                true => copy.state == CopyState::Usable && writes.starts_with(&copy.writes),
+                false => counts(*host),
             }
         };
         let lacking = living.into_iter().find(|host| !is_sound(host));

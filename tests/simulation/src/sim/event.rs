@@ -20,6 +20,8 @@ pub(super) struct Given {
     pub(super) victim_boot: Option<u64>,
     /// The life that was to lose its power: the one that the orderer counts, otherwise the one that was there.
     pub(super) victim: Option<Incarnation>,
+    /// Whether the orderer had lost all hosts of the victim's site.
+    pub(super) with_its_site: bool,
 }
 
 /// One event. Those for a process name it, and die with it.
@@ -33,6 +35,11 @@ pub(super) enum Event {
     Answer {
         to: usize,
         answer: WitnessAnswer,
+    },
+    /// Through the broker: this life has left.
+    Left {
+        to: usize,
+        who: Incarnation,
     },
     Tick {
         host: usize,
@@ -113,7 +120,10 @@ impl Event {
     /// The machine that must not be frozen for this to happen.
     pub(super) fn needs(&self) -> Option<usize> {
         match self {
-            Self::Packet { to, .. } | Self::Answer { to, .. } | Self::BmcSays { to, .. } => Some(*to),
+            Self::Packet { to, .. }
+            | Self::Answer { to, .. }
+            | Self::Left { to, .. }
+            | Self::BmcSays { to, .. } => Some(*to),
             Self::Tick { host, .. }
             | Self::Durable { host, .. }
             | Self::WorkloadDone { host, .. }
@@ -174,7 +184,9 @@ impl Queue {
         self.heap.push(Reverse(Entry { at, serial: self.serial, event }));
     }
 
-    pub(super) fn pop(&mut self) -> Option<(Micros, Event)> {
+    /// The next event, unless it is later than `until`.
+    pub(super) fn pop(&mut self, until: Micros) -> Option<(Micros, Event)> {
+        self.heap.peek().filter(|Reverse(next)| next.at <= until)?;
         self.heap.pop().map(|Reverse(entry)| (entry.at, entry.event))
     }
 }

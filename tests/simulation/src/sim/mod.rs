@@ -30,6 +30,7 @@ mod plots;
 mod rng;
 mod setup;
 pub mod shrink;
+pub mod sites;
 pub mod sweep;
 mod timeline;
 mod truth;
@@ -67,6 +68,9 @@ pub fn run(history: impl Into<History>, tracing: bool) -> Report {
 /// What happens in `history` with those of its faults only whose position `happens` accepts.
 #[must_use]
 pub fn run_with(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Report {
+    if history.plot == Some(Plot::SiteStories) {
+        return sites::stories::tell(history.seed, tracing).report;
+    }
     let report = world(history, happens, tracing).run(Micros::MAX);
     match (history.plot, report.cuts) {
         (Some(Plot::Harmless), 1..) if report.failure.is_none() => {
@@ -98,7 +102,11 @@ fn draw_cluster(history: History) -> (Setup, Rng) {
 
 fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> World {
     let (setup, mut rng) = draw_cluster(history);
-    let setup = if history.plot == Some(Plot::Copies) { setup.with_copies(&rng) } else { setup };
+    let setup = match history.plot {
+        Some(Plot::Copies) => setup.with_copies(&rng),
+        Some(Plot::Sites) => setup.with_sites(&rng),
+        _ => setup,
+    };
     let (boots, timeline) = timeline::draw(&mut rng, &setup, history.plot);
     let faults = timeline.into_iter().enumerate();
     // The end of all faults is none.

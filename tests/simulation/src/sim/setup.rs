@@ -7,6 +7,7 @@ use std::sync::Arc;
 use palisade_core::config::Cluster;
 
 use super::Rng;
+use super::sites::Sites;
 
 /// One in so many drawn clusters has all 32 hosts: such a history costs as much as hundreds of others.
 const LARGE_IN: u64 = 4000;
@@ -106,6 +107,8 @@ pub struct Setup {
     pub copied_every: Option<u64>,
     /// The configuration no longer names this host for the workload whose data is copied.
     pub removed: Option<usize>,
+    /// The hosts stand at two sites.
+    pub sites: Option<Sites>,
 }
 
 impl Setup {
@@ -144,6 +147,7 @@ impl Setup {
             max_loss: 0,
             copied_every: None,
             removed: None,
+            sites: None,
         }
     }
 
@@ -212,6 +216,7 @@ impl Setup {
             max_loss: 0,
             copied_every: None,
             removed: None,
+            sites: None,
             hosts,
         }
     }
@@ -258,7 +263,9 @@ impl Setup {
     fn text(&self) -> String {
         let mut text = String::new();
         let ms = |n: u64| format!("\"{n}ms\"");
-        let _ = write!(text, "[cluster]\nname = \"sim\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[timing]\n");
+        text.push_str("[cluster]\nname = \"sim\"\nkeys = [ { id = 1, file = \"/k\" } ]\n");
+        text.extend(self.sites.map(Sites::cluster_text));
+        text.push_str("[timing]\n");
         for (name, value) in [
             ("heartbeat", self.heartbeat),
             ("lease", self.lease),
@@ -270,7 +277,7 @@ impl Setup {
             ("restart_hold", self.restart_hold),
             ("cold_off_wait", self.cold_off_wait),
             ("order_deadline", self.deadline * 3 + 1000),
-            ("broker_round_trip", self.lease / 5),
+            ("broker_round_trip", self.lease / if self.sites.is_some() { 4 } else { 5 }),
         ] {
             let _ = writeln!(text, "{name} = {}", ms(value));
         }
@@ -295,12 +302,14 @@ impl Setup {
             ms(self.budget_window),
             self.quarantine_after
         );
+        text.extend(self.sites.map(Sites::fencing_text));
         for (id, name) in NAMES.iter().enumerate().take(self.hosts) {
             let _ = writeln!(
                 text,
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d31{id:02x}\"\nlinks = [\"10.0.0.{}:7411\"]",
                 id + 1
             );
+            text.extend(self.sites.map(|sites| sites.host_text(id)));
             let _ = writeln!(
                 text,
                 "[[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"10.0.1.{}:623\"\nuser = \"u\"\n\
@@ -380,6 +389,7 @@ impl Setup {
             if copies_data {
                 let _ = writeln!(text, "max_loss = {}", ms(self.max_loss));
             }
+            text.extend(self.sites.map(|sites| sites.workload_text(id, copies_data)));
         }
         text
     }

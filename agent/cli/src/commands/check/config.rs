@@ -18,7 +18,7 @@ use palisade_proto::Duration;
 use crate::command::{Ended, Failure, print, table};
 use crate::files::{Checked, configuration};
 use crate::objections;
-use crate::this_host::running;
+use crate::this_host::{parts_here, running};
 
 /// Check a configuration and the keys and passwords that it names, and print its time limits.
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ fn check(file: &Path) -> Ended {
 
 /// Addresses that this host could not add now, or that clients may not reach. Interfaces change, so the configuration may be right.
 fn misplaced(cluster: &Cluster) -> Vec<String> {
-    let me = identity::host_in(cluster).map(|host| host.id);
+    let (me, cluster) = (identity::host_in(cluster).map(|host| host.id), parts_here(cluster));
     let here = cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)));
     let wrong = |workload: &Workload, part: &Part| {
         let PartKind::Address(address) = &part.kind else { return None };
@@ -73,7 +73,8 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
     if UnixStream::connect(palisade_client::SOCKET).is_ok() {
         return Vec::new();
     }
-    let runs = running(cluster).map(|(workload, HandOver { what, end, .. })| {
+    let cluster = parts_here(cluster);
+    let runs = running(&cluster).map(|(workload, HandOver { what, end, .. })| {
         format!(
             "{what} is running on this host, and the agent will kill it when the agent starts for the first time. Before you start the agents, run `{end}` on every host. The agents then start workload `{}` on one host",
             workload.name
@@ -86,7 +87,7 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
 fn starts_unguarded(cluster: &Cluster) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let (Ok(runtime), Some(_)) = (runtime, identity::host_in(cluster)) else { return Vec::new() };
-    runtime.block_on(unguarded(cluster, workload::Options::new(RUN_DIR.into())))
+    runtime.block_on(unguarded(&parts_here(cluster), workload::Options::new(RUN_DIR.into())))
 }
 
 fn summary(cluster: &Cluster) -> String {
@@ -109,6 +110,12 @@ fn summary(cluster: &Cluster) -> String {
     let head = ["ID", "HOST", "MACHINE", "LINKS", "FENCED BY"].map(str::to_owned).to_vec();
     text.push_str(&table(&std::iter::once(head).chain(hosts).collect::<Vec<_>>()));
     text.push('\n');
+    for site in &cluster.sites {
+        let hosts: Vec<&str> = cluster.hosts_at(site).map(|host| host.name.as_str()).collect();
+        let preferred = if site.is_preferred { " (preferred)" } else { "" };
+        text.push_str(&format!("site {}{preferred}: {}\n", site.name, hosts.join(", ")));
+    }
+    text.extend(cluster.sites.first().map(|_| '\n'));
     text.push_str(&timing(cluster));
     text.push('\n');
     text.push_str(&probes(cluster));
@@ -146,6 +153,7 @@ fn timing(cluster: &Cluster) -> String {
     let profile = match cluster.profile {
         Profile::Default => "default",
         Profile::Fast => "fast",
+        Profile::Wan => "wan",
     };
     let mut rows = vec![["TIMING".to_owned(), format!("profile {profile}"), String::new()]];
     let mut row = |name: &str, length: Duration, meaning: &str| {

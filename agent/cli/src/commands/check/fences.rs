@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::Cluster;
+use palisade_core::config::{Cluster, Device};
 use palisade_ladder::Reading;
 
 use crate::command::{Ended, Failure, print, table};
-use crate::fence_paths::{Verdict, unfenced, verdicts};
+use crate::fence_paths::{Verdict, reached, unfenced, verdicts};
 use crate::files::{Checked, configuration};
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
@@ -29,8 +29,15 @@ fn check(config: &Path) -> Ended {
             "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml",
         ));
     }
-    let verdicts = verdicts(&cluster, &cluster.devices)?;
-    print(&report(&cluster, &verdicts));
+    let devices: Vec<Device> = reached(&cluster, &cluster.devices).cloned().collect();
+    let verdicts = verdicts(&cluster, &devices)?;
+    print(&report(&cluster, &devices, &verdicts));
+    let is_all = devices.len() == cluster.devices.len();
+    if !is_all {
+        print(
+            "note: because of `power_from = \"site\"`, the power devices of the other site were not checked. Run this command there too\n",
+        );
+    }
     let unproven = verdicts.iter().filter(|verdict| verdict.is_err()).count();
     let unfenced = unfenced(&cluster);
     if unproven > 0 {
@@ -45,13 +52,13 @@ fn check(config: &Path) -> Ended {
             unfenced.join(", ")
         )));
     }
-    print("every fence device works from this host\n");
+    print(&format!("every {}fence device works from this host\n", if is_all { "" } else { "checked " }));
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(cluster: &Cluster, verdicts: &[Verdict]) -> String {
+fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String {
     let mut rows = vec![["DEVICE", "FENCES", "ADDRESS", "STATE", "RESULT"].map(str::to_owned).to_vec()];
-    for (device, verdict) in cluster.devices.iter().zip(verdicts) {
+    for (device, verdict) in devices.iter().zip(verdicts) {
         let host = cluster.host(device.fences).map_or("?", |host| &host.name);
         let (power, verdict) = match verdict {
             Ok(proven) => {

@@ -71,7 +71,7 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
         )));
     }
     if !yes {
-        orders::typed(name)?;
+        orders::typed("host", name)?;
         // That may have taken a while.
         agent_without_quorum(socket)?;
     }

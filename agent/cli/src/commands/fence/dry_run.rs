@@ -44,14 +44,14 @@ fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Pr
     if devices.is_empty() {
         out = format!("Host {} is `{state}`. No fence device is configured for it.\n", host.name);
     } else {
-        out += &ladder(status, &devices);
+        out += &ladder(status, &host.name, &devices);
     }
     out += &format!("\n{}", workloads(cluster, prediction));
     out += "\nNothing was sent.\n";
     out
 }
 
-fn ladder(status: &Status, devices: &[&Device]) -> String {
+fn ladder(status: &Status, host: &str, devices: &[&Device]) -> String {
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
         let takes = match device.effect {
@@ -62,6 +62,9 @@ fn ladder(status: &Status, devices: &[&Device]) -> String {
         let begins = begins(devices, device);
         let path = status.fence_paths.iter().find(|path| path.device == device.name);
         let path = match path.map(|path| (path.proven_ms, path.error.as_deref())) {
+            None if status.site_of(&status.host) != status.site_of(host) => {
+                "checked at its own site".to_owned()
+            }
             None | Some((None, None)) => "not checked yet".to_owned(),
             Some((proven, Some(error))) => format!("NOT working: {error} (last worked {})", ago(proven)),
             Some((proven, None)) => format!("worked {}", ago(proven)),

@@ -32,6 +32,9 @@ pub(crate) struct Options {
     /// Without this option, the host makes an account in its own BMC. Without a terminal, the password is the first line of standard input.
     #[arg(long, value_name = "USER@ADDRESS")]
     bmc: Option<String>,
+    /// The site of the new host, if the cluster has sites. By default, it is the site of this host.
+    #[arg(long, value_name = "SITE")]
+    site: Option<String>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -58,7 +61,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Err(change::unseen(&options.host));
     };
     let name = init::name(host, facts);
-    let new = New { hosts: &hosts, host, facts, name: &name, bmc: options.bmc.as_deref() };
+    let site = options.site.clone().or_else(|| palisade_agent::identity::host_in(cluster)?.site.clone());
+    let new = New { hosts: &hosts, host, facts, name: &name, site, bmc: options.bmc.as_deref() };
     let plan = match is_known(cluster, &name, &facts.machine)? {
         // An earlier run was interrupted.
         true => Plan { changed: edited(&before, |_| {})?, made: Vec::new(), effects: Vec::new() },
@@ -112,6 +116,7 @@ struct New<'a> {
     host: &'a Host,
     facts: &'a HostFacts,
     name: &'a str,
+    site: Option<String>,
     bmc: Option<&'a str>,
 }
 
@@ -125,8 +130,13 @@ impl New<'_> {
             return Err(together(&obstacles));
         }
         let (links, mut effects) = self.links(cluster)?;
-        let mut draft =
-            DraftHost { name: name.to_owned(), machine: self.facts.machine.clone(), links, bmc: None };
+        let mut draft = DraftHost {
+            name: name.to_owned(),
+            site: self.site.clone(),
+            machine: self.facts.machine.clone(),
+            links,
+            bmc: None,
+        };
         // A workload that may run on every host may run on the new one too.
         let on_all = cluster.workloads.iter().filter(|workload| workload.hosts.len() == cluster.hosts.len());
         let mut workloads: Vec<&str> = on_all.map(|workload| workload.name.as_str()).collect();

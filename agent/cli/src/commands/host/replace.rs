@@ -165,6 +165,7 @@ impl Exchanged<'_> {
             self.hosts.all().iter().map(|host| host.name.as_str()).zip(self.seen).collect();
         let mut draft = DraftHost {
             name: name.clone(),
+            site: old.site.clone(),
             machine: self.facts.machine.clone(),
             links: old.links.clone(),
             bmc: None,

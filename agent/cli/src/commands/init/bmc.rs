@@ -385,7 +385,7 @@ pub(crate) fn try_login(
         suite: suite(&lan.suites),
     };
     let links = vec![(lan.address, PORT).into()];
-    let host = DraftHost { name: name.to_owned(), machine: machine.to_owned(), links, bmc: None };
+    let host = DraftHost { name: name.to_owned(), site: None, machine: machine.to_owned(), links, bmc: None };
     let login = Attempt { host: &host, told, own: false }.identified(login, password)?;
     Ok((Identity(login.guid), login.suite))
 }

@@ -191,6 +191,7 @@ fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
 fn understood(lines: &str) -> Result<config::Broker, String> {
     let host = DraftHost {
         name: "x".to_owned(),
+        site: None,
         machine: "00000001-0000-0000-0000-000000000001".to_owned(),
         links: vec![(Ipv4Addr::LOCALHOST, PORT).into()],
         bmc: None,

@@ -31,6 +31,7 @@ pub(super) struct Draft {
 #[derive(Clone, Debug)]
 pub(crate) struct DraftHost {
     pub(crate) name: String,
+    pub(crate) site: Option<String>,
     pub(crate) machine: String,
     pub(crate) links: Vec<SocketAddr>,
     pub(crate) bmc: Option<Bmc>,
@@ -144,11 +145,12 @@ impl DraftHost {
         let links: Vec<String> = self.links.iter().map(SocketAddr::to_string).collect();
         format!(
             "# Host {0}: a permanent id, the UUID of the machine, and the addresses at which the other hosts reach the agent of {0}.\n\
-             [[host]]\nid = {id}\nname = {1}\nmachine = {2}\nlinks = [{3}]\n",
+             [[host]]\nid = {id}\nname = {1}\nmachine = {2}\nlinks = [{3}]\n{4}",
             plain(&self.name),
             quoted(&self.name),
             quoted(&self.machine),
-            list(&links)
+            list(&links),
+            self.site.as_deref().map(|site| format!("site = {}\n", quoted(site))).unwrap_or_default()
         )
     }
 
@@ -310,6 +312,7 @@ mod tests {
         let machine = format!("4c4c4544-0051-3510-8000-b4c04f4d31{last:02x}");
         DraftHost {
             name: name.to_owned(),
+            site: None,
             machine,
             links: [[10, 0, 0, last], [10, 0, 1, last]].map(|link| (link, PORT).into()).to_vec(),
             bmc,

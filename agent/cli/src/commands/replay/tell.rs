@@ -174,6 +174,7 @@ fn describe(input: &Input) -> String {
             format!("heartbeat {} of host id {}", heartbeat.seq, heartbeat.from.host.number())
         }
         Input::Answer(answer) => format!("answer of the witness to request {}", answer.ask),
+        Input::Left(who) => format!("word through the broker that host id {} has left", who.host.number()),
         Input::Durable(ticket) => format!("journal write {} is on the disk", ticket.0),
         Input::Journal(None) => "the journal can be written again".to_owned(),
         Input::Journal(Some(error)) => format!("the journal cannot be written: {error}"),

@@ -150,9 +150,7 @@ impl Engine {
 
     pub(super) fn is_wanted(&self, who: Incarnation, authority: &Authority) -> bool {
         match authority {
-            Authority::Coordinator => {
-                self.is_coordinator(self.now) && self.is_victim(who) && !self.is_disarmed()
-            }
+            Authority::Coordinator => self.is_to_fence(who) && self.is_victim(who) && !self.is_disarmed(),
             Authority::Operator => {
                 self.is_quorate(self.now) && !self.is_about_to_leave() && self.electorate.is_living(who)
             }
@@ -215,13 +213,13 @@ impl Engine {
     }
 
     fn start_fences(&mut self) {
-        if !self.is_coordinator(self.now) {
+        if !self.is_coordinator(self.now) && !self.cluster.fencing.power_from_own_site {
             self.lost.shadowed.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
             return self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
         }
         let mut victims: Vec<Incarnation> =
-            self.electorate.living().filter(|who| self.is_victim(*who)).collect();
+            self.electorate.living().filter(|who| self.is_victim(*who) && self.is_to_fence(*who)).collect();
         if victims.is_empty() {
             self.lost.shadowed.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
@@ -249,7 +247,7 @@ impl Engine {
             std::cmp::Reverse(self.heartbeat_of(*who).map_or(0, |heartbeat| heartbeat.busy.len()))
         });
         for who in victims {
-            let links = self.links_until(who).filter(|until| self.now < *until);
+            let links = self.links_until(who).max(self.spared_until(who)).filter(|until| self.now < *until);
             if let Some(until) = links.filter(|_| !self.fences.running.contains_key(&who)) {
                 self.wake_at(until);
                 continue;
@@ -334,15 +332,15 @@ impl Engine {
         self.fences.running.get(&who).is_some_and(|running| running.opening == Opening::OnlyIfOff)
     }
 
+    /// Of the devices that this host can reach.
     pub(in crate::engine) fn devices_of(
         &self,
         host: HostId,
         effect: Effect,
     ) -> impl Iterator<Item = (DeviceId, &Device)> {
-        (0u16..)
-            .map(DeviceId)
-            .zip(&self.cluster.devices)
-            .filter(move |(_, device)| device.fences == host && device.effect == effect)
+        (0u16..).map(DeviceId).zip(&self.cluster.devices).filter(move |(_, device)| {
+            device.fences == host && device.effect == effect && self.cluster.reaches(self.me.host, device)
+        })
     }
 
     pub(super) fn effect_of(&self, device: DeviceId) -> Effect {

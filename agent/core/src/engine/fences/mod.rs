@@ -8,6 +8,7 @@ mod outcomes;
 mod peer_firewall;
 mod power_failure;
 mod restore;
+mod sites;
 mod unproven;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +74,7 @@ pub(crate) struct Path {
 /// Who ordered a fence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Authority {
-    /// SAFE-2: the coordinator of a quorate view.
+    /// SAFE-2: the coordinator of a quorate view, or the member that switches the power for it.
     Coordinator,
     /// An operator at this quorate host.
     Operator,

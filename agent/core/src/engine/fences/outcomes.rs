@@ -118,6 +118,14 @@ impl Engine {
                 }
                 self.withhold(who.host, (what, WithheldStep::Proof), (why, Hindrance::NotConfirmed));
             }
+            // Another member switches the power, and reports what becomes of that.
+            Outcome::Exhausted { .. }
+                if effect == Effect::Power && !self.cluster.reaches_power(self.me.host, who.host) =>
+            {
+                if let Some(running) = self.fences.running.get_mut(&who) {
+                    running.power_failed = Some(u8::MAX);
+                }
+            }
             Outcome::Exhausted { why, retry_at } => {
                 let (why, code) = match why {
                     Exhaustion::EveryLevelFailed => {

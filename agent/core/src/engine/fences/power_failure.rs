@@ -57,7 +57,7 @@ impl Engine {
             self.lost.pardoned.remove(&host);
         }
         if !self.lost.power_owed.values().any(|at| *at == WITH_THE_MAINS)
-            || !self.is_coordinator(self.now)
+            || !self.is_quorate(self.now)
             || !self.has_mains()
         {
             return;
@@ -65,7 +65,11 @@ impl Engine {
         let owed = self.lost.power_owed.iter().filter(|(_, at)| **at == WITH_THE_MAINS);
         let hosts: Vec<HostId> = owed.map(|(host, _)| *host).collect();
         for host in hosts {
-            if !heard(self, host) && !self.is_quarantined(host) && !self.keeps_out(host) {
+            if self.switches(host)
+                && !heard(self, host)
+                && !self.is_quarantined(host)
+                && !self.keeps_out(host)
+            {
                 self.lost.power_owed.remove(&host);
                 self.power_on(host);
             }

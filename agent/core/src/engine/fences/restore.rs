@@ -53,7 +53,7 @@ impl Engine {
     }
 
     /// A coordinator tells nobody about an order without a proof. Its successor knows only that the coordinator had a quorum without
-    /// the victim, with at least half of the counted hosts. A process that has counted the victim from its beginning, and has not
+    /// the victim, with enough hosts for a quorum. A process that has counted the victim from its beginning, and has not
     /// stood with it, follows itself.
     fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
         let lost = self.quorum.outside_since(who);
@@ -65,10 +65,10 @@ impl Engine {
         peers.filter(|last| lost.is_none_or(|lost| last.at.after(suspect) >= lost)).any(|last| {
             let (said, view) = (&last.heartbeat, &last.heartbeat.view);
             said.from != who
-                && view.iter().next() == Some(said.from)
+                && self.switcher_among(view.iter(), who.host) == Some(said.from)
                 && !view.contains(who)
                 && said.electorate.contains(who)
-                && view.len() * 2 >= said.electorate.len()
+                && view.len() >= self.cluster.needed(said.electorate.iter().map(|who| who.host)).least(true)
         })
     }
 
@@ -181,6 +181,9 @@ impl Engine {
 
     pub(super) fn begin_restore(&mut self, host: HostId, effect: Effect, whom: Incarnation) {
         let key = (host, effect);
+        if effect == Effect::Power && !self.cluster.reaches_power(self.me.host, host) {
+            return;
+        }
         if effect != Effect::Power && self.opens_itself(host) {
             // Its next life does, before it is taken in.
             self.fences.closed.remove(&host);

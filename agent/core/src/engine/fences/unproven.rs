@@ -16,6 +16,17 @@ impl Engine {
     }
 
     pub(in crate::engine) fn why_unproven(&self, who: Incarnation) -> Option<String> {
+        if !self.cluster.reaches_power(self.me.host, who.host) {
+            let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
+            let is_late = self.now >= lost.after(self.timing().order_deadline);
+            if is_late || self.switcher_of(who.host).is_none() {
+                return Some(format!(
+                    "No fence has succeeded, and {}. {}",
+                    self.out_of_reach(who.host),
+                    self.way_out(who)
+                ));
+            }
+        }
         if self.fences.running.contains_key(&who) {
             return self.why_spared(who).or_else(|| {
                 let failed = self.alarms.stands((who.host, AlarmCode::FenceFailed));

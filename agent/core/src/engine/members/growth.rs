@@ -44,6 +44,12 @@ impl Engine {
         if !self.is_coordinator(self.now) || !all || self.departure.leaving.is_some() {
             return;
         }
+        // PROTOCOL, "Sites", rule 3: each member must count the new host at the same site.
+        let agrees =
+            |who: &Incarnation| self.heartbeat_of(*who).is_none_or(|said| said.digest == self.digest);
+        if !self.cluster.sites.is_empty() && !self.quorum.view().iter().all(agrees) {
+            return;
+        }
         let hold = self.timing().rejoin_hold;
         let mut ready_ones = Vec::new();
         let mut waits = Vec::new();

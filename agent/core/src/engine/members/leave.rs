@@ -5,6 +5,7 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
 use super::Leaving;
+use super::yielding::RELAYED_WORDS;
 use crate::action::{Action, ExitKind, Ticket};
 use crate::engine::Engine;
 use crate::record::{self, WorkloadReason};
@@ -173,8 +174,12 @@ impl Engine {
             }
         }
         let kept_out = self.is_in_maintenance(self.me.host);
+        let (words, gap) = match leaving.how {
+            ExitKind::Restart => AWAY_WORDS,
+            ExitKind::Reborn if self.is_heard_by_broker_alone() => RELAYED_WORDS,
+            ExitKind::Left | ExitKind::Reborn => LEFT_WORDS,
+        };
         while let Some(leaving) = self.departure.leaving.as_mut() {
-            let (words, gap) = if leaving.how == ExitKind::Restart { AWAY_WORDS } else { LEFT_WORDS };
             if leaving.said >= words || unheard {
                 if leaving.stays && kept_out {
                     return self.say_that_it_is_out();
@@ -194,6 +199,9 @@ impl Engine {
             leaving.said += 1;
             leaving.next = self.now.after(gap);
             self.say();
+            if self.membership.presence == Presence::Left {
+                self.relay_left();
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 mod growth;
 mod leave;
 mod packets;
+mod yielding;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Values;

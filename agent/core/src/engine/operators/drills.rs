@@ -80,23 +80,23 @@ impl Engine {
         Ok(format!("workload {name} is killed, and starts again on one of its hosts"))
     }
 
-    /// Where the workloads of another host would start if that host were proven dead now. A copy of this engine takes the proof, and places
-    /// them. `None`: this host has no quorum, or is the host in question.
+    /// Where the workloads of other hosts would start if these hosts were proven dead now. A copy of this engine takes the proof, and
+    /// places them. `None`: this host has no quorum, or is one of the hosts in question.
     #[must_use]
-    pub fn predict_loss(&self, host: HostId, now: Time) -> Option<Prediction> {
-        if !self.is_quorate(now) || host == self.me.host {
+    pub fn predict_loss(&self, hosts: &[HostId], now: Time) -> Option<Prediction> {
+        if !self.is_quorate(now) || hosts.contains(&self.me.host) {
             return None;
         }
         let copy: Self = postcard::from_bytes(&postcard::to_allocvec(self).ok()?).ok()?;
         let mut copy = copy.configured(Arc::clone(&self.cluster));
         let lives: Vec<Incarnation> =
-            self.electorate.of_host(host).filter(|who| self.electorate.is_living(*who)).collect();
+            self.electorate.living().filter(|who| hosts.contains(&who.host)).collect();
         let orphans = copy.hold_workloads_of(&lives);
         copy.begin(now);
         lives.into_iter().for_each(|who| copy.bury(Proof::left(who, now)));
         copy.settle();
         Some(Prediction {
-            workloads: orphans.into_iter().filter_map(|id| copy.place_held(id, host)).collect(),
+            workloads: orphans.into_iter().filter_map(|id| copy.place_held(id, hosts)).collect(),
         })
     }
 }

@@ -30,6 +30,7 @@ impl Engine {
             Request::Drain { host, drain: true, .. } if !self.is_drained(*host) => {
                 self.stranded_without(*host, Way::Drain)
             }
+            Request::Site { site, away: true, .. } => self.kept_at(site),
             Request::Maintain { host, length: Some(_), .. } if !self.is_in_maintenance(*host) => {
                 self.lost_with(*host, Way::Maintenance)
             }
@@ -73,6 +74,7 @@ impl Engine {
             | Request::Confirm { .. }
             | Request::Exempt { .. }
             | Request::Kill { .. }
+            | Request::Site { away: false, .. }
             | Request::Unfence { .. } => Vec::new(),
         }
     }
@@ -92,9 +94,9 @@ impl Engine {
     fn last_margin(&self, host: HostId, way: Way) -> Option<String> {
         let margin = |without: Option<HostId>| {
             let stays = |who: &Incarnation| Some(who.host) != without;
-            let counted = self.electorate.living().filter(stays).count();
+            let needed = self.cluster.needed(self.electorate.living().filter(stays).map(|who| who.host));
             let stand = self.quorum.view().iter().filter(|who| stays(who)).count();
-            status::quorum_margin(counted, stand, self.witness_answers())
+            status::quorum_margin(needed, stand, self.witness_answers())
         };
         if margin(None) <= 0 || margin(Some(host)) > 0 {
             return None;

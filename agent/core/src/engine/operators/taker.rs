@@ -36,6 +36,15 @@ impl Engine {
             return self.quorate_peer(request).filter(|_| needs_quorum);
         }
         match request {
+            Request::Fence { host, .. } if !self.cluster.reaches_power(self.me.host, *host) => {
+                self.switcher_of(*host).map(|who| who.host)
+            }
+            // Only the coordinator ends a quarantine.
+            Request::Unfence { host, .. }
+                if self.switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
+            {
+                self.switcher_of(*host).map(|who| who.host).filter(|host| *host != self.me.host)
+            }
             Request::Unfence { .. } if !self.is_coordinator(now) => {
                 self.quorum.view().first().map(|who| who.host).filter(|host| *host != self.me.host)
             }
@@ -55,6 +64,7 @@ impl Engine {
             | Request::Drain { .. }
             | Request::Exempt { .. }
             | Request::Kill { .. }
+            | Request::Site { .. }
             | Request::Arm { .. }
             | Request::Maintain { .. } => None,
         }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use palisade_proto::message::{Presence, Wishes};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::{CARE_VERSION, MAINTENANCE_VERSION};
-use palisade_proto::{Duration, Heartbeat, HostId, Time, mutant};
+use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use crate::action::RequestRefused;
 use crate::admin::{DISARM_MAX, MAINTENANCE_MAX, bit};
 use crate::engine::Engine;
+use crate::engine::alarms::About;
 use crate::record::{self, AlarmCode, Maintained};
 
 impl Engine {
@@ -53,6 +54,33 @@ impl Engine {
             )
         } else {
             format!("{name} may run workloads again. Workloads that moved away do not return by themselves")
+        })
+    }
+
+    /// PROTOCOL, "Sites", rule 9: all hosts in one order, so that no workload moves to a host that is drained next.
+    pub(super) fn order_site(&mut self, name: &str, away: bool, by: &str) -> Result<String, RequestRefused> {
+        self.may_wish(self.told_by())?;
+        let refuse = |why: String| Err(RequestRefused::Statement(why));
+        let Some(site) = self.cluster.site_named(name) else {
+            return refuse(format!("the configuration has no site {name}"));
+        };
+        let takes = |who: &Incarnation| site.has(who.host) != away && !(away && self.is_drained(who.host));
+        if !self.quorum.view().iter().any(takes) {
+            return refuse(match away {
+                true => "no host of the other site can take workloads: see `palisade site status`".to_owned(),
+                false => format!("no host of site {name} is a member yet: see `palisade site status`"),
+            });
+        }
+        let in_part = away && mutant::on(Mutant::SiteAwayInPart);
+        let hosts = if in_part { site.hosts & site.hosts.wrapping_neg() } else { site.hosts };
+        let before = self.admin.wished.drained;
+        self.admin.wished.drained = if away { before | hosts } else { before & !hosts };
+        if self.admin.wished.drained != before {
+            self.wish(format!("operator {by}"));
+        }
+        Ok(match away {
+            true => format!("the workloads of site {name} move to the other site. Its hosts stay members"),
+            false => format!("site {name} may run workloads again"),
         })
     }
 
@@ -215,7 +243,8 @@ impl Engine {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for host in &cluster.hosts {
             let (id, name) = (host.id, &host.name);
-            let drained = (self.admin.wished.drained & bit(id) != 0)
+            let site_is_away = cluster.site_of(id).is_some_and(|site| self.is_away(site));
+            let drained = (self.admin.wished.drained & bit(id) != 0 && !site_is_away)
                 .then(|| format!("{name} is drained by an operator and takes no workloads. To end the drain, run `palisade host undrain {name}`"));
             self.alarms.set(&mut self.actions, (id, AlarmCode::HostDrained), drained);
             let lasts = overdue.get(&id).map(|overdue| {
@@ -226,6 +255,13 @@ impl Engine {
                 }
             });
             self.alarms.set(&mut self.actions, (id, AlarmCode::HostInMaintenance), lasts);
+        }
+        for (at, site) in cluster.sites.iter().enumerate() {
+            let name = &site.name;
+            let what = self.is_away(site).then(|| {
+                format!("site {name} is drained by an operator and takes no workloads. To bring its workloads home, run `palisade site back {name}`")
+            });
+            self.alarms.set(&mut self.actions, (About::Site(at), AlarmCode::HostDrained), what);
         }
     }
 

@@ -74,6 +74,11 @@ impl Quorum {
         self.outside_since.get(&who).copied()
     }
 
+    /// Whether `grace` has passed without a quorum, so that the workloads were killed.
+    pub(crate) fn has_killed_workloads(&self) -> bool {
+        self.self_fenced
+    }
+
     /// Whether the witness votes for this host.
     pub(crate) fn has_witness(&self) -> bool {
         self.told_votes.1

@@ -1,16 +1,21 @@
 //! Whether this host has a quorum, and what it does when it loses it.
 
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{Time, mutant};
+use palisade_proto::{Needed, Time, mutant};
 
 use crate::config::OnQuorumLoss;
 use crate::engine::Engine;
 use crate::record;
 
 impl Engine {
+    /// How many votes are a quorum now.
+    pub(in crate::engine) fn needed(&self) -> Needed {
+        self.cluster.needed(self.electorate.counted().iter().map(|who| who.host))
+    }
+
     /// Recounts the quorum after any change.
     pub(in crate::engine) fn refresh_standing(&mut self) {
-        let tally = self.support.tally(self.electorate.counted(), self.now);
+        let tally = self.support.tally(self.electorate.counted(), self.needed(), self.now);
         let until = if self.is_admitted() { tally.until } else { None };
         match (self.quorum.until.is_some(), until.is_some()) {
             (false, true) => {

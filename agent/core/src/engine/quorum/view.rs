@@ -77,9 +77,10 @@ impl Engine {
         }
         // A life that was cut off ends when it is told so. Until then it counts with no other host. The same holds for a life that was cut off
         // under another configuration, if the others have a quorum without it: then it is cut off again, and told so.
-        let (cut, n) = (&self.electorate, self.electorate.counted().len());
+        let cut = &self.electorate;
         let whole = |heartbeat: &&Heartbeat| !cut.is_cut(heartbeat.from);
-        let others_suffice = (members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1) * 2 > n;
+        let others_suffice =
+            members.iter().filter(|heartbeat| whole(heartbeat)).count() + 1 >= self.needed().alone;
         members.retain(|heartbeat| {
             !cut.is_cut_under(heartbeat.from, self.digest) && (whole(heartbeat) || !others_suffice)
         });

@@ -1,5 +1,7 @@
 //! The witness: when this host asks for its vote, and what an answer says.
 
+use std::cmp::Reverse;
+
 use palisade_proto::message::{Names, Presence, Verdict};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Ask, AskKind, Duration, Incarnation, Seq, Time, WitnessAnswer, mutant};
@@ -100,24 +102,36 @@ impl Engine {
     /// PROTOCOL, "Witness": "the half that ranks worse as last known (health, then running workloads, then lowest index)
     /// waits 2*hb before it first asks W for a view. No wait if every member not in V is in D or said `away`."
     fn may_ask_witness(&mut self) -> bool {
-        let counted = self.electorate.counted().len();
         let can_vote = self.quorum.view.iter().filter(|who| self.can_vote(**who)).count();
-        // "h asks W iff n is even and exactly n/2 members of V can vote (admitted, not silent)."
-        if self.cluster.witness.is_none() || !counted.is_multiple_of(2) || can_vote != counted / 2 {
+        if self.cluster.witness.is_none() || !self.needed().witness_decides(can_vote) {
             return false;
         }
         let others: Vec<Incarnation> =
             self.electorate.living().filter(|who| !self.quorum.view.contains(who)).collect();
         let away = |who: &Incarnation| self.peers.get(who.host).is_some_and(|peer| peer.away_since.is_some());
-        if others.iter().all(away) || self.ranks_above(&others) {
+        if others.iter().all(away) {
             return true;
         }
-        let from = self.quorum.view_since.after(self.timing().heartbeat.times(2));
+        if self.may_be_losing_a_site() {
+            return false;
+        }
+        if self.ranks_above(&others) {
+            return true;
+        }
+        let from = self.quorum.view_since.after(self.timing().hesitation(!self.cluster.sites.is_empty()));
         if self.now < from {
             self.wake_at(from);
             return false;
         }
         true
+    }
+
+    /// PROTOCOL, "Sites", rule 2: the hosts of a lost site fall silent one by one. So a view with hosts of the other site may be about to
+    /// change again, until each of them has been heard in this view.
+    fn may_be_losing_a_site(&self) -> bool {
+        let mut far = self.quorum.view.iter().filter(|who| self.cluster.are_apart(self.me.host, who.host));
+        far.any(|who| self.accepted(who.host).is_none_or(|last| last.at < self.quorum.view_since))
+            && !mutant::on(Mutant::SiteSpanAsksAtOnce)
     }
 
     fn can_vote(&self, who: Incarnation) -> bool {
@@ -134,7 +148,13 @@ impl Engine {
     fn ranks_above(&self, others: &[Incarnation]) -> bool {
         let rank = |members: &mut dyn Iterator<Item = Incarnation>| {
             let (mut health, mut running, mut lowest) = (0, 0, u8::MAX);
+            let (mut preferred, mut working) = (0, 0);
             for who in members {
+                // PROTOCOL, "Sites", rule 4. A site that an operator has ordered away must not take the workloads back.
+                if let Some(site) = self.cluster.site_of(who.host).filter(|_| !self.is_drained(who.host)) {
+                    preferred += usize::from(site.is_preferred && !mutant::on(Mutant::SiteNotPreferred));
+                    working += 1;
+                }
                 lowest = lowest.min(who.host.number());
                 if who == self.me {
                     health += weight(self.own_health());
@@ -144,7 +164,7 @@ impl Engine {
                     running += heartbeat.busy.len();
                 }
             }
-            (health, usize::MAX - running, lowest)
+            (Reverse(preferred), Reverse(working), health, Reverse(running), lowest)
         };
         rank(&mut self.quorum.view.iter().copied()) < rank(&mut others.iter().copied())
     }

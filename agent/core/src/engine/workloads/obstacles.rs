@@ -14,6 +14,9 @@ impl Engine {
         if !workload.hosts.contains(&host) {
             return format!("the configuration does not list {name} in `hosts` of workload {what}");
         }
+        if let Some(kept) = self.why_kept_home(workload, host) {
+            return kept;
+        }
         if self.is_in_maintenance(host) {
             return format!("{name} is in maintenance");
         }

@@ -26,7 +26,9 @@ impl Engine {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let mut workloads: Vec<&Workload> = cluster.workloads.iter().collect();
         workloads.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
-        let unproven = self.unproven();
+        let mut unproven = self.unproven();
+        // The alarm about a lost site says that its workloads wait.
+        unproven.retain(|(who, _)| !self.alarms.is_site_lost(who.host));
         for workload in workloads {
             let (id, alarm) = (workload.id, (workload.id, AlarmCode::RunsNowhere));
             let waits = self.waits_for_proof(workload, &unproven);
@@ -99,6 +101,9 @@ impl Engine {
     /// The reason why each of its hosts cannot run it, as far as this host knows.
     fn why_nowhere(&self, workload: &Workload) -> String {
         let why = |host: &HostId| {
+            if let Some(kept) = self.why_kept_home(workload, *host) {
+                return kept;
+            }
             if *host == self.me.host
                 && let Some(lacks) = self.why_copy_lacks_writes(workload)
             {
@@ -178,7 +183,7 @@ impl Engine {
         })
     }
 
-    fn refuses(&self, who: Incarnation, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn refuses(&self, who: Incarnation, id: WorkloadId) -> bool {
         if who == self.me {
             self.my_refusals().contains(id)
         } else {
@@ -220,6 +225,7 @@ impl Engine {
             && !self.electorate.is_cut(on)
             && !self.refuses(on, workload.id)
             && !self.has_neighbour(workload, on)
+            && self.kept_home(workload, on.host).is_none()
     }
 
     /// The workload that is to run before this one, and does not. What an operator has stopped keeps nothing else from starting.
@@ -269,11 +275,11 @@ impl Engine {
     pub(in crate::engine) fn place_held(
         &mut self,
         id: WorkloadId,
-        lost: HostId,
+        lost: &[HostId],
     ) -> Option<PredictedWorkload> {
         let workload = self.cluster.workload(id)?;
         let on = self.choose(workload).or_else(|| self.keeper(workload));
-        let others = || workload.hosts.iter().filter(|host| **host != lost);
+        let others = || workload.hosts.iter().filter(|host| !lost.contains(host));
         let trouble = match on {
             Some(on) if self.has_room(workload, on) => None,
             Some(on) => Some(format!("{} has too little memory left for it", self.name(on.host))),

@@ -33,7 +33,7 @@ impl InStory for Operator {
     const WEIGHT: u8 = 8;
 
     fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        if self.about.host.as_ref() != Some(&finder.host) {
+        if !self.about.includes(&finder.host, finder.site.as_deref()) {
             return Role::Unrelated;
         }
         // Every member records the exemption right before the fault of a drill, so the incident begins with that.
@@ -44,8 +44,9 @@ impl InStory for Operator {
             return Role::of_any_life(false, Kind::Warns);
         }
         // An order that lets the host return harms nothing.
-        let lets_return =
-            [Verb::Unfence, Verb::Undrain, Verb::MaintenanceOff].map(Some).contains(&self.order);
+        let lets_return = [Verb::Unfence, Verb::Undrain, Verb::MaintenanceOff, Verb::SiteBack]
+            .map(Some)
+            .contains(&self.order);
         Role::of_any_life(!lets_return, Kind::Passes)
     }
 

@@ -27,6 +27,18 @@ pub(in super::super) fn decision(decision: &Fact<'_, FenceDecided>, quorum: Opti
     format!("{why}, decided by {} (coordinator{quorum})", decision.at.writer())
 }
 
+/// A whole site was unreachable.
+pub(in super::super) fn lost_site(alarm: &Fact<'_, Alarm>) -> String {
+    let site = alarm.about.site.as_deref().unwrap_or_default();
+    format!("all of site {site} was unreachable for {}", alarm.at.writer())
+}
+
+/// What happened to the hosts of a site, a line each.
+pub(in super::super) fn site(name: &str, lost: Option<&Fact<'_, Alarm>>, hosts: &[String]) -> String {
+    let head = lost.map_or_else(|| format!("at site {name}"), lost_site);
+    format!("{head}: {}", hosts.join(". "))
+}
+
 /// The fate of a host that was to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Fate {

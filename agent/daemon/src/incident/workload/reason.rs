@@ -96,7 +96,7 @@ impl<'a> Course<'a> {
             return Reason::Failed { count: self.failures().count(), last };
         }
         if let Some(stop) = stop
-            && let Some(reason) = self.given_away(stop)
+            && let Some(reason) = self.given_away(stop, search)
         {
             return reason;
         }
@@ -119,9 +119,10 @@ impl<'a> Course<'a> {
     }
 
     /// Why its host stopped it. `None`: operators have stopped it.
-    fn given_away(&self, stop: Fact<'a, Workload>) -> Option<Reason<'a>> {
+    fn given_away(&self, stop: Fact<'a, Workload>, search: &Search<'_>) -> Option<Reason<'a>> {
         let (at, host, reason) = (stop.at, stop.at.writer(), stop.record.reason.as_ref()?);
-        let ordered = |kept_out| HostOrder::find(self.all, host, kept_out, at);
+        let site = search.names.sites.get(host).map(String::as_str);
+        let ordered = |kept_out| HostOrder::find(self.all, host, site, kept_out, at);
         let (why, order) = if let WorkloadReason::GivenAway { why } = reason {
             if why == DRAINED {
                 (words::drained(host), ordered(KeptOut::Drained))

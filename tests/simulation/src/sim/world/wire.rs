@@ -16,7 +16,8 @@ impl World {
             if self.ways[from][to] > 0 || !self.machines[to].up {
                 continue;
             }
-            let weather = self.weather;
+            let is_far = self.setup.sites.is_some_and(|sites| sites.of(from) != sites.of(to));
+            let weather = self.link.filter(|_| is_far).unwrap_or(self.weather);
             self.transmit(weather, || Event::Packet { to, heartbeat: Arc::clone(heartbeat) });
         }
     }
@@ -26,6 +27,17 @@ impl World {
             let ask = Arc::new(ask);
             self.echo(from, Event::Ask(Arc::clone(&ask)));
             self.through_broker(|| Event::Ask(Arc::clone(&ask)));
+        }
+    }
+
+    /// The broker passes the word on to each host that reaches it. The witness takes no part.
+    pub(in crate::sim) fn relay_left(&mut self, from: usize) {
+        let Some(who) = self.machines[from].me else { return };
+        for to in 0..self.machines.len() {
+            self.echo(from, Event::Left { to, who });
+            if self.witness_ways[from] == 0 && self.witness_ways[to] == 0 {
+                self.through_broker(|| Event::Left { to, who });
+            }
         }
     }
 

@@ -74,7 +74,9 @@ impl Engine {
                 && notice.behind.is_some_and(|behind| behind <= workload.max_loss)
         };
         let mut notices = self.other_copies(workload.id).filter_map(|(_, notice)| notice);
-        if has_second || others.is_empty() || notices.any(is_recent) {
+        // So does `replication = "async"`, if an operator decides about each loss.
+        let is_by_hand = workload.is_async && workload.max_loss == Duration(0) && !copy.follows.is_empty();
+        if has_second || is_by_hand || others.is_empty() || notices.any(is_recent) {
             return None;
         }
         let why = others.iter().map(|host| self.why_incomplete(workload, *host)).collect::<Vec<_>>();

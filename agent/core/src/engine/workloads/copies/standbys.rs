@@ -104,10 +104,9 @@ impl Engine {
             return;
         }
         if copy.known == copy.stored {
-            let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
             let stays = |who: &Incarnation| {
                 let works = self.electorate.is_living(*who) && !copy.lags.contains(&who.host);
-                *who == self.me || (works && hosts.contains(&who.host))
+                *who == self.me || (works && self.is_waited_for(id, who.host))
             };
             let complete: heapless::Vec<_, _> = copy.known.complete.iter().copied().filter(stays).collect();
             let next = CopyRegister { version: copy.known.version + 1, ..copy.known.clone() };
@@ -129,6 +128,15 @@ impl Engine {
         self.waits_for_copies(id);
     }
 
+    /// Whether the configuration wants writes to wait for the copy on this host. With `replication = "async"`, they wait for the other
+    /// site only while the workload should move there, so that a planned move loses nothing.
+    fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| {
+            let is_far = workload.is_async && self.cluster.are_apart(self.me.host, host);
+            workload.hosts.contains(&host) && (!is_far || self.belongs_at(workload, host))
+        })
+    }
+
     /// The hosts that the configuration allows to take over with a loss.
     fn wanted_successors(&self, id: WorkloadId) -> Successors {
         let workload = self.cluster.workload(id).filter(|workload| workload.max_loss > Duration(0));
@@ -139,12 +147,11 @@ impl Engine {
     /// after that; the register that names it is on the disk; and only then the other hosts are told.
     fn look_for_copies(&mut self, id: WorkloadId) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
-        let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
         let is_fit = |(who, notice): &(Incarnation, Option<&CopyNotice>)| {
             self.heartbeat_of(*who).is_some_and(|said| said.presence == Presence::Admitted)
                 && notice.is_some_and(|notice| notice.state == CopyState::Usable)
                 && copy.follows.contains(&who.host)
-                && hosts.contains(&who.host)
+                && self.is_waited_for(id, who.host)
                 && !copy.known.complete.contains(who)
         };
         let fit: Vec<Incarnation> = self.other_copies(id).filter(is_fit).map(|(who, _)| who).collect();

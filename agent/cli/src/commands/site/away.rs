@@ -1,0 +1,36 @@
+//! `palisade site away`.
+
+use std::path::Path;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_core::config::Verb;
+
+use crate::command::Ended;
+use crate::effect::{Effect, Waiting};
+use crate::{orders, socket};
+
+/// Move all workloads away from a site. Its hosts stay members, and take no workloads until `palisade site back`.
+///
+/// If the site is lost, this command lets workloads with `other_site = "operator"` start at the other site. They still start only after
+/// the hosts of the lost site are confirmed off.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The site's name in the configuration.
+    site: String,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Do not ask for confirmation if a workload would stay at the site.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let Options { site, reason, yes, waiting } = options;
+    orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
+    orders::give(Verb::SiteAway, site, reason, *yes)?;
+    waiting.until(Effect::Away(site))
+}

@@ -1,0 +1,78 @@
+//! `palisade site back`: ends the drain of a site, and moves its workloads home one after another.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::status::Status;
+use palisade_client::{SOCKET, all_of};
+use palisade_core::config::{Cluster, Verb, Workload};
+
+use crate::command::{Ended, Failure, print};
+use crate::effect::{Effect, Waiting};
+use crate::files::{CONFIG, configuration};
+use crate::{backups, orders, socket};
+
+/// Let a site run workloads again, and move home those whose first host is there, the highest priority first.
+///
+/// A workload whose data is copied moves when the copy at its home has every write. If the command is interrupted, run it again.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The site's name in the configuration.
+    site: String,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT", default_value = "the site is back")]
+    reason: String,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let Options { site, reason } = options;
+    orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
+    let cluster = configuration(Path::new(CONFIG))?;
+    orders::give(Verb::SiteBack, site, reason, true)?;
+    let is_its = |workload: &&Workload| cluster.home_of(workload).is_some_and(|home| home.name == *site);
+    let mut workloads: Vec<&Workload> = cluster.workloads.iter().filter(is_its).collect();
+    workloads.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
+    let mut abroad = Vec::new();
+    for workload in workloads {
+        if let Err(failure) = bring_home(&cluster, workload, options) {
+            eprintln!("palisade: {}", failure.message);
+            abroad.push(&workload.name);
+        }
+    }
+    if !abroad.is_empty() {
+        return Err(Failure::failed(format!(
+            "not at home: {}. Correct the causes above, then run this command again",
+            all_of(&abroad)
+        )));
+    }
+    print(&format!("no workload of site {site} runs at the other site\n"));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Result<(), Failure> {
+    let (Options { site, reason }, name, socket) = (options, &workload.name, Path::new(SOCKET));
+    let mut status = socket::status(socket)?;
+    if status.workload_named(name).is_some_and(|workload| workload.is_down()) {
+        // It may be starting, at either site.
+        Waiting::default().until(Effect::Runs(name))?;
+        status = socket::status(socket)?;
+    }
+    let runs_on = status.workload_named(name).and_then(|workload| workload.runs_on());
+    let Some(from) = runs_on.filter(|host| status.site_of(host) != Some(site)) else { return Ok(()) };
+    backups::wait_for_backups(name);
+    Waiting::default().until(Effect::MayRunAt { workload: name, site, from })?;
+    let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)
+        .ok_or_else(|| Failure::failed(format!("no host of site {site} can run workload {name} any more")))?;
+    let moved = Effect::moved(name);
+    orders::give_to(Verb::Move, name, &to, reason)?;
+    Waiting::default().until(moved).map(drop)
+}
+
+/// The first of its hosts at its home that can run it now.
+fn host_at_home(cluster: &Cluster, workload: &Workload, status: &Status) -> Option<String> {
+    let (home, able) =
+        (cluster.home_of(workload)?, status.workload_named(&workload.name)?.can_run_on.as_ref()?);
+    let hosts = workload.hosts.iter().filter(|host| home.has(**host)).filter_map(|host| cluster.host(*host));
+    hosts.map(|host| host.name.clone()).find(|host| able.contains(host))
+}

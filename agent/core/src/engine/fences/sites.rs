@@ -1,0 +1,83 @@
+//! Fences in a cluster with two sites (PROTOCOL, "Sites"): which host sends them, and when.
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{HostId, Incarnation, Time};
+
+use crate::engine::Engine;
+
+impl Engine {
+    /// Rule 12: the member that switches the power of a host. That is the coordinator, unless only the host's own site reaches its devices.
+    pub(in crate::engine) fn switcher_of(&self, host: HostId) -> Option<Incarnation> {
+        self.switcher_among(self.quorum.view().iter().copied(), host)
+    }
+
+    pub(super) fn switcher_among(
+        &self,
+        mut view: impl Iterator<Item = Incarnation>,
+        host: HostId,
+    ) -> Option<Incarnation> {
+        let is_victim = |who: &Incarnation| self.cluster.fencing.power_from_own_site && who.host == host;
+        view.find(|who| self.cluster.reaches_power(who.host, host) && !is_victim(who))
+    }
+
+    /// Whether this host is that member, and may act.
+    pub(in crate::engine) fn switches(&self, host: HostId) -> bool {
+        let is_any =
+            mutant::on(Mutant::SiteEveryHostFences) && self.cluster.reaches_power(self.me.host, host);
+        self.is_quorate(self.now)
+            && !self.is_about_to_leave()
+            && (self.switcher_of(host) == Some(self.me) || is_any)
+    }
+
+    /// SAFE-2: whether it is for this host to fence a lost one. The coordinator always isolates. Another host switches the power only if
+    /// the coordinator has lost the victim, too.
+    pub(super) fn is_to_fence(&self, who: Incarnation) -> bool {
+        if self.is_coordinator(self.now) {
+            return self.cluster.reaches_power(self.me.host, who.host)
+                || self.isolation_of(who.host).is_some();
+        }
+        let coordinator = self.quorum.view().first().and_then(|first| self.heartbeat_of(*first));
+        self.switches(who.host) && coordinator.is_some_and(|said| !said.view.contains(who))
+    }
+
+    /// Rule 5: until when a host at the other site is left alone. If only the link is broken, it has killed its workloads and has left by
+    /// then. A member beside it that does not hear it either shows that the link is not the cause.
+    pub(super) fn spared_until(&self, who: Incarnation) -> Option<Time> {
+        let site = self.cluster.site_of(who.host).filter(|site| !site.has(self.me.host))?;
+        let beside = self.quorum.view().iter().filter(|member| site.has(member.host));
+        let mut said = beside.filter_map(|member| self.heartbeat_of(*member));
+        if said.any(|said| !said.silent && !said.heard.contains(who)) || mutant::on(Mutant::SiteFencedAtOnce)
+        {
+            return None;
+        }
+        let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
+        // A lease is longer than a kill and the way through the broker usually take.
+        Some(lost.after(self.timing().grace).after(self.timing().lease))
+    }
+
+    /// Rule 6: whether the fence of another host has already spent the one fence that the loss of their site costs.
+    pub(super) fn is_paid_by_its_site(&self, who: Incarnation) -> bool {
+        let Some(lost) = self.quorum.outside_since(who).filter(|_| self.shares_a_fence(who)) else {
+            return false;
+        };
+        let is_beside = |other: Incarnation| other.host != who.host && self.shares_a_fence(other);
+        self.lost.fence_times.iter().any(|(other, at)| is_beside(*other) && *at >= lost)
+    }
+
+    /// Whether this life is one of several that count as one in the budget.
+    pub(super) fn shares_a_fence(&self, who: Incarnation) -> bool {
+        self.is_at_lost_site(who.host) && !mutant::on(Mutant::SiteSpendsAll)
+    }
+
+    /// SAFE-8: the lost hosts whose power another member switches. They count as fences under way.
+    pub(super) fn switched_by_others(&self) -> impl Iterator<Item = Incarnation> {
+        let lost = self.electorate.living().filter(|who| !self.cluster.reaches_power(self.me.host, who.host));
+        lost.filter(|who| self.is_victim(*who) && self.switcher_of(who.host).is_some())
+    }
+
+    /// A clause that says why this host cannot switch the power of another one.
+    pub(in crate::engine) fn out_of_reach(&self, host: HostId) -> String {
+        let site = self.cluster.site_of(host).map_or("", |site| &site.name);
+        format!("only a member at site {site} can switch the power of {}", self.name(host))
+    }
+}

@@ -1,0 +1,62 @@
+//! The hosts that have lost a split between two sites leave the cluster, and say so through the witness's broker (PROTOCOL, "Sites", rule 11).
+//!
+//! Never: a conclusion from silence (SAFE-11). The word of a life is a proof about this life alone.
+
+use palisade_ladder::Proof;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, Incarnation, Time, Verdict};
+
+use super::Leaving;
+use crate::action::{Action, ExitKind};
+use crate::engine::Engine;
+use crate::record;
+
+/// A host that no member hears says `left` so often, so far apart: long enough for TCP to repeat what the internet has lost.
+pub(super) const RELAYED_WORDS: (u8, Duration) = (12, Duration::ms(250));
+
+impl Engine {
+    /// An authentic word through the witness's broker: this life has left. It need not be fresh, because a life that has left never returns.
+    pub fn handle_left(&mut self, who: Incarnation, now: Time) {
+        self.begin(now);
+        if !self.exited && self.is_admitted() && who.host != self.me.host {
+            if mutant::on(Mutant::SiteLeftByHost) {
+                self.bury_host(who.host);
+            }
+            self.bury(Proof::left(who, self.now));
+        }
+        self.settle();
+    }
+
+    /// Ends this life once its workloads are killed for lack of a quorum, if the witness votes for other hosts. Without that answer no other
+    /// host may go on, and this life may still get its quorum back.
+    pub(in crate::engine) fn yield_to_other_site(&mut self) {
+        if self.cluster.sites.is_empty() || !self.is_admitted() || self.departure.has_begun() {
+            return;
+        }
+        let is_recent = self.witness.answered().is_some_and(|at| self.now < at.after(self.timing().lease));
+        if !is_recent || self.witness.verdict() != Some(Verdict::Conflict) {
+            return;
+        }
+        if mutant::on(Mutant::SiteLeftWhileRunning) {
+            self.relay_left();
+        }
+        if self.quorum.has_killed_workloads() && self.nothing_runs_here() {
+            let why = "this host has no quorum, and the witness votes for other hosts".to_owned();
+            self.record(record::Left { why: why.clone() });
+            self.departure.leaving =
+                Some(Leaving { how: ExitKind::Reborn, why, said: 0, next: self.now, stays: false });
+        }
+    }
+
+    /// Whether the members can learn of this life's end only through the broker.
+    pub(super) fn is_heard_by_broker_alone(&self) -> bool {
+        !self.cluster.sites.is_empty() && self.is_ending() && !self.heard().any(|last| last.heartbeat.quorate)
+    }
+
+    pub(super) fn relay_left(&mut self) {
+        if !self.cluster.sites.is_empty() {
+            let seq = self.take_seq();
+            self.actions.push_back(Action::SayLeft(seq));
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Two sites (PROTOCOL, "Sites"): whether the other site is lost, the one alarm about that, and which site a workload belongs to.
+//!
+//! Never: a proof. That a whole site is silent changes only when a host is fenced, and what people are told.
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{HostId, Incarnation, Time};
+
+use super::alarms::About;
+use crate::config::{Site, Workload};
+use crate::engine::Engine;
+use crate::record::AlarmCode;
+use crate::status::{SiteState, SiteStatus};
+
+impl Engine {
+    /// Whether an operator has drained all hosts of a site.
+    pub(super) fn is_away(&self, site: &Site) -> bool {
+        self.admin.wished().drained & site.hosts == site.hosts
+    }
+
+    /// Whether a host is at the site at which the workload should run: at its home, unless that site is away.
+    pub(super) fn belongs_at(&self, workload: &Workload, host: HostId) -> bool {
+        self.cluster.home_of(workload).is_none_or(|home| home.has(host) != self.is_away(home))
+    }
+
+    /// PROTOCOL, "Sites", rule 13: the home of a workload that may not start on this host without an operator's order.
+    pub(super) fn kept_home(&self, workload: &Workload, host: HostId) -> Option<&Site> {
+        let stays = workload.stays_at_home && !mutant::on(Mutant::SiteLeftUnordered);
+        self.cluster.home_of(workload).filter(|home| stays && !home.has(host) && !self.is_away(home))
+    }
+
+    /// Why such a workload does not start at the other site, and the way out.
+    pub(super) fn why_kept_home(&self, workload: &Workload, host: HostId) -> Option<String> {
+        let (home, name) = (&self.kept_home(workload, host)?.name, self.name(host));
+        Some(format!(
+            "{name} takes it only after `palisade site away {home} --reason TEXT`, because of `other_site`"
+        ))
+    }
+
+    /// The workloads that would stay at a site that is ordered away, a sentence each.
+    pub(super) fn kept_at(&self, name: &str) -> Vec<String> {
+        let Some(site) = self.cluster.site_named(name) else { return Vec::new() };
+        let members = || self.quorum.view().iter().copied();
+        let stays = |workload: &&Workload| {
+            // An asynchronous copy catches up only after the order.
+            let can_take = |who: Incarnation| {
+                !site.has(who.host)
+                    && workload.hosts.contains(&who.host)
+                    && !self.is_drained(who.host)
+                    && (workload.is_async || !self.refuses(who, workload.id))
+            };
+            members().any(|who| site.has(who.host) && self.is_busy(who, workload.id))
+                && !members().any(can_take)
+        };
+        let told = |workload: &Workload| {
+            format!(
+                "workload {} stays at site {name}, because no host of the other site can run it. `palisade site check {name}` shows why",
+                workload.name
+            )
+        };
+        self.cluster.workloads.iter().filter(stays).map(told).collect()
+    }
+
+    /// Whether a host stands at the other site, of which no host is in the view.
+    pub(super) fn is_at_lost_site(&self, host: HostId) -> bool {
+        let site = self.cluster.other_site(self.me.host).filter(|site| site.has(host));
+        site.is_some_and(|site| !self.quorum.view().iter().any(|who| site.has(who.host)))
+    }
+
+    /// Whether no host of a site is heard, although one should be.
+    fn is_silent_site(&self, site: &Site) -> bool {
+        let hosts = || self.cluster.hosts_at(site).map(|host| host.id);
+        !site.has(self.me.host)
+            && !self.heard().any(|last| site.has(last.heartbeat.from.host))
+            && !hosts().any(|host| self.is_briefly_away(host))
+            && !hosts().all(|host| self.is_in_maintenance(host) || self.has_left(host))
+    }
+
+    /// PROTOCOL, "Sites", rule 8: one alarm for a site.
+    pub(super) fn watch_other_site(&mut self) {
+        let mut sites = self.cluster.sites.iter().enumerate();
+        let Some((at, site)) = sites.find(|(_, site)| !site.has(self.me.host)) else { return };
+        let key = (About::Site(at), AlarmCode::SiteLost);
+        // Right after the loss, this host does not know yet whether it keeps its quorum.
+        let undecided = self.is_admitted()
+            && self.quorum.lost_since().is_some_and(|since| self.now < since.after(self.timing().grace));
+        let has_listened = self.now >= self.started.after(self.timing().boot_wait.max(self.timing().suspect));
+        let stands = self.is_silent_site(site) && has_listened;
+        if !(stands && undecided) {
+            let what = stands.then(|| self.site_in_words(site));
+            self.alarms.set(&mut self.actions, key, what);
+        }
+    }
+
+    fn site_in_words(&self, site: &Site) -> String {
+        let name = &site.name;
+        let key = if self.cluster.operators.is_empty() { "" } else { " --key FILE" };
+        let confirm = || {
+            format!(
+                "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --reason TEXT --checked TEXT{key}`"
+            )
+        };
+        if !self.is_quorate(self.now) {
+            return format!(
+                "site {name} is unreachable, and this host has no quorum. If site {name} is running, repair the link to it. {}",
+                confirm()
+            );
+        }
+        let unproven: Vec<Incarnation> = self.electorate.living().filter(|who| site.has(who.host)).collect();
+        if unproven.is_empty() {
+            let stays_off =
+                |host: &&crate::config::Host| self.alarms.stands((host.id, AlarmCode::HostStaysOff));
+            let power = self
+                .cluster
+                .hosts_at(site)
+                .find(stays_off)
+                .map_or("", |_| " To power a host on, run `palisade unfence HOST --reason TEXT`.");
+            return format!(
+                "site {name} is unreachable, and runs no workloads. Repair its power, or the link to it.{power} When it is back, run `palisade site back {name}`"
+            );
+        }
+        let ends =
+            unproven.iter().map(|who| self.watchdog_runs_since(*who).map(|(from, bound)| from.after(bound)));
+        let way_out = match ends.collect::<Option<Vec<Time>>>().and_then(|ends| ends.into_iter().max()) {
+            Some(end) => format!(
+                "Wait: in {} s at the latest, their hardware watchdogs have reset them",
+                end.since(self.now).0.div_ceil(1000)
+            ),
+            None => confirm(),
+        };
+        format!(
+            "site {name} is unreachable. Its workloads start here when its hosts have left the cluster or are confirmed off. {way_out}"
+        )
+    }
+
+    pub(super) fn site_status(&self, site: &Site) -> SiteStatus {
+        let has_member = self.quorum.view().iter().any(|who| site.has(who.host));
+        let state = match () {
+            () if self.is_silent_site(site) => SiteState::Unreachable,
+            () if !has_member => SiteState::Out,
+            () if self.is_away(site) => SiteState::Away,
+            () => SiteState::Up,
+        };
+        SiteStatus { name: site.name.clone(), preferred: site.is_preferred, state }
+    }
+}

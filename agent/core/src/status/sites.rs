@@ -1,0 +1,83 @@
+//! The two sites of a cluster in the status.
+
+use serde::{Deserialize, Serialize};
+
+use super::{HostStatus, Status, WorkloadStatus};
+use crate::record::AlarmCode;
+
+/// One site as this host sees it. Each host and each workload names its own site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteStatus {
+    /// Its name.
+    pub name: String,
+    /// Whether it goes on if only the link between the sites breaks.
+    pub preferred: bool,
+    /// Its state.
+    pub state: SiteState,
+}
+
+/// The state of a site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SiteState {
+    /// It has a member, and may run workloads.
+    Up,
+    /// It has a member, and an operator has drained all of its hosts.
+    Away,
+    /// It has no member: its hosts are joining, have left, or are in maintenance.
+    Out,
+    /// None of its hosts is heard.
+    Unreachable,
+}
+
+impl SiteState {
+    /// Its name in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Away => "away",
+            Self::Out => "out",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+impl Status {
+    /// The site of the host with this name.
+    #[must_use]
+    pub fn site_of(&self, host: &str) -> Option<&str> {
+        self.host_named(host)?.site.as_deref()
+    }
+
+    /// The site that is unreachable, with the place of the alarm that says so.
+    #[must_use]
+    pub fn lost_site(&self) -> Option<(usize, &str)> {
+        let (at, alarm) =
+            self.alarm_codes.iter().enumerate().find(|(_, alarm)| alarm.code == AlarmCode::SiteLost)?;
+        Some((at, alarm.about.site.as_deref()?))
+    }
+
+    /// The hosts of a site.
+    pub fn hosts_at<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a HostStatus> {
+        self.hosts.iter().filter(move |host| host.site.as_deref() == Some(site))
+    }
+
+    /// The workloads that run at a site.
+    pub fn workloads_at<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a WorkloadStatus> {
+        self.workloads
+            .iter()
+            .filter(move |workload| workload.runs_on().and_then(|on| self.site_of(on)) == Some(site))
+    }
+}
+
+impl WorkloadStatus {
+    /// Its name, and its home if that is not this site.
+    #[must_use]
+    pub fn with_home_unless(&self, site: &str) -> String {
+        match self.home.as_deref().filter(|home| *home != site) {
+            Some(home) => format!("{} (home: {home})", self.name),
+            None => self.name.clone(),
+        }
+    }
+}

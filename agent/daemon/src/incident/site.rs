@@ -1,0 +1,38 @@
+//! The incident of a site: what happened to its hosts at about the same time, told as one.
+
+use super::extent::{self, AFTERMATH_MS, Incident};
+use super::facts::Facts;
+use super::words::headline;
+use super::{Account, Moment, Names, account, cause, nothing, told};
+
+/// The last time that something happened to hosts of this site. `None`: there is no such site.
+pub fn of_site(moments: &[Moment], site: &str, names: &Names) -> Option<Account> {
+    let hosts: Vec<&String> =
+        names.hosts.iter().filter(|host| names.sites.get(*host).is_some_and(|at| at == site)).collect();
+    let last =
+        |host: &&String| extent::find(moments, host, names).into_iter().rfind(|incident| incident.grave);
+    let mut incidents: Vec<Incident> = hosts.iter().filter_map(last).collect();
+    let began_ms = |incident: &Incident| moments.get(incident.began).map_or(0, |moment| moment.ms);
+    let newest = incidents.iter().map(began_ms).max().unwrap_or_default();
+    incidents.retain(|incident| began_ms(incident) >= newest - AFTERMATH_MS);
+    let site_name = Some(site.to_owned());
+    let Some(first) = incidents.first() else {
+        return Some(Account { site: site_name, host: (*hosts.first()?).clone(), ..nothing(moments, site) });
+    };
+    let mut together = first.clone();
+    together.moments = incidents.iter().flat_map(|incident| incident.moments.iter().copied()).collect();
+    together.moments.sort_unstable();
+    together.moments.dedup();
+    let of_hosts =
+        incidents.iter().map(|incident| cause::of_host_alone(&Facts::of(moments, incident, names)));
+    let (causes, lines): (Vec<_>, Vec<_>) = of_hosts.unzip();
+    let cause = *causes.first()?;
+    let tell = |facts: &Facts<'_>| (cause, headline::site(site, facts.lost_site().as_ref(), &lines));
+    let mut not_done = Vec::new();
+    for undone in incidents.iter().flat_map(|incident| account(moments, incident, names).not_done) {
+        if !not_done.contains(&undone) {
+            not_done.push(undone);
+        }
+    }
+    Some(Account { site: site_name, life: None, not_done, ..told(moments, &together, names, tell) })
+}

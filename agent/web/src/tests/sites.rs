@@ -1,0 +1,46 @@
+//! The page of a cluster with two sites.
+
+use palisade_client::status::{AlarmStatus, SiteState, SiteStatus};
+use palisade_core::record::{AlarmCode, Subject};
+
+use super::*;
+
+const ALARM: &str = "site south is unreachable. Wait for the watchdogs";
+
+/// Hosts b and c stand at the site south, which is lost with db.
+fn south_is_lost() -> Status {
+    let mut status = well("edge-a", "a");
+    let site = |name: &str, state| SiteStatus { name: name.to_owned(), preferred: name == "north", state };
+    status.sites = vec![site("north", SiteState::Up), site("south", SiteState::Unreachable)];
+    status.view.truncate(1);
+    status.hosts[0].site = Some("north".to_owned());
+    for host in &mut status.hosts[1..] {
+        (host.site, host.state) = (Some("south".to_owned()), "suspect".to_owned());
+        host.unproven = Some("run `palisade confirm`".to_owned());
+    }
+    let db = &mut status.workloads[0];
+    (db.on, db.waits_for, db.home) = (Vec::new(), vec!["b".to_owned()], Some("south".to_owned()));
+    let about = Subject { site: Some("south".to_owned()), ..Subject::default() };
+    status.alarm_codes.push(AlarmStatus { code: AlarmCode::SiteLost, about, for_ms: None });
+    status.alarms.push(ALARM.to_owned());
+    status
+}
+
+#[test]
+fn a_lost_site_is_told_once_and_not_host_by_host() {
+    let mut taken_over = south_is_lost();
+    (taken_over.workloads[0].on, taken_over.workloads[0].waits_for) = (vec!["a".to_owned()], Vec::new());
+    for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "db (home: south)")] {
+        palisade_agent::testing::run(async {
+            let server = Server::with(status).await;
+            let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
+            assert!(
+                between(&page, "aria-label=\"Sites\"", "</table>").contains("unreachable")
+                    && page.contains(says),
+                "{page}"
+            );
+            assert_eq!(page.matches(ALARM).count(), 1, "{page}");
+            assert!(!page.contains("is not connected") && !page.contains("palisade confirm"), "{page}");
+        });
+    }
+}

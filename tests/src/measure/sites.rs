@@ -1,0 +1,208 @@
+//! Disasters at the main one of two sites, and `palisade site back` after each. A PostgreSQL database has a copy at each site, and its
+//! clients follow its address. The clients of a second workload follow its name in the DNS.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use super::databases::{self, Fault, LARGEST_BUDGET, WELL, inject};
+use crate::lab::hardware::Hardware;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::visitor::Visitor;
+use crate::lab::writers::Writers;
+use crate::lab::{Lab, clock_ms, disk};
+use crate::scenario::check;
+
+/// The hosts of the main site. The first one runs the database.
+const NORTH: [&str; 2] = ["a", "b"];
+/// The addresses of the second workload.
+const AT_NORTH: Ipv4Addr = Ipv4Addr::new(10, 77, 11, 60);
+const AT_SOUTH: Ipv4Addr = Ipv4Addr::new(10, 77, 12, 60);
+/// For an asynchronous copy.
+const MAX_LOSS: Duration = Duration::from_secs(60);
+
+/// What happens to the main site.
+pub(super) struct Disaster {
+    pub(super) name: &'static str,
+    pub(super) done: &'static str,
+    /// The kinds of records that count as its detection.
+    noticed: &'static [&'static str],
+    harm: fn(&mut Lab) -> Result<()>,
+    /// The host that runs the database afterwards, and the address of the second workload.
+    afterwards: (&'static str, Ipv4Addr),
+}
+
+const SITE_LOST: Disaster = Disaster {
+    name: "takeover: a whole site lost",
+    done: "both hosts of the main site lose power, with their BMCs",
+    noticed: &["view"],
+    harm: |lab| {
+        for host in NORTH {
+            lab.bmc(host)?.stop();
+        }
+        NORTH.iter().try_for_each(|host| lab.machine(host)?.switch_off())
+    },
+    afterwards: ("c", AT_SOUTH),
+};
+
+pub(super) const DISASTERS: [Disaster; 4] = [
+    SITE_LOST,
+    Disaster {
+        name: "takeover: the main site's database lost",
+        done: "the primary's host loses power",
+        noticed: &["view"],
+        harm: |lab| inject(lab, Fault::PrimaryDies, "a", "c"),
+        afterwards: ("c", AT_NORTH),
+    },
+    Disaster {
+        name: "takeover: the main site's storage lost",
+        done: "the disk of the primary's host hangs",
+        noticed: &["workload", "view"],
+        harm: |lab| inject(lab, Fault::DiskHangs, "a", "c"),
+        afterwards: ("c", AT_NORTH),
+    },
+    Disaster {
+        name: "takeover: a cut between two sites",
+        done: "the link breaks, and both sites reach the witness",
+        noticed: &["view"],
+        harm: |lab| lab.network.part(&["north".to_owned()], &["south".to_owned()]),
+        afterwards: ("a", AT_NORTH),
+    },
+];
+
+/// The longest times without an answer, in ms.
+#[derive(Clone, Copy)]
+pub(super) struct Gaps {
+    pub(super) database: u64,
+    pub(super) by_name: u64,
+}
+
+/// The lab and its clients.
+pub(super) struct Sites {
+    lab: Lab,
+    pub(super) writers: Writers,
+    visitor: Visitor,
+}
+
+/// Loses the main site and brings it back, so many times.
+///
+/// # Errors
+/// The workloads did not follow, or more was lost than the configuration accepts.
+pub fn run(times: usize, is_async: bool) -> Result<()> {
+    let mut sites = Sites::begin(is_async)?;
+    for _ in 0..times {
+        let lost_at = clock_ms();
+        let (_, lost) = sites.strike(&SITE_LOST)?;
+        let missing = if is_async { sites.writers.forget_missing()? } else { Vec::new() };
+        let oldest = Duration::from_millis(
+            missing.iter().map(|at_ms| lost_at.saturating_sub(*at_ms)).max().unwrap_or(0),
+        );
+        if oldest > MAX_LOSS {
+            return Err(Trouble::new(format!(
+                "the writes of {oldest:?} are lost, and `max_loss` is {MAX_LOSS:?}"
+            )));
+        }
+        println!(
+            "the site is lost: no write for {} ms, no answer by name for {} ms, {} rows lost",
+            lost.database,
+            lost.by_name,
+            missing.len()
+        );
+        let back = sites.bring_back()?;
+        println!(
+            "site back: no write for {} ms, no answer by name for {} ms, all {} rows there",
+            back.database,
+            back.by_name,
+            sites.writers.check()?
+        );
+    }
+    println!("{times} passed, 0 failed");
+    Ok(())
+}
+
+impl Sites {
+    pub(super) fn begin(is_async: bool) -> Result<Self> {
+        let mut hardware = Hardware::read(&databases::folder().join("two-sites.toml"))?;
+        if let Some(database) = hardware.workload.first_mut().filter(|_| is_async) {
+            database.settings.insert("replication".to_owned(), "async".into());
+            database.settings.insert("max_loss".to_owned(), format!("{}s", MAX_LOSS.as_secs()).into());
+        }
+        let (lab, writers) = databases::begin_on(hardware, Some(LARGEST_BUDGET))?;
+        let sites = Self { visitor: Visitor::start(&lab, "web")?, lab, writers };
+        sites.is_ready()?;
+        Ok(sites)
+    }
+
+    /// The time until the first record of the disaster, and what the clients have noticed.
+    pub(super) fn strike(&mut self, disaster: &Disaster) -> Result<(u64, Gaps)> {
+        let begun_ms = clock_ms();
+        (disaster.harm)(&mut self.lab)?;
+        let mut noticed_ms = 0;
+        self.wait("a record of the disaster", |lab| {
+            let is_it = |line: &&crate::lab::journal::Line| {
+                line.boot_ms >= begun_ms && disaster.noticed.contains(&line.kind.as_str())
+            };
+            noticed_ms = lab.journals()?.iter().find(is_it).during("a record")?.boot_ms;
+            Ok(())
+        })?;
+        self.answer_at(disaster.afterwards, noticed_ms)?;
+        Ok((noticed_ms - begun_ms, self.gaps(begun_ms)))
+    }
+
+    /// Repairs everything, and runs `palisade site back north`.
+    pub(super) fn bring_back(&mut self) -> Result<Gaps> {
+        self.lab.network.heal(None)?;
+        for host in NORTH {
+            self.lab.bmc(host)?.stop();
+            self.lab.bmc(host)?.start()?;
+            disk::release(&self.lab.machine(host)?.dir);
+            self.lab.machine(host)?.switch_on()?;
+        }
+        self.wait("all hosts", |lab| lab.shell("d", "test $(palisade site status | grep -c '2 of 2') = 2"))?;
+        // The old primary's copy is rewound only after the new one's first checkpoint, which PostgreSQL spreads over a minute.
+        self.lab.shell("c", "runuser -u postgres -- psql -c checkpoint")?;
+        let begun_ms = clock_ms();
+        self.lab.shell("d", "palisade site back north").map_err(|trouble| self.with_story(&trouble))?;
+        self.answer_at(("a", AT_NORTH), clock_ms())?;
+        let gaps = self.gaps(begun_ms);
+        self.is_ready()?;
+        self.writers
+            .check()
+            .and_then(|_| check::invariants(&self.lab))
+            .map_err(|trouble| self.with_story(&trouble))?;
+        Ok(gaps)
+    }
+
+    /// Everything runs at home, and the other site could take over.
+    fn is_ready(&self) -> Result<()> {
+        self.answer_at(("a", AT_NORTH), clock_ms())?;
+        self.wait("a site that can take over", |lab| lab.shell("c", "palisade site check north"))
+    }
+
+    fn answer_at(&self, (database, by_name): (&str, Ipv4Addr), since_ms: u64) -> Result<()> {
+        self.wait("answers for both clients", |lab| {
+            (lab.runs_on("db") == [database]).then_some(()).during(format!("the database on {database}"))?;
+            let started_ms = lab.runs("db").last().map_or(0, |run| run.first_ms);
+            self.writers.first_after(since_ms.max(started_ms)).during("an acknowledged row")?;
+            self.visitor
+                .reaches()
+                .filter(|ip| *ip == by_name)
+                .map(drop)
+                .during(format!("an answer from {by_name}"))
+        })
+    }
+
+    fn gaps(&self, since_ms: u64) -> Gaps {
+        Gaps {
+            database: self.writers.longest_gap_ms(since_ms),
+            by_name: self.visitor.longest_gap_ms(since_ms),
+        }
+    }
+
+    fn wait(&self, what: &str, there: impl FnMut(&Lab) -> Result<()>) -> Result<()> {
+        self.lab.wait_until(WELL, what, there).map_err(|trouble| self.with_story(&trouble))
+    }
+
+    fn with_story(&self, trouble: &Trouble) -> Trouble {
+        Trouble::new(format!("{trouble}\n{}", databases::story(&self.lab)))
+    }
+}
