@@ -225,7 +225,12 @@ impl<'a> Effect<'a> {
 fn away(status: &Status, site: &str) -> Seen {
     let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
     let has_arrived = |workload: &WorkloadStatus| runner(workload).is_some_and(is_elsewhere);
-    let concerned = status.workloads.iter().filter(|one| one.desired == "running" && !has_arrived(one));
+    let is_concerned = |one: &&WorkloadStatus| !one.on.is_empty() || one.home.as_deref() == Some(site);
+    let concerned = status
+        .workloads
+        .iter()
+        .filter(is_concerned)
+        .filter(|one| one.desired == "running" && !has_arrived(one));
     let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
         let is_taken = one.on.iter().any(|host| is_elsewhere(host));
         is_taken

@@ -121,7 +121,7 @@ impl Canonical {
         self.text("clients");
         self.list(with_some.into_iter(), |canonical, workload| {
             canonical.number(u64::from(workload.id.0));
-            let mut addresses: Vec<IpAddr> = workload.addresses_at_all_sites().collect();
+            let mut addresses: Vec<IpAddr> = workload.addresses_at_all_sites().map(|(ip, _)| ip).collect();
             addresses.sort_unstable();
             canonical.addresses(&addresses);
         });

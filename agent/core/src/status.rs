@@ -281,6 +281,9 @@ pub struct CheckStatus {
 pub struct AddressStatus {
     /// The address itself.
     pub ip: IpAddr,
+    /// The site at which alone the workload has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// For how long this host has had it; absent if it does not.
     pub held_ms: Option<u64>,
     /// How long ago this host last announced it.

@@ -135,7 +135,9 @@ fn clients_back(runs: &[(&Step, Workload)], status: Option<&Status>) -> Option<M
     let (mut at_ms, mut places) = (None, Vec::new());
     for (name, (time_ms, reason)) in last {
         let address = status
-            .and_then(|status| status.workload_named(name)?.addresses.first())
+            .and_then(|status| {
+                status.workload_named(name)?.addresses.iter().find(|address| address.site.is_none())
+            })
             .map(|address| address.ip.to_string());
         let place = match reason {
             Some(WorkloadReason::NotAnswered) => return None,

@@ -71,7 +71,13 @@ fn seeds_with_copies_lose_nothing() {
 /// PROTOCOL, "Sites": all invariants with two sites, and each story a few times.
 #[test]
 fn seeds_with_sites_pass() {
-    passes(sim::Plot::Sites, 0..60);
+    let rare = [
+        // A host that isolates a lost one stops being the coordinator, and goes on switching the power.
+        214_478,
+        // The only complete copy is away from the home of a workload with `other_site = "operator"`.
+        272_549,
+    ];
+    passes(sim::Plot::Sites, (0..60).chain(rare));
     passes(sim::Plot::SiteStories, 0..36);
 }
 

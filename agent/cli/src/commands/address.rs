@@ -76,7 +76,11 @@ fn rows(status: &Status) -> Vec<Row<'_>> {
     all.map(|(workload, address)| Row {
         address: address.ip,
         workload: &workload.name,
-        host: if address.held_ms.is_some() { Some(&status.host) } else { elsewhere(status, workload) },
+        host: if address.held_ms.is_some() {
+            Some(&status.host)
+        } else {
+            elsewhere(status, workload).filter(|host| status.is_used_on(address, host))
+        },
         held_ms: address.held_ms,
         announced_ms: address.announced_ms,
     })
@@ -156,6 +160,7 @@ mod tests {
                 on: on.iter().map(|host| (*host).to_owned()).collect(),
                 addresses: vec![AddressStatus {
                     ip: ip.parse().unwrap(),
+                    site: None,
                     held_ms: *held_ms,
                     announced_ms: held_ms.map(|_| 1_250),
                 }],
@@ -186,6 +191,9 @@ fd00::51   web       c     not known here  not known here
 To see the missing times, run `palisade address list` on c
 "
         );
+        let mut apart = status.clone();
+        apart.workloads[1].addresses[0].site = Some("north".to_owned());
+        assert_eq!(rows(&apart)[1].host, None, "c is not at that site");
         let mut there = status.clone();
         there.host = "c".to_owned();
         there.workloads[0].addresses.clear();

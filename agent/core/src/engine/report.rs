@@ -439,8 +439,13 @@ impl Engine {
             next_try_ms: self.next_try_in(id, now).map(|left| left.0),
             // Whether this host has it is not the engine's to say.
             addresses: workload
-                .addresses()
-                .map(|ip| AddressStatus { ip, held_ms: None, announced_ms: None })
+                .addresses_at_all_sites()
+                .map(|(ip, site)| AddressStatus {
+                    ip,
+                    site: site.cloned(),
+                    held_ms: None,
+                    announced_ms: None,
+                })
                 .collect(),
             check: self.check_status(workload),
             copies: self.copies_status(workload),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostStatus, Status, WorkloadStatus};
+use super::{AddressStatus, HostStatus, Status, WorkloadStatus};
 use crate::record::AlarmCode;
 
 /// One site as this host sees it. Each host and each workload names its own site.
@@ -56,6 +56,12 @@ impl Status {
         let (at, alarm) =
             self.alarm_codes.iter().enumerate().find(|(_, alarm)| alarm.code == AlarmCode::SiteLost)?;
         Some((at, alarm.about.site.as_deref()?))
+    }
+
+    /// Whether a workload that runs on this host has the address.
+    #[must_use]
+    pub fn is_used_on(&self, address: &AddressStatus, host: &str) -> bool {
+        address.site.is_none() || address.site.as_deref() == self.site_of(host)
     }
 
     /// The hosts of a site.

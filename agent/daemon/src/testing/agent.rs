@@ -48,6 +48,7 @@ pub fn status() -> Status {
             can_run_on: Some(vec!["c".into()]),
             here: "running".into(),
             addresses: vec![AddressStatus {
+                site: None,
                 ip: [10, 0, 0, 50].into(),
                 held_ms: Some(310_000),
                 announced_ms: Some(4_200),

@@ -9,6 +9,10 @@ use rumqttc::{AsyncClient, Publish, QoS};
 /// Lives whose keys are kept. The word is rare, and a key is quickly derived again.
 const LIVES: usize = 2;
 
+/// After so many connections in a row without an echo, the next one is left to the witness alone. Some brokers close the connection of a
+/// client that uses a forbidden topic.
+const TESTS_MAX: u8 = 3;
+
 /// Both directions of the word.
 pub(super) struct Relay {
     /// The topics of all hosts, without the id at their end.
@@ -18,6 +22,8 @@ pub(super) struct Relay {
     opener: Opener<LIVES>,
     /// Whether the broker has passed on the empty message that this host published when it connected.
     has_echoed: bool,
+    /// Connections that were tested since the last echo.
+    tests: u8,
 }
 
 impl Relay {
@@ -28,12 +34,17 @@ impl Relay {
             sealer: Sealer::new(&keyring, Kind::Left, Sender::Host(me.host), me.life)?,
             opener: Opener::new(keyring, Kind::Left),
             has_echoed: false,
+            tests: 0,
         })
     }
 
-    /// Subscribes, and tests the broker's access list: a broker drops what it does not allow without an error.
+    /// Subscribes, and tests the broker's access list: a broker may drop what it does not allow without an error.
     pub(super) fn connected(&mut self, client: &AsyncClient) {
-        self.has_echoed = false;
+        let failed = if std::mem::take(&mut self.has_echoed) { 0 } else { self.tests };
+        self.tests = if failed < TESTS_MAX { failed + 1 } else { 0 };
+        if self.tests == 0 {
+            return;
+        }
         // If either fails, the echo is missing.
         drop(client.try_subscribe(format!("{}+", self.topics), QoS::AtMostOnce));
         self.publish(Vec::new(), client);

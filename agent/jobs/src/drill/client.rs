@@ -38,7 +38,10 @@ impl Service {
             } else {
                 return None;
             };
-            let ip = if address.ip().is_loopback() { workload.addresses().next()? } else { address.ip() };
+            // An address of one site does not follow the workload to the other.
+            let follows =
+                || workload.addresses_at_all_sites().find_map(|(ip, site)| site.is_none().then_some(ip));
+            let ip = if address.ip().is_loopback() { follows()? } else { address.ip() };
             Some(Self { address: SocketAddr::new(ip, address.port()), path })
         };
         let own = workload.target.client.map(|address| Self { address, path: None });

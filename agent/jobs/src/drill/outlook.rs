@@ -179,6 +179,14 @@ impl Facts<'_> {
         if !self.cluster.devices_of(host.id).any(|device| device.effect == Effect::Power) {
             object(format!("no fence device can power {name} off and on. Add a [[device]] for it"));
         }
+        let mut others = self
+            .cluster
+            .hosts
+            .iter()
+            .filter(|other| other.id != host.id && self.status.view.contains(&other.name));
+        if self.cluster.fencing.power_from_own_site && others.all(|other| other.site != host.site) {
+            object(format!("{name} is the only member at its site, so no host could power it off and on"));
+        }
         if self.cluster.fencing.after_off != AfterOff::On {
             object(format!("{name} would stay off, because [fencing] has `after_off = \"off\"`"));
         }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use palisade_client::readiness::Readiness;
 use palisade_client::status::{
-    CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, WorkloadStatus,
+    AddressStatus, CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, WorkloadStatus,
 };
 use palisade_client::verdict::could_start_on;
 use palisade_client::{all_of, span};
@@ -138,12 +138,13 @@ impl<'a> Shown<'a> {
                 text(format!("{}, after the fence of {}", hosts.join(", "), all_of(&workload.waits_for)))
             }
         };
+        let is_used = |address: &&AddressStatus| running.iter().all(|host| status.is_used_on(address, host));
         let addresses: Vec<String> =
-            workload.addresses.iter().map(|address| address.ip.to_string()).collect();
+            workload.addresses.iter().filter(is_used).map(|address| address.ip.to_string()).collect();
         let lasts = workload
             .down_for_ms
             .or(workload.running_for_ms)
-            .or_else(|| there?.addresses.first()?.held_ms)
+            .or_else(|| there?.addresses.iter().find_map(|address| address.held_ms))
             .filter(|_| self.is_fresh);
         let heard = running
             .first()

@@ -371,6 +371,10 @@ impl World {
         self.trace(|| format!("{}: an operator accepts a loss: {answer:?}", NAMES[host]));
     }
 
+    pub(super) fn has_no_primary(&self) -> bool {
+        self.database.is_some() && !(0..self.machines.len()).any(|host| self.is_primary(host))
+    }
+
     pub(super) fn is_primary(&self, host: usize) -> bool {
         self.machines[host].runs.get(&DATA).is_some_and(|run| run.phase == Phase::Running && run.program)
     }

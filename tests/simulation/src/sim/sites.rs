@@ -3,6 +3,7 @@
 pub mod stories;
 
 use palisade_core::action::{DeviceOrder, Request};
+use palisade_core::config::Workload;
 use palisade_proto::WorkloadId;
 
 use super::world::World;
@@ -91,7 +92,12 @@ impl World {
         let lost = self.machines.iter().position(|machine| machine.broken);
         let is_late = self.is_mended_since(super::ms(60_000));
         let stays = self.cluster.workloads.iter().find(|workload| workload.stays_at_home && is_late);
-        let Some(site) = lost.or(stays.map(|workload| workload.hosts[0].index())).map(|host| sites.of(host))
+        // The newest copy may be at the other site, where the workload starts only by this order.
+        let is_stranded = |workload: &&Workload| workload.stays_at_home && is_late && self.has_no_primary();
+        let stranded =
+            self.cluster.workloads.first().filter(is_stranded).map(|workload| workload.hosts[0].index());
+        let Some(site) =
+            stranded.or(lost).or(stays.map(|workload| workload.hosts[0].index())).map(|host| sites.of(host))
         else {
             return;
         };

@@ -143,6 +143,7 @@ impl Engine {
             };
             self.withhold(who.host, (what, WithheldStep::Fence), (why.to_owned(), reason));
         }
+        self.give_up_isolations();
         let outside = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
         let holds: Vec<Time> = outside.filter_map(|who| self.hold_ends(who)).collect();
         holds.into_iter().for_each(|end| self.wake_at(end));

@@ -6,7 +6,7 @@ use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
-use super::{Authority, Purpose, Restore};
+use super::{Purpose, Restore};
 use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, Basis};
@@ -52,8 +52,8 @@ impl Engine {
         let Some(effect) = self.isolation_of(who.host) else { return };
         let Some(running) = self.fences.running.get(&who) else { return };
         let is_cut = self.electorate.is_cut_under(who, self.digest);
-        let only_switches = running.authority == Authority::Coordinator && !self.is_coordinator(self.now);
-        if running.isolation.is_some() || running.power.has_proven() || is_cut || only_switches {
+        if running.isolation.is_some() || running.power.has_proven() || is_cut || self.only_switches(running)
+        {
             return;
         }
         // "A cut of x is ordered only after its sender heard x say admitted", since x opens its paths until then. What the coordinator

@@ -57,10 +57,15 @@ impl Engine {
     }
 
     /// SAFE-2: whether an order that switches may be sent now.
-    fn may_switch(&self, purpose: Purpose, command: Command) -> bool {
+    fn may_switch(&self, purpose: Purpose, device: DeviceId, command: Command) -> bool {
         match (purpose, command) {
             (Purpose::Fence(victim), Command::Off) => {
-                let running = self.fences.running.get(&victim);
+                let is_power = self.effect_of(device) == Effect::Power;
+                let running = self
+                    .fences
+                    .running
+                    .get(&victim)
+                    .filter(|running| is_power || !self.only_switches(running));
                 running.is_some_and(|running| self.is_wanted(victim, &running.authority))
             }
             (Purpose::Fence(victim), Command::On) => {
@@ -82,7 +87,7 @@ impl Engine {
                 self.fences.running.contains_key(&victim)
             }
             Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => {
-                self.may_switch(purpose, order.command)
+                self.may_switch(purpose, order.device, order.command)
             }
         };
         if allowed && self.now < order.deadline {
@@ -158,7 +163,7 @@ impl Engine {
     #[must_use]
     pub fn order_stands_until(&self, id: OrderId) -> Option<Time> {
         let flight = self.fences.flights.get(&id)?;
-        let stands = self.may_switch(flight.purpose, flight.command);
+        let stands = self.may_switch(flight.purpose, flight.device, flight.command);
         stands.then(|| self.stands_until(flight.purpose, flight.command)).flatten()
     }
 

@@ -3,6 +3,7 @@
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 
+use super::{Authority, Running};
 use crate::engine::Engine;
 
 impl Engine {
@@ -38,6 +39,22 @@ impl Engine {
         }
         let coordinator = self.quorum.view().first().and_then(|first| self.heartbeat_of(*first));
         self.switches(who.host) && coordinator.is_some_and(|said| !said.view.contains(who))
+    }
+
+    /// SAFE-2: whether this host has only the power to switch in this fence, because another host is the coordinator.
+    pub(super) fn only_switches(&self, running: &Running) -> bool {
+        running.authority == Authority::Coordinator && !self.is_coordinator(self.now)
+    }
+
+    /// A coordinator that gives way to another one goes on with the power, and leaves the isolation to that host.
+    pub(super) fn give_up_isolations(&mut self) {
+        let is_left = |running: &Running| {
+            running.isolation.is_some() && !running.power.has_proven() && self.only_switches(running)
+        };
+        let left = self.fences.running.iter().filter(|(_, running)| is_left(running));
+        for who in left.map(|(who, _)| *who).collect::<Vec<_>>() {
+            self.abandon_isolation(who);
+        }
     }
 
     /// Rule 5: until when a host at the other site is left alone. If only the link is broken, it has killed its workloads and has left by

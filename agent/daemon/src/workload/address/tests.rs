@@ -91,7 +91,7 @@ fn an_address_is_taken_announced_and_given_up() {
 /// The address in `palisade status`.
 fn described(dir: &TempDir, text: &str) -> AddressStatus {
     let mut status = crate::testing::agent::status();
-    let address = AddressStatus { ip: text.parse().unwrap(), held_ms: None, announced_ms: None };
+    let address = AddressStatus { ip: text.parse().unwrap(), site: None, held_ms: None, announced_ms: None };
     status.workloads[0].addresses = vec![address];
     describe(&mut status, dir.path());
     status.workloads[0].addresses.remove(0)
