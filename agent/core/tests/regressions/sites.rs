@@ -56,5 +56,5 @@ pub(crate) fn rule_8_a_site_that_stays_dark_has_one_alarm() {
 pub(crate) fn rule_10_the_survivors_must_get_the_witness_before_their_grace_ends() {
     let hazards =
         |suspect: &str| parse(&format!("{}[timing]\nsuspect = \"{suspect}\"\n", two_sites())).hazards.len();
-    assert_eq!([hazards("1500ms"), hazards("5s")], [0, 1]);
+    assert_eq!(["2999ms", "3s", "5s"].map(hazards), [0, 1, 1]);
 }
