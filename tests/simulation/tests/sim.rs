@@ -76,6 +76,8 @@ fn seeds_with_sites_pass() {
         214_478,
         // The only complete copy is away from the home of a workload with `other_site = "operator"`.
         272_549,
+        // One host of a lost site has fenced the other, and the two count as one fence.
+        2_090_929,
     ];
     passes(sim::Plot::Sites, (0..60).chain(rare));
     passes(sim::Plot::SiteStories, 0..36);

@@ -162,9 +162,16 @@ impl Lab {
 
     fn install_broker(&mut self, cgroup: &Path) -> Result<()> {
         let infra = cgroup.join("infra");
-        let more = if self.hardware.sites.is_some() { third_place::LISTENER } else { "" };
-        let mut broker =
-            Service::broker(self.network.netns("broker"), &infra, &self.dir.join("broker"), more)?;
+        let (dir, mut more) = (self.dir.join("broker"), String::new());
+        if self.hardware.telemetry {
+            // Killed, it knows afterwards who had subscribed a second before. It answers no client while it waits for the disk.
+            more +=
+                &format!("persistence true\npersistence_location {}/\nautosave_interval 1\n", dir.display());
+        }
+        if self.hardware.sites.is_some() {
+            more += third_place::LISTENER;
+        }
+        let mut broker = Service::broker(self.network.netns("broker"), &infra, &dir, &more)?;
         broker.start()?;
         broker.listening()?;
         self.broker = Some(broker);

@@ -59,10 +59,7 @@ impl Service {
         let conf = format!(
             "per_listener_settings true\nlistener 1883 {BROKER_ADDRESS}\nallow_anonymous true\nuser root\nmax_queued_messages 0\n"
         );
-        // Killed, it knows afterwards who had subscribed a second before.
-        let keeps =
-            format!("persistence true\npersistence_location {}/\nautosave_interval 1\n", dir.display());
-        let conf = conf + &keeps + more;
+        let conf = conf + more;
         shell::write(&dir.join("mosquitto.conf"), &conf, 0o644)?;
         let broker = Self::new("broker", netns, cgroup, dir, "mosquitto -c mosquitto.conf".into());
         Ok(Self { opens: Some(BROKER_SOCKET), ..broker })

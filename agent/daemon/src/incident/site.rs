@@ -28,11 +28,12 @@ pub fn of_site(moments: &[Moment], site: &str, names: &Names) -> Option<Account>
     let (causes, lines): (Vec<_>, Vec<_>) = of_hosts.unzip();
     let cause = *causes.first()?;
     let tell = |facts: &Facts<'_>| (cause, headline::site(site, facts.lost_site().as_ref(), &lines));
-    let mut not_done = Vec::new();
-    for undone in incidents.iter().flat_map(|incident| account(moments, incident, names).not_done) {
-        if !not_done.contains(&undone) {
-            not_done.push(undone);
-        }
+    let (mut not_done, mut is_open) = (Vec::new(), false);
+    for of_host in incidents.iter().map(|incident| account(moments, incident, names)) {
+        is_open |= of_host.is_open;
+        not_done.extend(
+            of_host.not_done.into_iter().filter(|undone| !not_done.contains(undone)).collect::<Vec<_>>(),
+        );
     }
-    Some(Account { site: site_name, life: None, not_done, ..told(moments, &together, names, tell) })
+    Some(Account { site: site_name, life: None, not_done, is_open, ..told(moments, &together, names, tell) })
 }

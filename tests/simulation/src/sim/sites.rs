@@ -115,6 +115,16 @@ impl World {
         process.engine.view().iter().all(|who| sites.of(who.host.index()) != sites.of(victim))
     }
 
+    /// Each host with each host of the other site that is not in its view.
+    pub(super) fn lost_across_sites(&self) -> Vec<(usize, usize)> {
+        let has_lost = |(one, other): &(usize, usize)| {
+            let process = self.machines[*one].process.as_ref();
+            process.is_some_and(|process| process.engine.view().iter().all(|who| who.host.index() != *other))
+        };
+        let pairs = self.setup.sites.iter().flat_map(|sites| sites.pairs(self.machines.len()));
+        pairs.flat_map(|(one, other)| [(one, other), (other, one)]).filter(has_lost).collect()
+    }
+
     /// PROTOCOL, "Sites", rule 12.
     pub(super) fn check_reach(&mut self, by: usize, order: &DeviceOrder) {
         let host = order.host.index();

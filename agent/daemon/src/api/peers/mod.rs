@@ -31,6 +31,8 @@ pub(crate) use listen::Listeners;
 
 /// For the connection over one link. The kernel repeats a lost packet after a second, and another link is quicker than that.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same to the other site: two round trips of 200 ms, and one lost packet.
+const FAR_LINK_TIMEOUT: Duration = Duration::from_secs(2);
 /// From the greeting of the other host until its answer. It carries out no order that is older than [`crate::order::ANSWER_TIMEOUT`], so an
 /// order without an answer by then is never carried out afterwards.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
@@ -151,13 +153,14 @@ impl Peers {
 
 /// Connects over the first link on which the other host shows that it knows the cluster's key.
 async fn greet(own: &Host, peer: &Host, keyring: &Keyring) -> Result<Greeted<TcpStream>, String> {
+    let limit = if own.site == peer.site { LINK_TIMEOUT } else { FAR_LINK_TIMEOUT };
     let mut failed = Vec::new();
     for (from, to) in own.links.iter().zip(&peer.links) {
         let greeted = async {
             let stream = connect(*from, *to).await?;
             exchange::open(stream, keyring, own.id, peer.id).await
         };
-        let error = match timeout(LINK_TIMEOUT, greeted).await {
+        let error = match timeout(limit, greeted).await {
             Ok(Ok(greeted)) => return Ok(greeted),
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "the host closed the connection".to_owned()
