@@ -120,7 +120,7 @@ fn typed_on(socket: &Path, verb: Verb, options: &TypedOrder) -> Ended {
 }
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
-pub(crate) fn look(socket: &Path, verb: Verb, options: &TypedOrder) -> Result<Status, Failure> {
+fn look(socket: &Path, verb: Verb, options: &TypedOrder) -> Result<Status, Failure> {
     let status = socket::status(socket)?;
     warn(&status, verb, &options.host, options.yes)?;
     Ok(status)

@@ -68,7 +68,7 @@ fn seeds_with_copies_lose_nothing() {
     passes(sim::Plot::Copies, (0..40).chain(rare));
 }
 
-/// PROTOCOL, "Sites": all invariants with two sites, and each story a few times.
+/// PROTOCOL, "Sites", with SAFE-2, SAFE-8 and SAFE-11: all invariants with two sites, and each story a few times.
 #[test]
 fn seeds_with_sites_pass() {
     let rare = [

@@ -5,7 +5,7 @@ use super::facts::Facts;
 use super::words::headline;
 use super::{Account, Moment, Names, account, cause, nothing, told};
 
-/// The last time that something happened to hosts of this site. `None`: there is no such site.
+/// The last time that something happened to hosts of this site. `None`: the configuration has no site with this name.
 pub fn of_site(moments: &[Moment], site: &str, names: &Names) -> Option<Account> {
     let hosts: Vec<&String> =
         names.hosts.iter().filter(|host| names.sites.get(*host).is_some_and(|at| at == site)).collect();

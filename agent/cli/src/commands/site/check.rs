@@ -45,7 +45,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         ))
     })?;
     let unarmed =
-        |host: &&String| socket::status_at(socket, host).is_ok_and(|there| !there.not_armed.is_empty());
+        |host: &&String| !socket::status_at(socket, host).is_ok_and(|there| there.not_armed.is_empty());
     let unarmed: Vec<&String> =
         status.view.iter().filter(|host| status.site_of(host) == Some(name)).filter(unarmed).collect();
     let mut findings = vec![quorum(&status, site), proof(&cluster, &unarmed)];
@@ -93,9 +93,13 @@ fn proof(cluster: &Cluster, unarmed: &[&String]) -> Finding {
     let by_hand = "An operator would have to run `palisade confirm`";
     let (holds, detail) = match cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen) {
         None => (false, format!("no [watchdog] with `runs_while_frozen = true` is configured. {by_hand}")),
-        Some(_) if !unarmed.is_empty() => {
-            (false, format!("not armed: {}. `palisade status` there shows why. {by_hand}", all_of(unarmed)))
-        }
+        Some(_) if !unarmed.is_empty() => (
+            false,
+            format!(
+                "these hosts are not armed, or cannot be asked: {}. `palisade status` there shows why. {by_hand}",
+                all_of(unarmed)
+            ),
+        ),
         Some(watchdog) => {
             let bound = watchdog.bound(cluster.timing.drift).0.div_ceil(1000);
             (true, format!("after {bound} s, its hosts count as reset by their hardware watchdogs"))
