@@ -117,9 +117,9 @@ emulating() {
     await scenarios
     [ -z "$deep" ] && broken=2 || broken=100
     step "restores that are broken off" "$target/shipped/lab" backups --broken $broken
-    # Most of its time is the wait for the watchdogs.
-    step "a site is lost, and comes back" "$target/shipped/lab" sites
-    [ -z "$deep" ] || step "the same with an asynchronous copy" "$target/shipped/lab" sites --async
+    # Most of its time is the wait for the watchdogs. The lab itself forwards the frames between the sites, so it needs a session of its own.
+    step "a site is lost, and comes back" setsid --wait "$target/shipped/lab" sites
+    [ -z "$deep" ] || step "the same with an asynchronous copy" setsid --wait "$target/shipped/lab" sites --async
     await machines
     step "guests" "$target/shipped/lab" guests
 }

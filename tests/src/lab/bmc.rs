@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use super::hardware;
@@ -77,13 +77,9 @@ impl Bmc {
         let dir = self.machine.dir.join("bmc");
         let log = fs::OpenOptions::new().create(true).append(true).open(dir.join("ipmi_sim.log"));
         let log = log.during("ipmi_sim.log")?;
-        let start = format!(
-            "echo 0 > {}/cgroup.procs && exec nsenter --net=/run/netns/{} ipmi_sim -n -c lan.conf -f sim.emu -s state",
-            self.cgroup.display(),
-            self.netns
-        );
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &start]).current_dir(&dir).stdin(Stdio::null());
+        let mut shell =
+            shell::own_computer(&self.cgroup, &self.netns, "ipmi_sim -n -c lan.conf -f sim.emu -s state");
+        shell.current_dir(&dir);
         shell.stdout(log.try_clone().during("ipmi_sim.log")?).stderr(log);
         let process = shell.spawn().during("ipmi_sim")?;
         let pid = process.id();

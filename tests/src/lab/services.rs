@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use super::network::BROKER_ADDRESS;
@@ -143,14 +143,8 @@ impl Service {
     pub fn start(&mut self) -> Result<()> {
         let path = self.dir.join(format!("{}.log", self.name));
         let log = fs::OpenOptions::new().create(true).append(true).open(&path).during(path.display())?;
-        let start = format!(
-            "echo 0 > {}/cgroup.procs && exec nsenter --net=/run/netns/{} {}",
-            self.cgroup.display(),
-            self.netns,
-            self.command
-        );
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &start]).current_dir(&self.dir).stdin(Stdio::null());
+        let mut shell = shell::own_computer(&self.cgroup, &self.netns, &self.command);
+        shell.current_dir(&self.dir);
         shell.stdout(log.try_clone().during(path.display())?).stderr(log);
         self.process = Some(shell.spawn().during(&self.name)?);
         Ok(())

@@ -140,3 +140,18 @@ pub fn read(path: &Path) -> Result<String> {
 pub fn make_dir(path: &Path) -> Result<()> {
     std::fs::create_dir_all(path).during(path.display())
 }
+
+/// A command that stands for a computer beside the hosts, such as a BMC or the broker.
+///
+/// Linux divides the processors between sessions first. Like each host, the command therefore gets a session of its own. In the session of
+/// the tests, it would answer late whenever another test is busy.
+#[must_use]
+pub fn own_computer(cgroup: &Path, netns: &str, command: &str) -> Command {
+    let start = format!(
+        "echo 0 > {}/cgroup.procs && exec setsid nsenter --net=/run/netns/{netns} {command}",
+        cgroup.display()
+    );
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &start]).stdin(Stdio::null());
+    shell
+}

@@ -22,7 +22,7 @@ use crate::{machines, side_by_side};
 /// A look may take that long on a busy machine.
 const ALWAYS_SLACK: Duration = Duration::from_secs(5);
 /// What an agent did before a step is in its journal by then.
-const JOURNAL_LAG: Duration = Duration::from_secs(2);
+const JOURNAL_LAG: Duration = Duration::from_secs(5);
 
 /// Where the scenarios are.
 #[must_use]
@@ -87,7 +87,10 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
             condition @ (Condition::Says(..)
             | Condition::Fenced(_)
             | Condition::OneFenced(_)
-            | Condition::Dead(..)),
+            | Condition::Dead(..)
+            | Condition::Why(..)
+            | Condition::WhyBegins(..)
+            | Condition::WhyTheLoser(..)),
         ) => lab.wait_until(JOURNAL_LAG, "not so", |lab| check::check(lab, mark, condition))?,
         Kind::Expect(condition) => check::check(lab, mark, condition)?,
         Kind::Wait(condition, limit) => {
