@@ -173,7 +173,7 @@ fn fate_of(facts: &Facts<'_>, fate: Fate) -> String {
 
 fn decided(facts: &Facts<'_>, decision: &Fact<'_, FenceDecided>) -> String {
     let quorum = facts.votes(decision.at.writer(), decision.at).filter(Votes::are_a_quorum);
-    words::decision(decision, quorum)
+    words::decision(decision, facts.is_by_coordinator(decision.at), quorum)
 }
 
 /// When the host was lost: when it was last reachable, or when an operator had it fenced.

@@ -169,6 +169,14 @@ impl<'a> Facts<'a> {
         })
     }
 
+    /// Whether the writer of a record was the coordinator, as far as its journal tells. That is the first host of its view.
+    pub(super) fn is_by_coordinator(&self, record: &Moment) -> bool {
+        let before = self.all.iter().take_while(|moment| !std::ptr::eq(*moment, record));
+        let views = before.filter(|moment| moment.writer() == record.writer()).filter_map(Fact::<View>::of);
+        let first = views.last().and_then(|view| view.record.view.first());
+        first.is_none_or(|first| first.host == record.writer())
+    }
+
     /// The votes of the writer between two instants that lasted: in a change of the view it has no quorum for an instant.
     pub(super) fn settled_votes(&self, writer: &str, from: i64, until: i64) -> Option<Votes<'a>> {
         let all = self.all.iter().filter_map(Fact::<Standing>::of);

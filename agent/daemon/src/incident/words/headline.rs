@@ -21,10 +21,15 @@ pub(in super::super) fn line(head: String, clauses: impl IntoIterator<Item = Opt
 }
 
 /// Who decided it, and why.
-pub(in super::super) fn decision(decision: &Fact<'_, FenceDecided>, quorum: Option<Votes<'_>>) -> String {
+pub(in super::super) fn decision(
+    decision: &Fact<'_, FenceDecided>,
+    by_coordinator: bool,
+    quorum: Option<Votes<'_>>,
+) -> String {
+    let role = if by_coordinator { "coordinator" } else { "member" };
     let quorum = quorum.map_or_else(String::new, |quorum| format!(", quorate {}", votes(&quorum)));
     let why = reason(decision);
-    format!("{why}, decided by {} (coordinator{quorum})", decision.at.writer())
+    format!("{why}, decided by {} ({role}{quorum})", decision.at.writer())
 }
 
 /// A whole site was unreachable.
