@@ -195,6 +195,10 @@ pub struct HostStatus {
     /// In how long a lost host counts as off, because its hardware watchdog has reset it by then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog_ms: Option<u64>,
+    /// How long after its loss the host would count as off, by its last heartbeat. Absent unless its hardware watchdog is armed and can
+    /// serve as a proof.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watchdog_bound_ms: Option<u64>,
     /// The last life known of it.
     pub incarnation: Option<String>,
     /// How long ago it was heard.
@@ -210,6 +214,14 @@ pub struct HostStatus {
     /// Whether it says that it has alarms, or that a probe of its fails. Hosts of the first release do not tell their alarms.
     #[serde(default)]
     pub needs_attention: bool,
+}
+
+impl HostStatus {
+    /// Whether the host is known to run no workloads, and does not vote.
+    #[must_use]
+    pub fn is_out(&self) -> bool {
+        ["dead", "left", "maintenance"].contains(&self.state.as_str())
+    }
 }
 
 /// One workload as this host sees it.

@@ -102,9 +102,8 @@ fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, Failure> {
             "nothing was done, because {member} at site {site} is running. To confirm a single host, give its name instead of --site"
         )));
     }
-    let is_proven = |state: &str| ["dead", "left", "maintenance"].contains(&state);
     let unproven: Vec<String> =
-        status.hosts_at(site).filter(|host| !is_proven(&host.state)).map(|host| host.name.clone()).collect();
+        status.hosts_at(site).filter(|host| !host.is_out()).map(|host| host.name.clone()).collect();
     if unproven.is_empty() {
         print(&format!("no host of site {site} needs a statement: each is confirmed off or has left\n"));
     }

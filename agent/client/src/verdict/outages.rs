@@ -55,7 +55,7 @@ fn no_quorum(status: &Status) -> Option<Outage> {
     let joins = status.alarm_codes.iter().position(|alarm| alarm.code == AlarmCode::NotAdmitted);
     let missing =
         status.hosts.iter().filter(|other| other.name != *host && !status.view.contains(&other.name));
-    let missing = missing.filter(|other| !["dead", "left", "maintenance"].contains(&other.state.as_str()));
+    let missing = missing.filter(|other| !other.is_out());
     let missing: Vec<String> = missing.map(|other| other.name.clone()).collect();
     let mut problem =
         Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));

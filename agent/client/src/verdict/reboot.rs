@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use crate::status::{HostStatus, Status, WorkloadStatus};
 use crate::words::{all_of, span};
 
-/// States in which a host runs nothing and does not count.
-const OUT: [&str; 3] = ["dead", "left", "maintenance"];
 /// Alarms of a host that would not come back by itself.
 const KEEP_OUT: [AlarmCode; 3] =
     [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed, AlarmCode::OtherConfiguration];
@@ -28,7 +26,7 @@ pub struct Reboot {
 pub fn before_reboot(status: &Status, host: &str) -> Option<Reboot> {
     let known = status.hosts.iter().find(|known| known.name == host)?;
     let (mut against, mut notes) = (Vec::new(), Vec::new());
-    if OUT.contains(&known.state.as_str()) {
+    if known.is_out() {
         notes.push(format!(
             "{host} runs no workloads, and the others do not count on it: its state is `{}`",
             known.state

@@ -330,6 +330,8 @@ impl Engine {
             (None, None) => "unheard",
         };
         let health = if mine { Some(self.own_health()) } else { heard.map(|heartbeat| heartbeat.health) };
+        let said = life.and_then(|who| self.heartbeat_of(who));
+        let bound = if mine { Some(self.advertised_bound()) } else { said.map(|said| said.watchdog_bound) };
         let lost = living.filter(|who| self.is_victim(*who) && self.is_quorate(now));
         let in_ms = |at: Time| if now < at { at.since(now).0 } else { 0 };
         HostStatus {
@@ -348,6 +350,7 @@ impl Engine {
             watchdog_ms: lost
                 .and_then(|who| self.watchdog_runs_since(who))
                 .map(|(from, bound)| in_ms(from.after(bound))),
+            watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
             incarnation: life.map(|who| who.life.to_string()),
             heard_ms: accepted.map(|accepted| now.since(accepted.at).0),
             last_ran: self

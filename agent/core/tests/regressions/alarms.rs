@@ -129,6 +129,7 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
         );
         assert_eq!(lost.unproven.as_deref().map(|why| why.starts_with(reason)), Some(true), "{case}");
         assert_eq!(lost.watchdog_ms.is_some(), case == "watchdog");
+        assert_eq!(lost.watchdog_bound_ms, (case == "watchdog").then_some(60_000));
         let budget_is_spent = case.starts_with("budget");
         assert_eq!(lost.next_fence_ms > Some(500_000), budget_is_spent, "{case}: {lost:?}");
         assert_eq!(bench.began_and_ended(AlarmCode::RunsNowhere), (1, 0), "{case}");

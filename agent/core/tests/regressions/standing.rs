@@ -127,8 +127,12 @@ fn a_watchdog_that_failed_is_armed_again_after_a_rest() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.live(2_500, &[b, c]);
+    let is_a_proof =
+        |bench: &Bench| bench.engine.status(Time(bench.now)).hosts[0].watchdog_bound_ms.is_some();
     bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    assert!(is_a_proof(&bench));
     bench.engine.handle_watchdog(Err("feed: input/output error".to_owned()), Time(bench.now));
+    assert!(!is_a_proof(&bench), "`palisade site check` would count on it");
     bench.drain();
     let before = arms(&bench);
     bench.live(900, &[b, c]);

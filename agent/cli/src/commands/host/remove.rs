@@ -18,8 +18,6 @@ use crate::files::written;
 use crate::hosts::{Host, Hosts, of_cluster, together};
 use crate::{orders, parcel, socket};
 
-/// The states of a host that runs no workloads, and does not vote.
-pub(super) const OUT: [&str; 3] = ["dead", "left", "maintenance"];
 /// For the journal.
 const REASON: &str = "the host is removed from the cluster";
 /// The workloads may have long stop time-outs, or move with their memory.
@@ -112,9 +110,11 @@ enum State {
 
 /// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
 fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
-    let state = status.hosts.iter().find(|host| host.name == name).map_or("left", |host| host.state.as_str());
+    let Some(host) = status.hosts.iter().find(|host| host.name == name && !host.is_out()) else {
+        return Ok(State::Out);
+    };
+    let state = host.state.as_str();
     match state {
-        _ if OUT.contains(&state) => return Ok(State::Out),
         "member" => {}
         _ => {
             return Err(Failure::failed(format!(
@@ -175,7 +175,7 @@ fn take_out(hosts: &Hosts, host: &Host, state: State) -> Result<(), Failure> {
     hosts.run(host, &["systemctl", "disable", "--quiet", "--now", "palisade"], b"").map_err(failed)?;
     let is_out = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
-        hosts.any(|host| OUT.contains(&host.state.as_str()))
+        hosts.any(|host| host.is_out())
     };
     wait(LEAVE_LIMIT, is_out)?.map_err(|states| {
         failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))

@@ -7,7 +7,6 @@ use palisade_client::Status;
 use palisade_core::config::{Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, Written};
 
 use super::change::{self, edited};
-use super::remove::OUT;
 use crate::command::{Ended, Failure, print};
 use crate::commands::init::{
     Bmc, DraftHost, Given, Target, certificate_file, misnamed, password_file, quoted,
@@ -113,10 +112,8 @@ fn obstacles(
     {
         obstacles.push(format!("{name}: this machine is host {} of the cluster. Check that ssh reaches the right machine under this name", other.name));
     }
-    let state = status
-        .and_then(|status| status.hosts.iter().find(|host| host.name == *name))
-        .map(|host| host.state.as_str());
-    if machine != Some(old.machine) && state.is_some_and(|state| !OUT.contains(&state)) {
+    let known = status.and_then(|status| status.hosts.iter().find(|host| host.name == *name));
+    if machine != Some(old.machine) && known.is_some_and(|host| !host.is_out()) {
         obstacles.push(format!(
             "the other hosts do not know yet that the old machine of {name} is off. Check that it has no power, and run `palisade confirm`. Then run the same command again"
         ));

@@ -44,11 +44,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "{CONFIG} has no site `{name}`, but the agent still uses an older configuration that has it"
         ))
     })?;
-    let unarmed =
-        |host: &&String| !socket::status_at(socket, host).is_ok_and(|there| there.not_armed.is_empty());
-    let unarmed: Vec<&String> =
-        status.view.iter().filter(|host| status.site_of(host) == Some(name)).filter(unarmed).collect();
-    let mut findings = vec![quorum(&status, site), proof(&cluster, &unarmed)];
+    let mut findings = vec![quorum(&status, site), proof(&status, site)];
     findings.extend(workloads(&cluster, predict_site(&status, name)));
     let holds = findings.iter().all(|finding| finding.holds);
     if options.json {
@@ -88,24 +84,22 @@ fn quorum(status: &Status, lost: &Site) -> Finding {
     Finding { about: "quorum".to_owned(), holds, detail }
 }
 
-/// Without power, a BMC proves nothing.
-fn proof(cluster: &Cluster, unarmed: &[&String]) -> Finding {
-    let by_hand = "An operator would have to run `palisade confirm`";
-    let (holds, detail) = match cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen) {
-        None => (false, format!("no [watchdog] with `runs_while_frozen = true` is configured. {by_hand}")),
-        Some(_) if !unarmed.is_empty() => (
-            false,
-            format!(
-                "these hosts are not armed, or cannot be asked: {}. `palisade status` there shows why. {by_hand}",
-                all_of(unarmed)
-            ),
+/// Without power, a BMC proves nothing. The proof is the watchdog of which each host tells in its heartbeats.
+fn proof(status: &Status, lost: &Site) -> Finding {
+    let counted = status.hosts_at(&lost.name).filter(|host| !host.is_out());
+    let (armed, unarmed): (Vec<_>, Vec<_>) = counted.partition(|host| host.watchdog_bound_ms.is_some());
+    let unarmed: Vec<&String> = unarmed.iter().map(|host| &host.name).collect();
+    let detail = match armed.iter().filter_map(|host| host.watchdog_bound_ms).max() {
+        _ if !unarmed.is_empty() => format!(
+            "no watchdog is known to reset {}, so an operator would have to run `palisade confirm`. Each host needs an armed [watchdog] with `runs_while_frozen = true`",
+            all_of(&unarmed)
         ),
-        Some(watchdog) => {
-            let bound = watchdog.bound(cluster.timing.drift).0.div_ceil(1000);
-            (true, format!("after {bound} s, its hosts count as reset by their hardware watchdogs"))
+        Some(ms) => {
+            format!("after {} s, its hosts count as reset by their hardware watchdogs", ms.div_ceil(1000))
         }
+        None => "none of its hosts is running".to_owned(),
     };
-    Finding { about: "proof".to_owned(), holds, detail }
+    Finding { about: "proof".to_owned(), holds: unarmed.is_empty(), detail }
 }
 
 fn workloads(cluster: &Cluster, prediction: Result<Prediction, String>) -> Vec<Finding> {
