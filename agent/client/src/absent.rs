@@ -34,14 +34,19 @@ pub fn has_unit() -> bool {
     UNITS.iter().any(|folder| Path::new(folder).join("palisade.service").exists())
 }
 
-/// The next command on this host.
-pub(crate) fn way_out() -> &'static str {
+/// Whether this host has a configuration other than the example.
+#[must_use]
+pub fn is_set_up() -> bool {
     // Only root may be able to read the file. Then there is one.
-    let is_set_up = match std::fs::read(CONFIG) {
+    match std::fs::read(CONFIG) {
         Ok(config) => !is_example(&String::from_utf8_lossy(&config)),
         Err(error) => error.kind() != std::io::ErrorKind::NotFound,
-    };
-    next(is_set_up, has_unit())
+    }
+}
+
+/// The next command on this host.
+pub(crate) fn way_out() -> &'static str {
+    next(is_set_up(), has_unit())
 }
 
 fn next(is_set_up: bool, has_unit: bool) -> &'static str {

@@ -10,7 +10,7 @@ use palisade_agent::{files, identity};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::files::{Checked, configuration};
+use crate::files::{CONFIG, Checked, configuration};
 use crate::terminal;
 
 /// The last test.
@@ -55,8 +55,11 @@ pub(crate) fn run(options: &Options) -> Ended {
             ExitCode::SUCCESS
         });
     }
-    let cluster = configuration(options.checked.path())?;
-    let (device, timeout, margin) = match &cluster.watchdog {
+    // The watchdog is tested before the cluster is set up.
+    let path = options.checked.path();
+    let has_cluster = path != Path::new(CONFIG) || palisade_client::is_set_up();
+    let cluster = has_cluster.then(|| configuration(path)).transpose()?;
+    let (device, timeout, margin) = match cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()) {
         Some(configured) => {
             let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
             (configured.device.clone(), ms(configured.timeout), ms(configured.margin))
