@@ -126,6 +126,7 @@ impl New<'_> {
         let given = change::given_bmc(name, self.bmc)?;
         let mut obstacles: Vec<String> = change::obstacle(cluster, name, self.facts).into_iter().collect();
         obstacles.extend(misnamed(given.as_slice(), &[name.to_owned()]));
+        obstacles.extend(change::far_bmc(cluster, name, self.site.as_deref()));
         if !obstacles.is_empty() {
             return Err(together(&obstacles));
         }

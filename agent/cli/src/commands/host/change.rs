@@ -93,6 +93,21 @@ pub(super) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
     })
 }
 
+/// Why this host cannot log in to the BMC of the host `name`, which stands at `site`.
+pub(super) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
+    let me = palisade_agent::identity::host_in(cluster)?;
+    let site =
+        cluster.site_named(site?).filter(|site| cluster.fencing.power_from_own_site && !site.has(me.id))?;
+    let way_out = match cluster.hosts_at(site).find(|host| host.name != name) {
+        Some(near) => format!("Run the same command on {}", near.name),
+        None => format!("Write its settings into {CONFIG} by hand, then run the command without --bmc"),
+    };
+    Some(format!(
+        "only hosts at site {} can reach the BMC of {name}, because of `power_from`. {way_out}",
+        site.name
+    ))
+}
+
 /// A fault of this program: each host was asked.
 pub(super) fn unseen(name: &str) -> Failure {
     Failure::failed(format!("internal error: {name} has not answered. Run the same command again"))

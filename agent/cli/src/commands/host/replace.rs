@@ -52,7 +52,10 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     let given = change::given_bmc(name, options.bmc.as_deref())?;
-    let wrong = misnamed(given.as_slice(), &[name.to_owned()]);
+    let mut wrong = misnamed(given.as_slice(), &[name.to_owned()]);
+    if given.is_some() {
+        wrong.extend(change::far_bmc(before.cluster(), name, old.site.as_deref()));
+    }
     if !wrong.is_empty() {
         return Err(together(&wrong));
     }

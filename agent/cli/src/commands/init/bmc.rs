@@ -341,7 +341,9 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
         Some(Bmc::Ipmi(_)) | None => Vec::new(),
     };
     let read = |_: &Path| Ok(certificate.clone());
-    let alone = Draft { cluster: "x".to_owned(), hosts: vec![host], ..Draft::default() };
+    // A cluster of one host cannot have sites.
+    let hosts = vec![DraftHost { site: None, ..host }];
+    let alone = Draft { cluster: "x".to_owned(), hosts, ..Draft::default() };
     let cluster =
         Cluster::parse(&alone.text(), "the BMC's settings").map_err(|error| refused(error.to_string()))?;
     let device = cluster.devices.first().ok_or_else(|| {
@@ -423,6 +425,26 @@ mod tests {
         ] {
             assert_eq!(given(text).as_deref(), said, "{text}");
         }
+    }
+
+    #[test]
+    fn the_bmc_of_a_host_with_a_site_is_asked() {
+        // The socket is closed again at once, so that nothing answers there.
+        let address =
+            std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).unwrap();
+        let login = Login { address, user: "admin".to_owned(), guid: draft::NO_GUID.to_owned(), suite: 17 };
+        let host = DraftHost {
+            name: "d".to_owned(),
+            site: Some("south".to_owned()),
+            machine: "00000004-0000-0000-0000-000000000001".to_owned(),
+            links: vec![([10, 0, 0, 4], PORT).into()],
+            bmc: Some(Bmc::Ipmi(login)),
+        };
+        let (failure, why) = prove(host, b"secret").unwrap_err();
+        assert!(
+            matches!(failure, DeviceFailure::Unreachable { .. } | DeviceFailure::NoAnswer { .. }),
+            "{why}"
+        );
     }
 
     #[test]
