@@ -44,14 +44,14 @@ fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Pr
     if devices.is_empty() {
         out = format!("Host {} is `{state}`. No fence device is configured for it.\n", host.name);
     } else {
-        out += &ladder(status, &host.name, &devices);
+        out += &ladder(cluster, status, host, &devices);
     }
     out += &format!("\n{}", workloads(cluster, prediction));
     out += "\nNothing was sent.\n";
     out
 }
 
-fn ladder(status: &Status, host: &str, devices: &[&Device]) -> String {
+fn ladder(cluster: &Cluster, status: &Status, host: &Host, devices: &[&Device]) -> String {
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
         let takes = match device.effect {
@@ -61,8 +61,12 @@ fn ladder(status: &Status, host: &str, devices: &[&Device]) -> String {
         };
         let begins = begins(devices, device);
         let path = status.fence_paths.iter().find(|path| path.device == device.name);
+        let mut members = status.view.iter().filter_map(|name| cluster.host_named(name));
+        let is_reached = cluster.hosts.iter().all(|other| cluster.reaches(other.id, device))
+            || members.any(|member| member.id != host.id && cluster.reaches(member.id, device));
         let path = match path.map(|path| (path.proven_ms, path.error.as_deref())) {
-            None if status.site_of(&status.host) != status.site_of(host) => {
+            _ if !is_reached => "NOT working: no other member is at its site".to_owned(),
+            None if status.site_of(&status.host) != status.site_of(&host.name) => {
                 "checked at its own site".to_owned()
             }
             None | Some((None, None)) => "not checked yet".to_owned(),
