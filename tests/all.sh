@@ -183,9 +183,9 @@ waiting() {
     step "disasters" "$target/shipped/lab" disasters "database: corrupted" partition ${deep:+:}
     step "units: duties" sh systemd/duties.sh "$target/shipped"
     await packed
-    # shellcheck disable=SC2046 # a list of names; 25 services and Debian 13 take minutes to install, and an archive takes minutes to be due
+    # shellcheck disable=SC2046 # a list of names; those that are left out take minutes
     step "machines" "$target/shipped/lab" machines --jobs 3 \
-        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|postgres-17|from-nothing)")
+        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|postgres-17|from-nothing|two-sites)")
     there machines
     # The rest of it builds agent and witness for each architecture, some of it twice: `sh cross/test.sh`.
     step "a board" sh cross/test.sh refuses board

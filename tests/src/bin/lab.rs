@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
-use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, workload};
+use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, watchdog, workload};
 use palisade_tests::measure::{
     backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi, sites,
     throughput,
@@ -181,6 +181,12 @@ enum Command {
         /// The host's directory.
         dir: PathBuf,
     },
+    /// (of a machine with systemd) Its fake watchdog.
+    #[command(hide = true)]
+    Watchdog {
+        /// The host's directory.
+        dir: PathBuf,
+    },
     /// (of a BMC) Its chassis: get power, set power 0, ...
     #[command(hide = true)]
     Chassis {
@@ -277,6 +283,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Up { hardware } => up(&hardware)?,
         Command::Janitor { id } => cleanup::janitor(&id)?,
         Command::Host { dir } => inside::main(&dir)?,
+        Command::Watchdog { dir } => watchdog::main(&dir)?,
         Command::Chassis { dir, words } => bmc::chassis(&dir, &words)?,
         Command::Workload { name, order } => {
             return workload::main(&name, &order).map(|code| ExitCode::from(u8::try_from(code).unwrap_or(1)));

@@ -342,8 +342,8 @@ impl Hardware {
                 return Err(Trouble::new(format!("{name}: no such host in `hosts`")));
             }
         }
-        if self.sites.is_some() && (self.links > 1 || !self.witness || self.systemd.is_some()) {
-            return Err(Trouble::new("[sites]: write `witness = true`, and neither `links` nor [systemd]"));
+        if self.sites.is_some() && (self.links > 1 || !self.witness) {
+            return Err(Trouble::new("[sites]: write `witness = true`, and no `links`"));
         }
         let without = !self.disk.is_empty() || self.switch.is_some() || self.telemetry;
         if self.systemd.is_some() && without {

@@ -28,7 +28,7 @@ pub mod third_place;
 pub mod trouble;
 pub mod visitor;
 pub mod wait;
-mod watchdog;
+pub mod watchdog;
 pub mod workload;
 pub mod writers;
 

@@ -156,11 +156,12 @@ impl Machine {
         let first = match &self.image {
             None => format!("unshare --mount --uts --ipc --pid --fork --kill-child -- {lab} host {dir}"),
             Some(image) => format!(
-                "unshare --mount -- sh {script} {dir} {image} {name} {shared} {lab}",
+                "unshare --mount -- sh {script} {dir} {image} {name} {shared} {lab} {watchdog}",
                 script = machines::boot().display(),
                 image = image.display(),
                 name = self.name,
                 shared = self.shared.display(),
+                watchdog = self.watchdog,
             ),
         };
         let boot = format!(

@@ -1,7 +1,7 @@
 //! A fake hardware watchdog: one file, served by FUSE, that answers the requests of `linux/watchdog.h`. If it is not fed, its host loses
 //! power, and stays off. It hangs with its host. The guests test real drivers.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path;
@@ -44,16 +44,33 @@ pub(super) fn plug_in(machine: &Machine) -> Result<()> {
         shell::make_dir(Path::new(folder))?;
         shell::write(&Path::new(folder).join(name), text, 0o444)?;
     }
+    let work = mounted(machine)?;
+    std::thread::Builder::new().spawn(work).map(drop).during("a thread")
+}
+
+/// Is the watchdog of a machine with systemd, whose script `boot` passes the file on. Prints a line when the file is there.
+///
+/// # Errors
+/// It cannot be mounted.
+pub fn main(dir: &Path) -> Result<()> {
+    let work = mounted(&Machine::load(dir)?)?;
+    println!("{DEVICE}");
+    work();
+    Ok(())
+}
+
+/// Mounts the file, and returns the work of serving it.
+fn mounted(machine: &Machine) -> Result<impl FnOnce() + use<>> {
     shell::write(Path::new(DEVICE), "", 0o600)?;
     let kernel = OpenOptions::new().read(true).write(true).open("/dev/fuse").during("/dev/fuse")?;
     let options = format!("fd={},rootmode=100600,user_id=0,group_id=0", kernel.as_raw_fd());
     mount(Some("watchdog"), DEVICE, Some("fuse"), MsFlags::empty(), Some(options.as_str())).during(DEVICE)?;
-    let power = machine.cgroup.join("cgroup.kill");
-    let work = move || {
+    // Opened now, because a machine with systemd mounts other cgroups over it.
+    let mut power = File::create(machine.cgroup.join("cgroup.kill")).during("the power switch")?;
+    Ok(move || {
         Watchdog::default().serve(&kernel);
-        drop(fs::write(power, "1"));
-    };
-    std::thread::Builder::new().spawn(work).map(drop).during("a thread")
+        drop(power.write_all(b"1"));
+    })
 }
 
 #[derive(Default)]
