@@ -111,7 +111,7 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
     Ok(())
 }
 
-/// Of the journals, said with a failure.
+/// Of the reason and of the journals, said with a failure.
 const LAST_LINES: usize = 25;
 
 /// Plays scenarios, each in a process of its own, `jobs` at a time; prints one line each and a closing line.
@@ -138,10 +138,12 @@ fn play_apart(name: &str) -> bool {
         }
         Ok(output) => {
             let words = String::from_utf8_lossy(&output.stderr);
-            let reason = words.lines().next().unwrap_or_default();
+            // The journals follow the reason, each below such a line.
+            let (reason, journals) = words.split_once("\n--- ").unwrap_or((&words, ""));
+            let reason = reason.trim().lines().take(LAST_LINES).collect::<Vec<_>>().join("\n       ");
             let kept = keep(name, &words);
             // Whoever reads this from afar may have no more of it.
-            let last: Vec<&str> = words.lines().skip(1).collect();
+            let last: Vec<&str> = journals.lines().collect();
             let last = last.split_at(last.len().saturating_sub(LAST_LINES)).1.join("\n       ");
             println!("FAIL {name} ({took:.1} s): {reason}{kept}\n       {last}");
             false
