@@ -25,6 +25,8 @@ const BOOT_LIMIT: Duration = Duration::from_secs(60);
 pub const WITNESS: &str = "witness";
 /// The witness's folder on it.
 const WITNESS_ETC: &str = "/etc/palisade-witness";
+/// Where `boot` puts the lab's program on each machine. Its own place may be below /tmp, which the agent's unit does not see.
+pub(crate) const LAB: &str = "/usr/local/bin/lab";
 
 /// The folder with the image's script and the scenarios.
 #[must_use]
@@ -87,13 +89,12 @@ pub(crate) fn lay_out(dir: &Path, hardware: &Hardware, systemd: &Systemd) -> Res
         shell::make_dir(&disk.join(place))?;
         symlink(disk.join(place), dir.join(name)).during(dir.join(name).display())?;
     }
-    let lab = shell::own_program()?;
     let units = disk.join("etc/systemd/system");
     shell::make_dir(&units)?;
     for workload in hardware.workload.iter().filter(|workload| workload.unit) {
         let name = &workload.name;
         // With a socket and a mount of its own, as many services have them.
-        let program = format!("{} workload {name} run", lab.display());
+        let program = format!("{LAB} workload {name} run");
         for (kind, unit) in [
             (
                 "service",

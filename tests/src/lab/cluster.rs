@@ -205,7 +205,7 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
     for (name, (_, public)) in &keys.operators {
         let _ = writeln!(file, "[[operator]]\nname = \"{name}\"\nkey = \"{public}\"\n");
     }
-    let lab = shell::own_program()?;
+    let lab = if hardware.systemd.is_some() { crate::machines::LAB.into() } else { shell::own_program()? };
     for (id, workload) in hardware.workload.iter().enumerate() {
         let hosts =
             workload.hosts.iter().filter(|host| known.contains(host)).map(|host| format!("\"{host}\""));
