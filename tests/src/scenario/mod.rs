@@ -22,7 +22,7 @@ use crate::{machines, side_by_side};
 /// A look may take that long on a busy machine.
 const ALWAYS_SLACK: Duration = Duration::from_secs(5);
 /// What an agent did before a step is in its journal by then.
-const JOURNAL_LAG: Duration = Duration::from_secs(5);
+const JOURNAL_LAG: Duration = Duration::from_secs(2);
 
 /// Where the scenarios are.
 #[must_use]
