@@ -77,7 +77,8 @@ fn seeds_with_sites_pass() {
         // The only complete copy is away from the home of a workload with `other_site = "operator"`.
         272_549,
         // One host of a lost site has fenced the other, and the two count as one fence.
-        2_090_929, // A host is fenced, and the rest of its site is lost before the proof.
+        2_090_929,
+        // In these two histories, a host is fenced, and the rest of its site is lost before that fence has its proof.
         2_748_366, 2_908_569,
     ];
     passes(sim::Plot::Sites, (0..60).chain(rare));
