@@ -11,6 +11,7 @@ use toml::Spanned;
 
 use crate::error::ConfigError;
 use crate::part::PartKind;
+use crate::schedule::{RawTimes, Schedule};
 use crate::setting::{Setting, Table};
 use crate::source::{Number, Occurrences, Source, Text, duration, shown};
 use crate::workload::Workload;
@@ -32,6 +33,9 @@ const SCRATCH: &str = "/var/lib/palisade-scratch";
 
 /// The job that removes what an interrupted job or restore has left.
 pub const CLEAN_UP: &str = "clean-up";
+
+/// The job that checks whether this host could make and restore the backups of its workloads.
+pub const READY_FOR_BACKUPS: &str = "ready-for-backups";
 
 pub(crate) const TABLE: Table = Table::new(
     "[[backup]]",
@@ -68,7 +72,17 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::new("second", "table", "only one repository", "{ repository = \"/mnt/other/shop\" }").means(
             "a second `repository` for the same tool, with its own `password`, `environment` and `append_only`. Without a `password`, that of the first repository counts. A restore tries both in turn",
         ),
-        Setting::new("every", "1min to 31days", "24h", "\"1h\"").means("how often the backup runs"),
+        Setting::new("exclude", "list of patterns", "everything is saved", "[\"/srv/shop/cache\", \"*.tmp\"]")
+            .means("with `restic`: the files and directories that are not saved, as its option `--exclude` takes them"),
+        Setting::new("before", "command", "no program", "[\"/usr/local/bin/shop-dump\"]")
+            .means("runs before each backup, for example to write a dump or to mount a snapshot. If it fails, nothing is saved"),
+        Setting::new("after", "command", "no program", "[\"/usr/local/bin/shop-unmount\"]")
+            .means("runs after each backup, also if `before` or the backup has failed, or was interrupted"),
+        Setting::new("every", "1min to 31days", "24h", "\"1h\"").means("how often the backup runs. With `at`, it is a number of days"),
+        Setting::new("at", "HH:MM, or a list of them", "by `every`", "\"02:00\"")
+            .means("the backup runs at this time of day, in the host's time zone. `prove` and `scrub` can have their own `at` and `days`"),
+        Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"mon\", \"thu\"]")
+            .means("the days on which `at` counts"),
         Setting::new("timeout", "time", "24h", "\"6h\"")
             .means("a backup, proof or check that takes longer than this time is ended, and counts as failed"),
         Setting::new("keep", "table", "all backups are kept", "{ last = 3, hourly = 24, daily = 30, weekly = 12, monthly = 12, yearly = 7 }")
@@ -94,8 +108,14 @@ pub struct Backup {
     pub tool: BackupTool,
     /// One or two, in the order in which a restore tries them.
     pub repositories: Vec<Repository>,
-    /// How often.
-    pub every: Duration,
+    /// Patterns of the files that restic leaves out.
+    pub exclude: Vec<String>,
+    /// The program that runs before each backup.
+    pub before: Option<Vec<String>>,
+    /// The program that runs after each backup, however that has ended.
+    pub after: Option<Vec<String>>,
+    /// When it runs.
+    pub schedule: Schedule,
     /// A run that takes longer is ended.
     pub timeout: Duration,
     /// Which backups are kept; `None`: all.
@@ -161,15 +181,16 @@ impl Backup {
 /// The names of all jobs that these backups need.
 pub(crate) fn jobs(backups: &[Backup]) -> Vec<String> {
     let own = backups.iter().flat_map(|backup| backup.tasks().map(|task| task.job(&backup.name)));
-    own.chain(backups.first().map(|_| CLEAN_UP.to_owned())).collect()
+    let of_host = backups.first().into_iter().flat_map(|_| [READY_FOR_BACKUPS, CLEAN_UP]);
+    own.chain(of_host.map(str::to_owned)).collect()
 }
 
 /// How a backup is proven by restoring it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Prove {
-    /// How often.
-    pub every: Duration,
+    /// When it runs.
+    pub schedule: Schedule,
     /// The program that asks the restored copy.
     pub check: Option<Vec<String>>,
     /// The most bytes that the restored copy may take.
@@ -182,8 +203,8 @@ pub struct Prove {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scrub {
-    /// How often.
-    pub every: Duration,
+    /// When it runs.
+    pub schedule: Schedule,
     /// By which program.
     pub by: ScrubBy,
 }
@@ -219,7 +240,12 @@ pub(crate) struct RawBackup {
     virtnbdbackup: Option<Spanned<RawVirtNbdBackup>>,
     command: Option<Spanned<RawCommand>>,
     second: Option<RawRepository>,
+    exclude: Option<Spanned<Vec<Text>>>,
+    before: Option<Spanned<Vec<Text>>>,
+    after: Option<Spanned<Vec<Text>>>,
     every: Option<Text>,
+    at: Option<Spanned<RawTimes>>,
+    days: Option<Spanned<Vec<Text>>>,
     timeout: Option<Text>,
     keep: Option<Spanned<RawKeep>>,
     #[serde(default)]
@@ -232,6 +258,8 @@ pub(crate) struct RawBackup {
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawProve {
     every: Option<Text>,
+    at: Option<Spanned<RawTimes>>,
+    days: Option<Spanned<Vec<Text>>>,
     check: Option<Spanned<Vec<Text>>>,
     space: Option<Text>,
     folder: Option<Text>,
@@ -241,6 +269,8 @@ struct RawProve {
 #[serde(deny_unknown_fields, expecting = "a table")]
 struct RawScrub {
     every: Option<Text>,
+    at: Option<Spanned<RawTimes>>,
+    days: Option<Spanned<Vec<Text>>>,
     program: Option<Spanned<Vec<Text>>>,
 }
 
@@ -310,7 +340,15 @@ impl Source<'_> {
         Ok(Backup {
             workload: workload.map(|workload| workload.id),
             repositories,
-            every: self.days_or(raw.every.as_ref(), DAY)?,
+            exclude: raw.exclude.as_ref().map_or(Ok(Vec::new()), |list| self.exclude(list, &tool))?,
+            before: raw.before.as_ref().map(|words| self.words(words)).transpose()?,
+            after: raw.after.as_ref().map(|words| self.words(words)).transpose()?,
+            schedule: self.job_schedule(
+                self.every(raw.every.as_ref())?,
+                raw.at.as_ref(),
+                raw.days.as_ref(),
+                DAY,
+            )?,
             // A first backup may take days.
             timeout: self.days_or(raw.timeout.as_ref(), DAY)?,
             keep: raw.keep.as_ref().map(|keep| self.keep(keep)).transpose()?,
@@ -335,7 +373,12 @@ impl Source<'_> {
             return Err(self.error(written.span(), what, "write a folder apart from the live data"));
         }
         Ok(Some(Prove {
-            every: self.days_or(raw.every.as_ref(), WEEK)?,
+            schedule: self.job_schedule(
+                self.every(raw.every.as_ref())?,
+                raw.at.as_ref(),
+                raw.days.as_ref(),
+                WEEK,
+            )?,
             check: raw.check.as_ref().map(|words| self.words(words)).transpose()?,
             space: raw.space.as_ref().map_or(Ok(20 * GIB), |space| self.size(space, 1 << 20..=GIB << 20))?,
             folder,
@@ -363,7 +406,15 @@ impl Source<'_> {
                 "add a program that checks the data, such as program = [\"/usr/local/sbin/scrub-tank\"]",
             )
         })?;
-        Ok(Scrub { every: self.days_or(raw.get_ref().every.as_ref(), WEEK)?, by })
+        let RawScrub { every, at, days, .. } = raw.get_ref();
+        Ok(Scrub {
+            schedule: self.job_schedule(self.every(every.as_ref())?, at.as_ref(), days.as_ref(), WEEK)?,
+            by,
+        })
+    }
+
+    fn every(&self, text: Option<&Text>) -> Result<Option<Spanned<Duration>>, ConfigError> {
+        text.map(|text| Ok(Spanned::new(text.span(), self.days_or(Some(text), DAY)?))).transpose()
     }
 
     /// A time of up to a month.

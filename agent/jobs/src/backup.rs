@@ -1,9 +1,11 @@
 //! `[[backup]]`: its jobs, and restores. Each job has a file in the folder `backup`, and each tool that stores the data one in `backup/tool`.
 
 mod archive;
+mod choice;
 mod database;
 pub(crate) mod guest;
 mod keep;
+mod owner;
 mod prove;
 pub mod restore;
 mod save;
@@ -23,8 +25,9 @@ use crate::job::{Job, RunsHere, Stopped, Succeeded, where_it_runs};
 use crate::run::Run;
 use crate::secrets::CREDENTIALS;
 use database::Database;
-pub use tool::Snapshot;
+pub use owner::Maker;
 use tool::Tool;
+pub use tool::{Fetched, Snapshot};
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";
@@ -48,6 +51,8 @@ pub struct BackupHere {
     pub workload: Option<String>,
     /// This host.
     host: String,
+    /// What its new backups say of their origin.
+    maker: Maker,
     /// The name under which its backups stand in a repository. For a workload it is the same on every host: else the backups of a host that
     /// no longer makes them would never expire.
     owner: String,
@@ -66,7 +71,9 @@ impl BackupHere {
             // No backup of a workload has such a name.
             None => (format!("{}@{host}", backup.name), own_files(cluster)),
         };
-        Self { settings: backup.clone(), workload, host: host.to_owned(), owner, paths }
+        let machine = cluster.host_named(host).map(|host| host.machine.to_string()).unwrap_or_default();
+        let maker = Maker { cluster: cluster.name.clone(), machine };
+        Self { settings: backup.clone(), workload, host: host.to_owned(), maker, owner, paths }
     }
 
     /// One of its jobs.
@@ -168,9 +175,9 @@ impl Job for BackupJob {
     fn every(&self) -> Duration {
         let settings = &self.backup.settings;
         let configured = match self.task {
-            BackupTask::Save => Some(settings.every),
-            BackupTask::Prove => settings.prove.as_ref().map(|prove| prove.every),
-            BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| scrub.every),
+            BackupTask::Save => Some(settings.schedule.longest()),
+            BackupTask::Prove => settings.prove.as_ref().map(|prove| prove.schedule.longest()),
+            BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| scrub.schedule.longest()),
             BackupTask::Verify => return verify::EVERY,
             BackupTask::Archive => return archive::EVERY,
         };

@@ -10,6 +10,7 @@ mod disks;
 pub mod drill;
 mod job;
 mod leftovers;
+mod mounts;
 pub mod notes;
 pub mod notify;
 mod old_secrets;
@@ -18,6 +19,7 @@ pub mod plan;
 mod program;
 mod recorded;
 mod run;
+mod sandbox;
 mod scheduler;
 mod secrets;
 pub mod start;
@@ -47,6 +49,9 @@ fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// Without arguments, the program starts each job at its time. `run NAME` runs one job now.
 #[must_use]
 pub fn main() -> ExitCode {
+    if let Some(ended) = sandbox::main() {
+        return ended;
+    }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let ended = match arguments.as_slice() {

@@ -10,8 +10,6 @@ use palisade_client::notes::NoteHead;
 
 /// Whether systemd runs this host (sd_booted(3)).
 const SYSTEMD: &str = "/run/systemd/system";
-/// The program of this crate.
-const PROGRAM: &str = "palisade-jobs";
 
 /// Starts a run, and sends the job's name to `ended` when the run has ended.
 ///
@@ -26,7 +24,7 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
         command.args(["start", "--wait", &unit(job)]);
         command
     } else {
-        let mut command = Command::new(std::env::current_exe()?.with_file_name(PROGRAM));
+        let mut command = Command::new(program()?);
         command.args(["run", job]).process_group(0);
         command
     };
@@ -38,6 +36,11 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
         drop(ended.send(job));
     });
     Ok(())
+}
+
+/// The program of this crate, which lies beside the command line.
+pub(crate) fn program() -> io::Result<std::path::PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("palisade-jobs"))
 }
 
 /// The unit of a job's runs, whose log tells more.

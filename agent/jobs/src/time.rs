@@ -1,5 +1,7 @@
 //! Moments as restic and people write them: RFC 3339, with an offset.
 
+mod typed;
+
 use std::time::{Duration, SystemTime};
 
 /// Reads `2026-12-24T15:30:00+01:00`, also without seconds, or with a space in place of the `T`. Without an offset, it would be another moment
@@ -26,6 +28,14 @@ pub fn parse(text: &str) -> Option<SystemTime> {
     if ahead_min < 0 { time.checked_add(offset) } else { time.checked_sub(offset) }
 }
 
+/// Reads a moment as people, psql and PostgreSQL's log write it. A time without an offset is in this host's time zone.
+///
+/// # Errors
+/// Why it is not one moment, and how to write it.
+pub fn typed(text: &str, now: SystemTime) -> Result<SystemTime, String> {
+    typed::read(text, now, &jiff::tz::TimeZone::system())
+}
+
 /// A moment for people, in UTC and without fractions of a second.
 #[must_use]
 pub fn shown(time: SystemTime) -> String {
@@ -48,14 +58,11 @@ pub fn shown_ms(time_ms: u64) -> String {
 
 /// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
 pub(crate) fn local(time_ms: u64) -> Option<(u8, u16)> {
-    let time = (time_ms / 1000).try_into().ok()?;
-    let mut parts = std::mem::MaybeUninit::<nix::libc::tm>::uninit();
-    // SAFETY: both pointers are valid for the call, and `parts` is read only if the call has filled it.
-    let parts = unsafe { nix::libc::localtime_r(&raw const time, parts.as_mut_ptr()).as_ref() }?;
-    Some((
-        u8::try_from((parts.tm_wday + 6) % 7).ok()?,
-        u16::try_from(parts.tm_hour * 60 + parts.tm_min).ok()?,
-    ))
+    let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?)
+        .ok()?
+        .to_zoned_datetime(jiff::tz::TimeZone::system());
+    let minute = i16::from(time.hour()) * 60 + i16::from(time.minute());
+    Some((time.weekday().to_monday_zero_offset().try_into().ok()?, minute.try_into().ok()?))
 }
 
 /// The seconds from 1970 to a moment.

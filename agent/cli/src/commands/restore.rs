@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::JobFiles;
-use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::{BackupHere, Fetched};
 use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
 use palisade_jobs::{Run, time};
 
@@ -91,7 +91,7 @@ fn restore(options: &Options, backup: &BackupHere, live: Option<&LiveWorkload<'_
             }
             Err(why) => Err(why),
         };
-        let (restore, (reached, gap)) = match fetched {
+        let (restore, Fetched { reached, gap, advice }) = match fetched {
             Ok(fetched) => fetched,
             Err(why) => {
                 last = why.to_string();
@@ -106,6 +106,7 @@ fn restore(options: &Options, backup: &BackupHere, live: Option<&LiveWorkload<'_
             None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
         }
         print(&format!("restored the data of {}\n", time::shown(reached)));
+        advice.iter().for_each(|advice| print(&format!("{advice}\n")));
         return Ok(ExitCode::SUCCESS);
     }
     Err(Failure::failed(format!("nothing was restored: {last}")))

@@ -9,6 +9,7 @@
 )]
 
 mod backup;
+mod backup_host;
 #[path = "../../../../fencing/devices/tests/peers/common/mod.rs"]
 mod bmc;
 mod check_fences;
@@ -17,4 +18,5 @@ mod completions;
 #[path = "../../../../fencing/devices/tests/peers/configured.rs"]
 mod configured;
 mod fence_direct;
+mod restore;
 mod watch;

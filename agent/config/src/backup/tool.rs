@@ -1,6 +1,6 @@
 //! The programs that save the data of a `[[backup]]`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -11,11 +11,13 @@ use super::{RawBackup, WEEK};
 use crate::error::ConfigError;
 use crate::part::{PartKind, Postgres};
 use crate::secret::RawSecret;
-use crate::source::{Occurrences, Source, Text};
+use crate::source::{Occurrences, Source, Text, shown};
 use crate::workload::Workload;
 
 /// The most paths of one backup: each is an argument of a program.
 const PATHS_MAX: usize = 64;
+/// The same for the patterns of `exclude`.
+const EXCLUDE_MAX: usize = 256;
 
 /// The program that saves the data, with what it saves.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -236,6 +238,43 @@ impl Source<'_> {
             let what = format!("the path `{}`", path.display());
             self.once(&mut seen, path, text.span(), &what, "write each path once")?;
         }
-        Ok(seen.into_iter().map(|(path, _)| path).collect())
+        // A path inside another one is saved with that one.
+        let paths = || seen.iter().map(|(path, _)| path);
+        Ok(paths()
+            .filter(|path| !paths().any(|outer| outer != *path && path.starts_with(outer)))
+            .cloned()
+            .collect())
+    }
+
+    pub(super) fn exclude(&self, list: &Words, tool: &BackupTool) -> Result<Vec<String>, ConfigError> {
+        let BackupTool::Restic { paths } = tool else {
+            let what = format!("a backup with `{}` cannot have `exclude`", tool.name());
+            return Err(self.error(list.span(), what, "remove `exclude`, which only `restic` knows"));
+        };
+        if list.get_ref().len() > EXCLUDE_MAX {
+            let what = format!("`exclude` has more than {EXCLUDE_MAX} patterns");
+            return Err(self.error(list.span(), what, "join some of them with a star, such as \"*.tmp\""));
+        }
+        let pattern = |text: &Text| {
+            let written = text.get_ref();
+            if written.trim().is_empty() || written.contains(char::is_control) {
+                let what = format!("`{}` is not a valid pattern", shown(written));
+                return Err(self.error(
+                    text.span(),
+                    what,
+                    "write a path or a name, such as \"/srv/shop/cache\" or \"*.tmp\"",
+                ));
+            }
+            // restic applies a pattern without a slash at its begin to every part of a path.
+            let hides = |path: &&PathBuf| path.ancestors().any(|folder| folder.ends_with(Path::new(written)));
+            match paths.iter().find(hides) {
+                Some(path) => {
+                    let what = format!("`{}` would leave out all of `{}`", shown(written), path.display());
+                    Err(self.error(text.span(), what, "write the whole path of what is not to be saved"))
+                }
+                None => Ok(written.clone()),
+            }
+        };
+        list.get_ref().iter().map(pattern).collect()
     }
 }

@@ -28,13 +28,16 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     let paths = vec!["/srv/shop".into()];
     assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
     let jobs = |cluster: &Cluster| crate::backup::jobs(&cluster.backups).join(" ");
-    assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop clean-up");
+    assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop ready-for-backups clean-up");
     let plain = with("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
-    assert_eq!(jobs(&plain), "backup-shop clean-up");
+    assert_eq!(jobs(&plain), "backup-shop ready-for-backups clean-up");
     let two = with("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();
     let [first, second] = two.backups[0].repositories.as_slice() else { panic!("{:?}", two.backups) };
     assert_eq!(second.password, first.password);
-    assert_eq!((backup.every, backup.timeout), (Duration::secs(3600), Duration::secs(24 * 3600)));
+    assert_eq!(
+        (backup.schedule.longest(), backup.timeout),
+        (Duration::secs(3600), Duration::secs(24 * 3600))
+    );
     let kept: Vec<_> = backup.keep.unwrap().counts.into_iter().filter(|(_, count)| *count > 0).collect();
     assert_eq!(kept, [("last", 3), ("daily", 30)]);
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();

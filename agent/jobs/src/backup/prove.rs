@@ -1,10 +1,10 @@
 //! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures both. It changes neither the live
 //! data nor a repository.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Instant, SystemTime};
 
 use palisade_client::jobs::{Proof, ms};
@@ -16,7 +16,8 @@ use super::{BackupHere, restore};
 use crate::disks::Room;
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
-use crate::{at, time};
+use crate::sandbox::Sandbox;
+use crate::{at, program, time};
 
 /// A year of weekly proofs stays on the record.
 const PROOFS_MAX: usize = 53;
@@ -49,7 +50,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
 
 fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) -> Result<Proof, Stopped> {
     let now = SystemTime::now();
-    let snapshot = restore::newest(tool.snapshots(run)?, None)?;
+    let snapshot = super::choice::newest(tool.leading_to(None, tool.snapshots(run)?, run)?, None)?;
     let bytes = tool.bytes(&snapshot, run).unwrap_or(0);
     let scratch = settings.folder.join(run.files.0);
     if !settings.folder.exists() {
@@ -63,8 +64,17 @@ fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) 
     run.step(restore::RESTORING);
     let mut reached = now;
     for path in &snapshot.paths {
-        let fetched =
-            restore::fetch(tool, &Fetch { snapshot: &snapshot, at: None, path, stage: &scratch }, run)?;
+        let fetched = restore::fetch(
+            tool,
+            &Fetch {
+                snapshot: &snapshot,
+                at: None,
+                path,
+                stage: &scratch,
+                destination: &below(&scratch, path),
+            },
+            run,
+        )?;
         fetched.gap.map_or(Ok(()), Err)?;
         reached = reached.min(fetched.reached);
     }
@@ -75,14 +85,8 @@ fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) 
         Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG)
             .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
     }
-    let mut check = settings.check.as_deref().map(without_network);
-    for check in check.iter_mut() {
-        check
-            .env("PALISADE_FOLDER", &scratch)
-            .env("PALISADE_TIME", time::shown(reached))
-            .current_dir(&scratch);
-    }
-    tool.try_out(&snapshot, &scratch, check.as_mut(), run)?;
+    let check = Check { words: settings.check.as_deref(), scratch: &scratch, reached };
+    tool.try_out(&snapshot, &scratch, &check, run)?;
     Ok(Proof {
         time_ms: time::seconds(now) * 1000,
         snapshot: snapshot.short_id().to_owned(),
@@ -91,27 +95,40 @@ fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) 
     })
 }
 
-/// Runs the administrator's check, if there is one.
-pub(super) fn ask(check: Option<&mut Command>, run: &Run<'_>) -> Result<(), Stopped> {
-    let Some(check) = check else { return Ok(()) };
-    let mut last = String::new();
-    let ended = run.program(check, &mut |line| {
-        last = line.chars().filter(|letter| !letter.is_control()).take(200).collect()
-    })?;
-    let said = if ended.errors.is_empty() { last } else { ended.errors.join(" ") };
-    match ended.status.success() {
-        true => Ok(()),
-        false => {
-            Err(format!("the `check` of the restored copy has failed ({}): {said}", ended.status).into())
-        }
-    }
+/// The administrator's program that asks a restored copy.
+pub(super) struct Check<'a> {
+    words: Option<&'a [String]>,
+    scratch: &'a Path,
+    /// The moment whose data the copy has.
+    reached: SystemTime,
 }
 
-/// A check may start the restored service, which must reach neither clients nor other services. It has a loopback of its own.
-fn without_network(words: &[String]) -> Command {
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--", "/bin/sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]).args(words);
-    command
+impl Check<'_> {
+    /// Runs the program, if there is one. The `variables` tell it where it finds the copy.
+    pub(super) fn ask(
+        &self,
+        sandbox: &Sandbox,
+        variables: &[(&str, &OsStr)],
+        run: &Run<'_>,
+    ) -> Result<(), Stopped> {
+        let Some(words) = self.words else { return Ok(()) };
+        let mut check = program::of_words(words);
+        check
+            .env("PALISADE_FOLDER", self.scratch)
+            .env("PALISADE_TIME", time::shown(self.reached))
+            .envs(variables.iter().copied());
+        let mut last = String::new();
+        let ended = run.program(&mut sandbox.command(&check)?, &mut |line| {
+            last = line.chars().filter(|letter| !letter.is_control()).take(200).collect()
+        })?;
+        let said = if ended.errors.is_empty() { last } else { ended.errors.join(" ") };
+        match ended.status.success() {
+            true => Ok(()),
+            false => {
+                Err(format!("the `check` of the restored copy has failed ({}): {said}", ended.status).into())
+            }
+        }
+    }
 }
 
 /// Other users may reach what they know below this folder, such as PostgreSQL its restored data.

@@ -5,14 +5,15 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use super::choice::newest;
 use super::swap::{Swap, is_mount, is_there, kept_beside};
 use super::tool::{self, Fetch, Fetched, Snapshot, Tool, below};
 use super::{BackupHere, archive};
+use crate::at;
 use crate::disks::Room;
 use crate::job::Stopped;
 use crate::leftovers::{self, Leftover};
 use crate::run::Run;
-use crate::{at, time};
 
 /// The name of the run of `palisade restore`. One at a time: two would rename each other's files.
 pub const RESTORE: &str = "restore";
@@ -73,7 +74,7 @@ impl<'a> Restore<'a> {
         wanted: Wanted<'a>,
         run: &Run<'_>,
     ) -> Result<Self, Stopped> {
-        let snapshot = newest(tool.snapshots(run)?, wanted.at)?;
+        let snapshot = newest(tool.leading_to(wanted.at, tool.snapshots(run)?, run)?, wanted.at)?;
         let has_files = !backup.paths.is_empty();
         let is_part = |only: &Path, path: &PathBuf| only == path || has_files && only.starts_with(path);
         let saved = match wanted.only {
@@ -104,28 +105,33 @@ impl<'a> Restore<'a> {
         Ok(Self { backup, tool, wanted, snapshot, paths })
     }
 
-    /// Restores all data beside its place, while the workload goes on. Returns the moment whose data it is, and why that is earlier than it
-    /// should be.
+    /// Restores all data beside its place, while the workload goes on.
     ///
     /// # Errors
     /// Why it stopped. Nothing has changed then.
-    pub fn fetch(&self, run: &Run<'_>) -> Result<(SystemTime, Option<String>), Stopped> {
+    pub fn fetch(&self, run: &Run<'_>) -> Result<Fetched, Stopped> {
         archive::catch_up(self.backup, run);
         run.step(RESTORING);
         // Several paths may lie on several disks.
         let bytes = self.snapshot.bytes.filter(|_| self.wanted.only.is_none() && self.paths.len() == 1);
-        let (mut reached, mut gap) = (SystemTime::now(), None);
+        let (mut reached, mut gap, mut advice) = (SystemTime::now(), None, None);
         for place in &self.paths {
             let stage = place.stage();
             make_stage(&stage, run)?;
             run.room.replace(Some(Room::new(&stage, bytes.unwrap_or(0), u64::MAX)?));
-            let wanted =
-                Fetch { snapshot: &self.snapshot, at: self.wanted.at, path: &place.saved, stage: &stage };
+            let wanted = Fetch {
+                snapshot: &self.snapshot,
+                at: self.wanted.at,
+                path: &place.saved,
+                stage: &stage,
+                destination: &place.target,
+            };
             let fetched = fetch(self.tool.as_ref(), &wanted, run)?;
-            (reached, gap) = (reached.min(fetched.reached), gap.or(fetched.gap));
+            (reached, gap, advice) =
+                (reached.min(fetched.reached), gap.or(fetched.gap), advice.or(fetched.advice));
         }
         run.room.take();
-        Ok((reached, gap))
+        Ok(Fetched { reached, gap, advice })
     }
 
     /// Notes that the workload is about to be stopped, or that it was started again. If the run is killed in between, an alarm says so.
@@ -199,18 +205,6 @@ impl RestoredPath {
             if is_mount(&self.target) { &self.target } else { self.target.parent().unwrap_or(&self.target) };
         folder.join(format!("{STAGE}{name}"))
     }
-}
-
-/// The newest backup that is not newer than `at`. An incomplete backup, or one dated in the future, is the last choice.
-pub(super) fn newest(snapshots: Vec<Snapshot>, at: Option<SystemTime>) -> Result<Snapshot, String> {
-    let oldest = snapshots.first().map(|oldest| time::shown(oldest.time));
-    // People type the whole seconds that `palisade backup list` shows.
-    let in_time =
-        snapshots.into_iter().filter(|one| at.is_none_or(|at| time::seconds(one.time) <= time::seconds(at)));
-    in_time.max_by_key(|one| (one.complete, one.age().is_some(), one.time)).ok_or_else(|| match oldest {
-        Some(oldest) => format!("the oldest backup is from {oldest}. Write this or a later time"),
-        None => "the repository has no such backup yet".to_owned(),
-    })
 }
 
 /// Makes an empty folder that only root can enter, and that is removed at the end of the run.

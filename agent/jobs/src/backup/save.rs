@@ -38,7 +38,7 @@ fn save(
     let earlier = tool.snapshots(run)?;
     let last = earlier.iter().rfind(|one| one.complete && one.age().is_some());
     // The repository is the only memory that all hosts share. The next run of this host is never quite an interval after its own backup.
-    let every = Duration::from_millis(backup.settings.every.0);
+    let every = Duration::from_millis(backup.settings.schedule.longest().0);
     if let Some(age) = last.and_then(Snapshot::age).filter(|age| !run.is_asked && *age < every.mul_f32(0.9)) {
         let result =
             format!("the last backup was made {} ago, so the next one is not due yet", span(ms(age)));
@@ -71,7 +71,9 @@ fn save(
         ))
     } else if let Some(keep) = backup.settings.keep.as_ref().filter(|_| !is_being_read(backup)) {
         run.step("deleting old backups");
-        tool.forget(keep, run).err().map(|why| format!("old backups were not deleted: {why}"))
+        tool.delete(&super::keep::outdated(&tool.snapshots(run)?, keep), run)
+            .err()
+            .map(|why| format!("old backups were not deleted: {why}"))
     } else {
         None
     };

@@ -7,15 +7,16 @@ pub(super) mod restic;
 mod virtnbdbackup;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::{BackupTool, Keep, Repository};
+use palisade_core::config::{BackupTool, Repository};
 use serde::Serialize;
 
-use super::BackupHere;
+use super::prove::Check;
+use super::{BackupHere, Maker};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::sandbox::Sandbox;
 
 /// A repository is read in so many parts, one each day.
 pub(super) const PARTS: u64 = 28;
@@ -40,6 +41,8 @@ pub struct Snapshot {
     pub chain: Option<String>,
     /// Where it is stored.
     pub repository: String,
+    /// The origin that it names. `None`: it was made by hand, or by version 0.3.
+    pub maker: Option<Maker>,
 }
 
 fn as_text<S: serde::Serializer>(time: &SystemTime, out: S) -> Result<S::Ok, S::Error> {
@@ -57,6 +60,7 @@ impl Snapshot {
             bytes: None,
             chain: None,
             repository: repository.place.clone(),
+            maker: None,
         }
     }
 
@@ -93,14 +97,29 @@ pub(super) struct Fetch<'a> {
     pub(super) path: &'a Path,
     /// The path comes to lie below this folder, which exists.
     pub(super) stage: &'a Path,
+    /// Where the path lies in the end.
+    pub(super) destination: &'a Path,
 }
 
-/// The result of a [`Fetch`].
-pub(super) struct Fetched {
+/// What a restore has brought back.
+pub struct Fetched {
     /// The moment whose data was restored.
-    pub(super) reached: SystemTime,
+    pub reached: SystemTime,
     /// Why that is earlier than it should be.
-    pub(super) gap: Option<String>,
+    pub gap: Option<String>,
+    /// How the operator goes on with data that is not the live data.
+    pub advice: Option<String>,
+}
+
+/// What is at the place of a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Identity {
+    /// No repository: it was never created, or it is not mounted.
+    Missing,
+    /// One that version 0.3 has created. It gets its id with its next backup.
+    Unnamed,
+    /// The repository with this id.
+    Id(String),
 }
 
 impl Fetch<'_> {
@@ -109,7 +128,7 @@ impl Fetch<'_> {
     }
 
     fn done(&self) -> Fetched {
-        Fetched { reached: self.snapshot.time, gap: None }
+        Fetched { reached: self.snapshot.time, gap: None, advice: None }
     }
 }
 
@@ -125,22 +144,43 @@ pub(super) trait Tool {
     /// The live files that it saves.
     fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped>;
 
+    /// Which repository is there. It changes nothing.
+    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped>;
+
+    /// What this host lacks for a backup or a restore, beyond a repository that tells its identity. The workload may run on another host.
+    fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
+        Ok(())
+    }
+
     /// Creates the repository.
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped>;
 
-    /// The backups in the repository, the oldest first.
+    /// The backups with this name in the repository, of any maker, the oldest first.
     fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped>;
+
+    /// Those of the backups from which a restore can reach this moment. `None`: the end of the log.
+    fn leading_to(
+        &self,
+        _at: Option<SystemTime>,
+        snapshots: Vec<Snapshot>,
+        _: &Run<'_>,
+    ) -> Result<Vec<Snapshot>, Stopped> {
+        Ok(snapshots)
+    }
 
     /// The size of a backup's data, if the tool can find it out.
     fn bytes(&self, snapshot: &Snapshot, _: &Run<'_>) -> Option<u64> {
         snapshot.bytes
     }
 
-    /// Makes a backup. The repository has the `earlier` ones.
+    /// Makes a backup that names its [`Maker`]. `earlier` are the backups of this cluster in the repository, the oldest first.
     fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped>;
 
-    /// Deletes the backups that are no longer to be kept.
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped>;
+    /// Lets these backups name this cluster and host as their [`Maker`].
+    fn adopt(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped>;
+
+    /// Deletes these backups, which may be none, and the data that no other backup needs. A chain is given whole.
+    fn delete(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped>;
 
     /// Restores one path. It changes nothing in the repository.
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped>;
@@ -149,11 +189,11 @@ pub(super) trait Tool {
     fn try_out(
         &self,
         _snapshot: &Snapshot,
-        _scratch: &Path,
-        check: Option<&mut Command>,
+        scratch: &Path,
+        check: &Check<'_>,
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
-        super::prove::ask(check, run)
+        check.ask(&Sandbox::new(scratch), &[], run)
     }
 
     /// Reads one of the [`PARTS`] of the repository, counted from 1, or all of it. Returns whether it has read anything.

@@ -108,7 +108,7 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
             .status()
             .map_err(|error| failed("the result of the last run", &error))
     };
-    let save = JobStatus { name: backup.name.clone(), every_ms: backup.every.0, ..status(BackupTask::Save)? };
+    let save = JobStatus { name: backup.name.clone(), every_ms: backup.schedule.longest().0, ..status(BackupTask::Save)? };
     let jobs =
         backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
     Ok(Row { workload: backups.here(backup).workload, save, jobs })

@@ -3,7 +3,7 @@
 
 #![allow(dead_code, reason = "no test needs all of it")]
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -128,7 +128,18 @@ fn status() -> Value {
     })
 }
 
-/// Stands for the agent: answers with whatever the status is now.
+/// The path of a request without its query, and its body.
+fn request(stream: &std::os::unix::net::UnixStream) -> Option<(String, Option<Value>)> {
+    let mut stream = BufReader::new(stream);
+    let head: Vec<String> =
+        stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length =
+        head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+    let body = serde_json::from_reader(stream.take(length.unwrap_or(0))).ok();
+    Some((head.first()?.split([' ', '?']).nth(1)?.to_owned(), body))
+}
+
+/// A fake of the agent: keeps notes, and answers everything else with whatever the status is now.
 pub(crate) struct Agent {
     socket: PathBuf,
     status: Arc<Mutex<Value>>,
@@ -142,21 +153,27 @@ impl Agent {
         let (status, stop) = (Arc::new(Mutex::new(status())), Arc::new(AtomicBool::new(false)));
         let (told, stopped) = (Arc::clone(&status), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
+            let mut notes = std::collections::BTreeMap::<String, Value>::new();
             for stream in listener.incoming() {
                 if stopped.load(Ordering::Acquire) {
                     return;
                 }
                 let mut stream = stream.unwrap();
-                let (mut asked, mut bytes): (Vec<u8>, _) = (Vec::new(), [0; 1024]);
-                while !asked.windows(4).any(|window| window == b"\r\n\r\n") {
-                    match stream.read(&mut bytes) {
-                        Ok(0) | Err(_) => break,
-                        Ok(count) => asked.extend(bytes.iter().take(count)),
+                let Some((path, sent)) = request(&stream) else { continue };
+                let (code, body) = match (path.strip_prefix("/v1/notes"), sent) {
+                    (None, _) => (200, told.lock().unwrap().clone()),
+                    (Some(""), _) => (200, notes.values().map(|note| note["head"].clone()).collect()),
+                    (Some(name), None) => {
+                        notes.get(name).map_or((410, json!({})), |note| (200, note.clone()))
                     }
-                }
-                let body = told.lock().unwrap().to_string();
+                    (Some(name), Some(write)) => {
+                        notes.insert(name.to_owned(), write["note"].clone());
+                        (200, json!(palisade_client::Outcome::Accepted { message: String::new() }))
+                    }
+                };
+                let body = body.to_string();
                 // A client that is gone is no failure of the test.
-                drop(write!(stream, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+                drop(write!(stream, "HTTP/1.1 {code} OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
             }
         });
         Self { socket: socket.to_owned(), status, stop, thread: Some(thread) }

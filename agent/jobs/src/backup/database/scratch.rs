@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -106,8 +106,13 @@ impl<'a> Scratch<'a> {
     }
 
     /// Lets `psql` and other clients in this program find the server.
-    pub(in crate::backup) fn show_to(&self, program: &mut Command) {
-        program.env("PGHOST", &self.folder).env("PGPORT", PORT).env("PGUSER", "postgres");
+    pub(in crate::backup) fn variables(&self) -> [(&str, &std::ffi::OsStr); 3] {
+        [("PGHOST", self.folder.as_os_str()), ("PGPORT", PORT.as_ref()), ("PGUSER", "postgres".as_ref())]
+    }
+
+    /// The folder of its socket.
+    pub(in crate::backup) fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// Stops the server so that all its data is on the disk.

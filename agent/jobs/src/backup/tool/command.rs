@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use palisade_core::config::{BackupCommand, Keep, Repository};
+use palisade_core::config::{BackupCommand, Repository};
 
-use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool};
-use crate::backup::{BackupHere, keep, save};
+use super::{Fetch, Fetched, Identity, PARTS, Saved, Snapshot, Tool};
+use crate::backup::{BackupHere, save};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::secrets;
@@ -46,6 +46,14 @@ impl Tool for OwnPrograms<'_> {
         Ok(self.programs.paths.clone())
     }
 
+    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
+        Ok(if self.snapshots(run).is_ok() { Identity::Unnamed } else { Identity::Missing })
+    }
+
+    fn adopt(&self, _: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        Err("this tool cannot note the cluster in a backup".to_owned().into())
+    }
+
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
         self.snapshots(run)
             .map(drop)
@@ -82,10 +90,9 @@ impl Tool for OwnPrograms<'_> {
         Ok(Saved { id: new.id, bytes: new.bytes.unwrap_or(0), new_bytes: None })
     }
 
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped> {
+    fn delete(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
         let Some(delete) = &self.programs.delete else { return Ok(()) };
-        let outdated = keep::outdated(&self.snapshots(run)?, keep);
-        outdated.iter().try_for_each(|id| run.does(self.command(delete)?.env("PALISADE_SNAPSHOT", id)))
+        outdated.iter().try_for_each(|one| run.does(self.command(delete)?.env("PALISADE_SNAPSHOT", &one.id)))
     }
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {

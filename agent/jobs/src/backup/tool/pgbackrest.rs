@@ -9,13 +9,13 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::COPY_FILE;
-use palisade_core::config::{BackupTool, Keep, Repository};
+use palisade_core::config::{BackupTool, Repository};
 use serde::Deserialize;
 
-use super::{Fetch, Fetched, Saved, Snapshot, Tool, below, needs_full};
+use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below, needs_full};
 use crate::backup::database::scratch::Scratch;
 use crate::backup::database::{Database, as_postgres, give, write_as_postgres};
-use crate::backup::{BackupHere, keep, prove, save};
+use crate::backup::{BackupHere, prove, save};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{at, leftovers, time};
@@ -181,7 +181,7 @@ impl<'a> PgBackRest<'a> {
         let gap = last_segment.filter(|last| fetch.at.is_none() && segment.get(8..) < last.get(8..)).map(|last| {
             format!("the archive is damaged: it goes on to {last}, but can be read only until {}. Make a new backup", time::shown(reached))
         });
-        Ok(Fetched { reached, gap })
+        Ok(Fetched { reached, gap, advice: None })
     }
 }
 
@@ -192,6 +192,14 @@ impl Tool for PgBackRest<'_> {
 
     fn sources(&self, _: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
         Ok(vec![self.database.place()?.1])
+    }
+
+    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
+        Ok(if self.snapshots(run).is_ok() { Identity::Unnamed } else { Identity::Missing })
+    }
+
+    fn adopt(&self, _: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        Err("this tool cannot note the cluster in a backup".to_owned().into())
     }
 
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
@@ -253,8 +261,8 @@ impl Tool for PgBackRest<'_> {
         Ok(Saved { id: made.label, bytes: made.info.size, new_bytes: Some(made.info.delta) })
     }
 
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped> {
-        for full in keep::outdated(&self.snapshots(run)?, keep) {
+    fn delete(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
+        for full in outdated.iter().filter_map(|one| one.chain.as_ref().filter(|full| **full == one.id)) {
             run.does(&mut self.command(&["expire", &format!("--set={full}")])?)?;
         }
         let log = format!("--repo{}-retention-archive={FULLS_WITH_LOG}", self.number);
@@ -294,13 +302,16 @@ impl Tool for PgBackRest<'_> {
         &self,
         _: &Snapshot,
         scratch: &Path,
-        mut check: Option<&mut Command>,
+        check: &prove::Check<'_>,
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let server = Scratch::start(&self.database, &below(scratch, &self.database.place()?.1), run)?;
         server.ask("select count(*) from pg_class", run)?;
-        check.iter_mut().for_each(|check| server.show_to(check));
-        prove::ask(check, run)
+        check.ask(
+            &crate::sandbox::Sandbox::new(scratch).showing(server.folder(), server.folder()),
+            &server.variables(),
+            run,
+        )
     }
 
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {

@@ -1,6 +1,7 @@
 //! restic, as Palisade calls it. Described by "Scripting" in restic's manual; seen with versions 0.14 and 0.18.
 
 mod locks;
+mod restore;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +11,7 @@ use palisade_core::config::{Keep, Repository};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{Fetch, Fetched, PARTS, Saved, Snapshot, Tool};
+use super::{Fetch, Fetched, Identity, PARTS, Saved, Snapshot, Tool};
 use crate::backup::restore::STAGE;
 use crate::backup::{BackupHere, save};
 use crate::job::Stopped;
@@ -160,6 +161,14 @@ impl Tool for Restic<'_> {
         Ok(self.backup.paths.clone())
     }
 
+    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
+        Ok(if self.snapshots(run).is_ok() { Identity::Unnamed } else { Identity::Missing })
+    }
+
+    fn adopt(&self, _: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        Err("this tool cannot note the cluster in a backup".to_owned().into())
+    }
+
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
         run.ask(&mut self.command(&["init"])?).map(drop)
     }
@@ -217,12 +226,13 @@ impl Tool for Restic<'_> {
         })
     }
 
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped> {
+    fn delete(&self, _: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
         let settings = &self.backup.settings;
+        let Some(keep) = &settings.keep else { return Ok(()) };
         let for_server = command_for_server(&self.backup.owner, keep);
         if self.repository.append_only {
             // The server's own job runs once a day, and may be a day late.
-            let late = 2 * DAY.as_secs() * 1000 / settings.every.0 + 2;
+            let late = 2 * DAY.as_secs() * 1000 / settings.schedule.longest().0 + 2;
             return match self.outdated(keep, run)? {
                 count if count as u64 <= late => Ok(()),
                 count => Err(format!(
@@ -250,10 +260,7 @@ impl Tool for Restic<'_> {
     }
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
-        let mut restore = self.command(&["restore", "--no-lock", "--verify", &fetch.snapshot.id])?;
-        restore.arg("--target").arg(fetch.stage).args(["--include", &literal(&fetch.path.to_string_lossy())]);
-        self.succeeded(&run.program(&mut restore, &mut |_| {})?)?;
-        Ok(fetch.done())
+        self.restore(fetch, run)
     }
 
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
@@ -299,11 +306,4 @@ fn plain(line: &str) -> String {
         (Some(message), _) => message.to_owned(),
         (None, _) => line.to_owned(),
     }
-}
-
-/// A path as a pattern of restic (`filepath.Match` of Go) that matches it alone.
-fn literal(path: &str) -> String {
-    path.chars()
-        .flat_map(|letter| "*?[\\".contains(letter).then_some('\\').into_iter().chain([letter]))
-        .collect()
 }

@@ -9,12 +9,12 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::Moment;
-use palisade_core::config::{Keep, Repository};
+use palisade_core::config::Repository;
 use serde_json::{Value, json};
 
-use super::{Fetch, Fetched, Saved, Snapshot, Tool, needs_full};
+use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, needs_full};
 use crate::backup::guest::{self, Disk, virsh};
-use crate::backup::{BackupHere, keep, prove, restore, save};
+use crate::backup::{BackupHere, prove, restore, save};
 use crate::disks::bytes_in;
 use crate::job::Stopped;
 use crate::leftovers::{self, Leftover};
@@ -148,6 +148,14 @@ impl Tool for VirtNbdBackup<'_> {
         Ok(self.disks(run)?.0.into_iter().map(|disk| disk.file.canonicalize().unwrap_or(disk.file)).collect())
     }
 
+    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
+        Ok(if self.snapshots(run).is_ok() { Identity::Unnamed } else { Identity::Missing })
+    }
+
+    fn adopt(&self, _: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        Err("this tool cannot note the cluster in a backup".to_owned().into())
+    }
+
     fn create(&self, _: &Run<'_>) -> Result<(), Stopped> {
         Ok(self.chains().create()?)
     }
@@ -169,10 +177,8 @@ impl Tool for VirtNbdBackup<'_> {
         }
     }
 
-    fn forget(&self, keep: &Keep, run: &Run<'_>) -> Result<(), Stopped> {
-        Ok(keep::outdated(&self.snapshots(run)?, keep)
-            .iter()
-            .try_for_each(|chain| self.chains().remove(chain))?)
+    fn delete(&self, outdated: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        Ok(outdated.iter().flat_map(|one| &one.chain).try_for_each(|chain| self.chains().remove(chain))?)
     }
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
@@ -214,7 +220,7 @@ impl Tool for VirtNbdBackup<'_> {
         &self,
         snapshot: &Snapshot,
         scratch: &Path,
-        mut check: Option<&mut Command>,
+        check: &prove::Check<'_>,
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let (folder, point) = self.chains().point(&snapshot.id)?;
@@ -226,10 +232,8 @@ impl Tool for VirtNbdBackup<'_> {
         fs::write(&file, description).map_err(at(&file))?;
         run.will_remove(Leftover::Guest(name.clone()))?;
         run.ask(virsh(&["create"]).arg(&file))?;
-        for check in check.iter_mut() {
-            check.env("PALISADE_GUEST", &name).env("PALISADE_CONSOLE", &console);
-        }
-        prove::ask(check, run)?;
+        let variables = [("PALISADE_GUEST", name.as_ref()), ("PALISADE_CONSOLE", console.as_os_str())];
+        check.ask(&crate::sandbox::Sandbox::new(scratch), &variables, run)?;
         match run.ask(&mut virsh(&["domstate", "--domain", &name]))?.trim() {
             "running" => Ok(()),
             state => Err(format!("the restored virtual machine is {state}").into()),
