@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, Progress};
 use palisade_client::{SOCKET, Status};
-use palisade_core::config::{Backup, BackupTask, Cluster};
+use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::{BackupHere, size};
 use palisade_jobs::start::{start, unit};
 use palisade_jobs::{Job, RunsHere};
@@ -52,6 +52,17 @@ impl Backups {
         })
     }
 
+    /// The same. If each host saves itself, once for each host.
+    pub(crate) fn of_each_host(&self, name: &str) -> Result<Vec<BackupHere>, Failure> {
+        let backup = self.named(name)?;
+        let of_host = |host: &Host| BackupHere::new(&self.cluster, &backup.settings, &host.name);
+        Ok(if backup.workload.is_some() {
+            vec![backup]
+        } else {
+            self.cluster.hosts.iter().map(of_host).collect()
+        })
+    }
+
     pub(crate) fn here(&self, backup: &Backup) -> BackupHere {
         BackupHere::new(&self.cluster, backup, &self.host)
     }
@@ -80,8 +91,23 @@ impl Backups {
             )));
         }
         self.check_here(&job)?;
+        job.catch_up();
         run_job(job.name(), || Ok(()))
     }
+}
+
+/// Who gives a command and why, for the journal.
+pub(crate) fn by_operator(reason: Option<&str>) -> String {
+    /// The most letters of a reason (SAFE-12).
+    const REASON_MAX: usize = 500;
+    let plain = |text: &str| {
+        text.chars()
+            .map(|letter| if letter.is_control() { ' ' } else { letter })
+            .take(REASON_MAX)
+            .collect::<String>()
+    };
+    let user = std::env::var("SUDO_USER").map_or_else(|_| "root".to_owned(), |user| plain(&user));
+    format!("by {user}{}", reason.map(|reason| format!(" ({})", plain(reason))).unwrap_or_default())
 }
 
 /// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.

@@ -2,6 +2,7 @@
 //!
 //! A run holds a lock for as long as it lasts. So a run that was killed is never taken for one that still runs.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -82,9 +83,12 @@ pub struct JobPlan {
     pub every_ms: u64,
     /// Why this host does not run it at present; absent if it does.
     pub not_here: Option<String>,
+    /// It is due, and waits for other jobs to end.
+    #[serde(default)]
+    pub is_queued: bool,
 }
 
-/// The last runs of a job on this host. Only a run writes this.
+/// The last runs of a job. Only a run writes this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRecord {
     /// When the last run began.
@@ -102,6 +106,9 @@ pub struct JobRecord {
     /// What the runs have noted for later ones.
     #[serde(default)]
     pub memory: JobMemory,
+    /// For a job that follows a workload: counts the runs that have ended on all hosts.
+    #[serde(default)]
+    pub serial: u64,
 }
 
 /// What a run notes for later ones.
@@ -112,6 +119,8 @@ pub struct JobMemory {
     pub saved: Option<(String, u64)>,
     /// The day (since 1970) whose part of the repository was read last.
     pub verified_day: Option<u64>,
+    /// The day on which unused data was last removed from each repository, by its place.
+    pub pruned_day: BTreeMap<String, u64>,
     /// The last successful proofs by restoring, the oldest first.
     pub proofs: Vec<Proof>,
 }
@@ -166,12 +175,33 @@ struct ProgressFile {
 pub struct JobFiles<'a>(pub &'a str);
 
 impl JobFiles<'_> {
-    /// The last runs; nothing before the first one.
+    /// The last runs, which may have been on another host; nothing before the first one.
     ///
     /// # Errors
     /// The file cannot be read, or is not one of `palisade-jobs`.
     pub fn record(&self) -> io::Result<JobRecord> {
-        read(&self.file(RESULTS, "json")).map(Option::unwrap_or_default)
+        let own: JobRecord = read(&self.file(RESULTS, "json"))?.unwrap_or_default();
+        Ok(self.shared().filter(|shared| shared.serial > own.serial).unwrap_or(own))
+    }
+
+    /// Notes the record that the hosts share, which counts if another host has run the job last.
+    ///
+    /// # Errors
+    /// /run is full.
+    pub fn keep_shared(&self, record: &JobRecord) -> io::Result<()> {
+        if self.shared().is_some_and(|known| known.serial >= record.serial) {
+            return Ok(());
+        }
+        make_dir(RUNS)?;
+        // Several processes may do this at once.
+        let (own, path) =
+            (self.file(RUNS, &format!("shared.{}", std::process::id())), self.file(RUNS, "shared"));
+        replace(&own, &serde_json::to_vec(record)?, false)?;
+        fs::rename(own, &path).map_err(|error| at(&path, error))
+    }
+
+    fn shared(&self) -> Option<JobRecord> {
+        read(&self.file(RUNS, "shared")).ok()?
     }
 
     /// Whether this host has to run the job. `None`: the scheduler has not looked since the boot.

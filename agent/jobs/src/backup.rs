@@ -1,33 +1,48 @@
 //! `[[backup]]`: its jobs, and restores. Each job has a file in the folder `backup`, and each tool that stores the data one in `backup/tool`.
 
+mod adopt;
 mod archive;
 mod choice;
 mod database;
+mod expire;
 pub(crate) mod guest;
+pub(crate) mod hooks;
+mod job;
 mod keep;
+mod ledger;
 mod owner;
 mod prove;
+mod ready;
+mod repository;
 pub mod restore;
 mod save;
 mod scrub;
+mod shrink;
+mod sources;
 pub(crate) mod swap;
+#[cfg(test)]
+pub(crate) mod testing;
 mod tool;
 mod verify;
+mod watch;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
 
-use crate::job::{Job, RunsHere, Stopped, Succeeded, where_it_runs};
-use crate::run::Run;
+use crate::job::{Job, Stopped, Succeeded};
 use crate::secrets::CREDENTIALS;
+pub use adopt::Adoption;
+pub use choice::Which;
 use database::Database;
-pub use owner::Maker;
+use ledger::Ledger;
+pub use owner::{Maker, Owner};
 use tool::Tool;
 pub use tool::{Fetched, Snapshot};
+pub(crate) use watch::Watch;
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";
@@ -39,7 +54,18 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         let here = BackupHere::new(cluster, backup, &status.host);
         backup.tasks().map(move |task| Box::new(here.job(task)) as Box<dyn Job>)
     };
-    cluster.backups.iter().flat_map(of_backup).collect()
+    let me = cluster.host_named(&status.host).map(|host| host.id);
+    let may_run_here = |backup: &&Backup| {
+        let workload = backup.workload.and_then(|id| cluster.workload(id));
+        workload.is_none_or(|workload| me.is_some_and(|me| workload.hosts.contains(&me)))
+    };
+    let own = cluster
+        .backups
+        .iter()
+        .filter(may_run_here)
+        .map(|backup| BackupHere::new(cluster, backup, &status.host));
+    let ready = (!cluster.backups.is_empty()).then(|| Box::new(ready::Ready(own.collect())) as Box<dyn Job>);
+    cluster.backups.iter().flat_map(of_backup).chain(ready).collect()
 }
 
 /// One backup on one host.
@@ -53,6 +79,8 @@ pub struct BackupHere {
     host: String,
     /// What its new backups say of their origin.
     maker: Maker,
+    /// The machines of all hosts.
+    machines: BTreeSet<String>,
     /// The name under which its backups stand in a repository. For a workload it is the same on every host: else the backups of a host that
     /// no longer makes them would never expire.
     owner: String,
@@ -73,20 +101,19 @@ impl BackupHere {
         };
         let machine = cluster.host_named(host).map(|host| host.machine.to_string()).unwrap_or_default();
         let maker = Maker { cluster: cluster.name.clone(), machine };
-        Self { settings: backup.clone(), workload, host: host.to_owned(), maker, owner, paths }
+        let machines = cluster.hosts.iter().map(|host| host.machine.to_string()).collect();
+        Self { settings: backup.clone(), workload, host: host.to_owned(), maker, machines, owner, paths }
     }
 
     /// One of its jobs.
     #[must_use]
     pub fn job(&self, task: BackupTask) -> impl Job + use<> {
-        BackupJob { name: task.job(&self.settings.name), task, backup: self.clone() }
+        job::BackupJob { name: task.job(&self.settings.name), task, backup: self.clone() }
     }
 
-    /// The backups in each repository, the oldest first, or why a repository does not tell.
-    #[must_use]
-    pub fn snapshots(&self) -> Vec<Result<Vec<Snapshot>, String>> {
-        let run = Run::for_questions();
-        tool::all(self).iter().map(|tool| tool.snapshots(&run).map_err(|why| why.to_string())).collect()
+    /// Lets this host show the last runs of the backup's jobs on any host.
+    pub fn catch_up(&self) {
+        Ledger::read(self).show_runs(self);
     }
 
     /// The command by which a server that lets no host delete a backup applies `keep`.
@@ -94,22 +121,7 @@ impl BackupHere {
     pub fn command_for_server(&self) -> Option<String> {
         let keep =
             self.settings.keep.filter(|_| self.settings.repositories.iter().any(|one| one.append_only));
-        keep.map(|keep| tool::restic::command_for_server(&self.owner, &keep))
-    }
-
-    /// Creates the repositories that do not exist yet, and returns their places.
-    ///
-    /// # Errors
-    /// A repository cannot be created.
-    pub fn create_repositories(&self) -> Result<Vec<String>, Stopped> {
-        let (run, mut created) = (Run::for_questions(), Vec::new());
-        for tool in tool::all(self) {
-            if tool.snapshots(&run).is_err() {
-                tool.create(&run)?;
-                created.push(tool.repository().place.clone());
-            }
-        }
-        Ok(created)
+        keep.map(|keep| tool::restic::command_for_server(self, &keep))
     }
 
     /// The PostgreSQL cluster that it saves, as `pg_lsclusters` names it.
@@ -123,6 +135,13 @@ impl BackupHere {
             BackupTool::PgBackRest { database, .. } => Some(Database::of(database)),
             BackupTool::Restic { .. } | BackupTool::VirtNbdBackup { .. } | BackupTool::Command(_) => None,
         }
+    }
+
+    /// Whether the job runs where the workload runs, so that its runs on all hosts are one history.
+    fn follows_workload(&self, task: BackupTask) -> bool {
+        let scrubs_copies =
+            self.settings.scrub.as_ref().is_some_and(|scrub| matches!(scrub.by, ScrubBy::Postgres(_)));
+        self.workload.is_some() && !(task == BackupTask::Scrub && scrubs_copies)
     }
 
     fn runs(&self, task: BackupTask) -> bool {
@@ -151,81 +170,13 @@ impl BackupHere {
             }
         }
         if !failures.is_empty() {
-            return Err([failures, results].concat().join(". ").into());
+            return Err([failures, results, warnings].concat().join(". ").into());
         }
         Ok(Succeeded {
             result: results.join(". "),
             warning: (!warnings.is_empty()).then(|| warnings.join(". ")),
             done_ago,
         })
-    }
-}
-
-struct BackupJob {
-    name: String,
-    task: BackupTask,
-    backup: BackupHere,
-}
-
-impl Job for BackupJob {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn every(&self) -> Duration {
-        let settings = &self.backup.settings;
-        let configured = match self.task {
-            BackupTask::Save => Some(settings.schedule.longest()),
-            BackupTask::Prove => settings.prove.as_ref().map(|prove| prove.schedule.longest()),
-            BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| scrub.schedule.longest()),
-            BackupTask::Verify => return verify::EVERY,
-            BackupTask::Archive => return archive::EVERY,
-        };
-        configured.map_or(Duration::MAX, |every| Duration::from_millis(every.0))
-    }
-
-    fn time_limit(&self) -> Duration {
-        Duration::from_millis(self.backup.settings.timeout.0)
-    }
-
-    fn runs_here(&self, status: &Status) -> RunsHere {
-        let Some(workload) = &self.backup.workload else { return RunsHere::Yes };
-        let scrubs_copies =
-            self.backup.settings.scrub.as_ref().is_some_and(|scrub| matches!(scrub.by, ScrubBy::Postgres(_)));
-        match self.task {
-            BackupTask::Scrub if scrubs_copies => scrub::where_a_copy_is(workload, status),
-            BackupTask::Save
-            | BackupTask::Prove
-            | BackupTask::Verify
-            | BackupTask::Archive
-            | BackupTask::Scrub => where_it_runs(workload, status),
-        }
-    }
-
-    fn begins(&self, is_due: bool) -> bool {
-        // Before the first backup, each of these would only repeat the alarm of the backup.
-        let has_backup = || {
-            let record = JobFiles(&BackupTask::Save.job(&self.backup.settings.name)).record();
-            record.is_ok_and(|record| record.succeeded.is_some() || record.memory.saved.is_some())
-        };
-        match self.task {
-            BackupTask::Save | BackupTask::Scrub => is_due,
-            BackupTask::Archive => is_due && has_backup(),
-            // They read without a lock, so they do not begin while old backups may be deleted.
-            BackupTask::Prove | BackupTask::Verify => {
-                is_due && has_backup() && !self.backup.runs(BackupTask::Save)
-            }
-        }
-    }
-
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        match self.task {
-            BackupTask::Save => save::run(&self.backup, run),
-            BackupTask::Prove => prove::run(&self.backup, run),
-            BackupTask::Verify => verify::run(&self.backup, run),
-            BackupTask::Archive => archive::run(&self.backup, run),
-            BackupTask::Scrub => scrub::run(&self.backup, run),
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use palisade_client::jobs::Cause;
 
 /// In lower case. The first kind that fits counts: a server that is full or rejects a password has answered.
 const WORDS: [(Cause, &[&str]); 6] = [
-    (Cause::Shrank, &["less than half as large"]),
+    (Cause::Shrank, &["less than half as large", "has lost its content"]),
     (Cause::Full, &["no space left", "quota exceeded", "insufficient storage", "no room"]),
     (
         Cause::Password,

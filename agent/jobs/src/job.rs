@@ -4,6 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use palisade_client::Status;
+use palisade_client::jobs::JobRecord;
+use palisade_core::config::Times;
 
 use crate::run::Run;
 
@@ -15,8 +17,24 @@ pub trait Job {
     /// Its name in messages and files: letters, digits, dots, underscores and hyphens.
     fn name(&self) -> &str;
 
-    /// How much time passes from the begin of one run to the next.
+    /// How much time passes from the begin of one run to the next. With [`Self::times`], at most so much.
     fn every(&self) -> Duration;
+
+    /// The times of day at which it runs, if it has such.
+    fn times(&self) -> Option<&Times> {
+        None
+    }
+
+    /// Which other jobs it takes turns with.
+    fn lane(&self) -> Lane {
+        Lane::AtOnce
+    }
+
+    /// For a job that follows a workload: fetches the record of its last run on any host.
+    fn catch_up(&self) {}
+
+    /// For such a job: passes the record of a run that has ended on to the other hosts.
+    fn share(&self, _: &mut JobRecord) {}
 
     /// A run that takes longer is ended.
     fn time_limit(&self) -> Duration;
@@ -39,6 +57,19 @@ pub trait Job {
     /// # Errors
     /// Why it did not succeed, for an operator.
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped>;
+}
+
+/// The jobs of a host that take turns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// It waits for no other job.
+    AtOnce,
+    /// It takes seconds, and waits only for its like.
+    Brief,
+    /// It reads much data, as a proof does.
+    Reads,
+    /// It makes a backup in the repositories at these places.
+    Saves(Vec<String>),
 }
 
 /// Whether a host has to run a job.
@@ -76,6 +107,16 @@ pub enum Stopped {
     Failed(String),
     /// This host has no longer to run the job.
     NotHere(String),
+}
+
+impl Stopped {
+    /// Puts words before the reason of a failure.
+    pub(crate) fn beginning_with(self, words: &str) -> Self {
+        match self {
+            Self::Failed(why) => Self::Failed(format!("{words}: {why}")),
+            Self::NotHere(_) => self,
+        }
+    }
 }
 
 impl From<String> for Stopped {

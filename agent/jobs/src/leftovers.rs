@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::at;
 use crate::backup::guest;
+use crate::backup::hooks::After;
 use crate::backup::swap::Swap;
 
 /// The variable that all processes of a run have.
@@ -38,6 +39,8 @@ pub(crate) enum Leftover {
     Stopped(String),
     /// The firewall rules of a drill. They have no effect after their time-out.
     DrillRules,
+    /// The program `after` of a backup, which undoes what `before` has done.
+    After(After),
 }
 
 impl Leftover {
@@ -48,6 +51,7 @@ impl Leftover {
             Self::Guest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::end_backup(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
+            Self::After(after) => return Ok(after.run("interrupted")),
             Self::Swap(swap) => swap.undo()?,
             Self::Stopped(name) => {
                 return Ok(Some(format!(

@@ -8,6 +8,7 @@ mod cause;
 mod clean_up;
 mod disks;
 pub mod drill;
+mod due;
 mod job;
 mod leftovers;
 mod mounts;
@@ -31,7 +32,7 @@ use std::process::ExitCode;
 use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
 
-pub use job::{Job, RunsHere, Stopped, Succeeded};
+pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use run::Run;
 
 /// The jobs of one kind that a cluster has on the host whose status this is.

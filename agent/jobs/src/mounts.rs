@@ -25,6 +25,20 @@ pub(crate) fn all() -> Result<Vec<Mount>, String> {
     Ok(parse(&fs::read(MOUNTINFO).map_err(at(Path::new(MOUNTINFO)))?))
 }
 
+/// A file system that /etc/fstab wants at or above this path, and that is not mounted.
+pub(crate) fn unmounted_above(path: &Path) -> Option<PathBuf> {
+    let (table, mounted) = (fs::read("/etc/fstab").ok()?, all().ok()?);
+    let lines =
+        table.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.starts_with(b"#"));
+    let points =
+        lines.filter_map(|line| line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()).nth(1));
+    let is_mounted = |point: &PathBuf| {
+        let point = point.canonicalize().unwrap_or_else(|_| point.clone());
+        point.parent().is_none() || mounted.iter().any(|mount| mount.point == point)
+    };
+    points.map(unescaped).find(|point| path.starts_with(point) && !is_mounted(point))
+}
+
 /// `36 35 98:0 /part /mnt/a\040b rw,noatime master:1 - ext4 /dev/root rw`
 pub(crate) fn parse(text: &[u8]) -> Vec<Mount> {
     let mount = |line: &[u8]| {

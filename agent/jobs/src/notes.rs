@@ -90,6 +90,16 @@ pub fn read<T: DeserializeOwned>(name: &str) -> Result<Option<T>, String> {
     Ok(fetch(&format!("{NOTES}/{name}"))?.map(|note| note.content))
 }
 
+/// The content of the newest version that a member has. Members that do not answer are left out.
+pub(crate) fn newest<T: DeserializeOwned>(name: &str) -> Result<Option<T>, String> {
+    let status = status()?;
+    let others = members(&status).filter(|host| **host != status.host);
+    let theirs = others.filter_map(|host| fetch::<T>(&format!("{NOTES}/{name}?at={host}")).ok().flatten());
+    let newer =
+        |known: Note<T>, other: Note<T>| if other.head.is_newer_than(&known.head) { other } else { known };
+    Ok(fetch(&format!("{NOTES}/{name}"))?.into_iter().chain(theirs).reduce(newer).map(|note| note.content))
+}
+
 fn fetch<T: DeserializeOwned>(route: &str) -> Result<Option<Note<T>>, String> {
     let answer = agent::ask(route, None)?;
     if answer.status == MISSING { Ok(None) } else { agent::parsed(&answer).map(Some) }

@@ -98,6 +98,20 @@ pub(crate) fn run(
     may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
     line: &mut dyn FnMut(&str),
 ) -> Result<Ended, Stopped> {
+    run_with_errors(command, input, may_go_on, &mut |text, is_error| {
+        if !is_error {
+            line(text);
+        }
+    })
+}
+
+/// The same. `line` also gets each line of the standard error, with `true`.
+pub(crate) fn run_with_errors(
+    command: &mut Command,
+    input: Stdio,
+    may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
+    line: &mut dyn FnMut(&str, bool),
+) -> Result<Ended, Stopped> {
     let name = name(command);
     let mut child = spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()), input)?;
     let (sender, lines) = mpsc::sync_channel(LINES_MAX);
@@ -110,8 +124,9 @@ pub(crate) fn run(
     let (mut looked, mut exited) = (Instant::now(), None);
     let status = loop {
         match lines.recv_timeout(LOOK) {
-            Ok(Line::Output(text)) => line(&text),
+            Ok(Line::Output(text)) => line(&text, false),
             Ok(Line::Error(text)) if !text.trim().is_empty() => {
+                line(&text, true);
                 if errors.len() == ERRORS_MAX {
                     errors.remove(0);
                 }

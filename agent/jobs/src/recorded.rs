@@ -25,6 +25,7 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
         }
     }
     let run = Run::begin(name)?.ok_or_else(|| format!("{name} is already running"))?;
+    job.catch_up();
     let before = run.files.record().unwrap_or_else(|error| {
         eprintln!("palisade-jobs: starting a new record: {error}");
         Default::default()
@@ -64,10 +65,11 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
         }
         // The next host runs the job, and this one is as it was before.
         Err(Stopped::NotHere(why)) => {
-            record = before;
-            Err(format!("{name} was ended, because this host no longer runs it: {why}"))
+            run.files.keep(&before).map_err(|error| error.to_string())?;
+            return Err(format!("{name} was ended, because this host no longer runs it: {why}"));
         }
     };
+    job.share(&mut record);
     run.files.keep(&record).map_err(|error| error.to_string())?;
     ended
 }

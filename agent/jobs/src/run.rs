@@ -19,6 +19,8 @@ use crate::program::{self, Ended};
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A repository that needs longer for a question counts as unreachable. Some tools would try for ever.
 const QUESTION: Duration = Duration::from_secs(90);
+/// The same for a question whose answer is only nice to have.
+const QUICK_QUESTION: Duration = Duration::from_secs(15);
 /// The most bytes of an answer (SAFE-12).
 const ANSWER_MAX: usize = 64 << 20;
 /// So many of the last lines of a program are kept for a record, with so many bytes each.
@@ -35,6 +37,8 @@ pub struct Run<'a> {
     /// The disk that the run fills at present.
     pub(crate) room: RefCell<Option<Room>>,
     job: Option<&'a dyn Job>,
+    /// How long the answer to a question may take.
+    patience: Duration,
     begun: Instant,
     looked: Cell<Instant>,
     told: RefCell<Progress>,
@@ -60,6 +64,11 @@ impl<'a> Run<'a> {
         Self::unlocked("question")
     }
 
+    /// The same for a repository that must not hold the work up if it is away.
+    pub(crate) fn for_quick_questions() -> Self {
+        Self { patience: QUICK_QUESTION, ..Self::for_questions() }
+    }
+
     fn unlocked(name: &'a str) -> Self {
         let now = Instant::now();
         Self {
@@ -68,6 +77,7 @@ impl<'a> Run<'a> {
             memory: RefCell::default(),
             room: RefCell::default(),
             job: None,
+            patience: QUESTION,
             begun: now,
             looked: Cell::new(now),
             told: RefCell::default(),
@@ -101,6 +111,20 @@ impl<'a> Run<'a> {
             Stdio::null(),
             &mut || self.may_go_on().and_then(|()| look()),
             line,
+        )
+    }
+
+    /// Like [`Self::program`]. `line` also gets the lines of the standard error.
+    pub(crate) fn with_errors(
+        &self,
+        command: &mut Command,
+        line: &mut dyn FnMut(&str),
+    ) -> Result<Ended, Stopped> {
+        program::run_with_errors(
+            self.marked(command),
+            Stdio::null(),
+            &mut || self.may_go_on(),
+            &mut |text, _| line(text),
         )
     }
 
@@ -144,9 +168,9 @@ impl<'a> Run<'a> {
                 answer.extend([line, "\n"]);
             }
         };
-        let mut in_time = || match asked.elapsed() < QUESTION {
+        let mut in_time = || match asked.elapsed() < self.patience {
             true => Ok(()),
-            false => Err(format!("{name}: no answer within {} s", QUESTION.as_secs()).into()),
+            false => Err(format!("{name}: no answer within {} s", self.patience.as_secs()).into()),
         };
         self.watched(command, &mut line, &mut in_time)?.succeeded()?;
         if answer.len() > ANSWER_MAX {

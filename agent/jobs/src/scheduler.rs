@@ -1,26 +1,26 @@
-//! Starts each job at its time, or when a note or the state of the cluster calls for it. It runs no program of a job by itself.
+//! Starts each job at its time and in its turn, or when a note or the state of the cluster calls for it. It runs no program of a job by itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, JobPlan, JobRecord, Moment, become_scheduler, ms};
+use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler, ms};
 use palisade_client::notes::JOBS_SOCKET;
 use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
 
 use crate::agent::status;
+use crate::due::{self, When};
+use crate::job::Lane;
 use crate::start::start;
-use crate::{Job, RunsHere, configuration, drill, jobs, notes, notify, orders};
+use crate::{Job, RunsHere, backup, configuration, drill, jobs, notes, notify, orders, time};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
 const LOOK: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
 const CATCH_UP: Duration = Duration::from_secs(300);
-/// A job that failed runs again after this time, if its next run is not sooner.
-const AGAIN: Duration = Duration::from_secs(600);
 
 /// Runs until the process is ended.
 pub(crate) fn run() -> Result<(), String> {
@@ -29,10 +29,11 @@ pub(crate) fn run() -> Result<(), String> {
         return Err("another process already starts the jobs of this host".to_owned());
     };
     let (wake, news) = mpsc::sync_channel(1);
+    let mut starter = Starter::new(wake.clone());
     orders::serve(wake).map_err(|error| format!("{JOBS_SOCKET}: {error}"))?;
     let (mut file, mut members, mut watch) =
         (Watched::default(), Members::default(), notify::Watch::default());
-    let mut started = BTreeMap::new();
+    let mut backups = backup::Watch::default();
     loop {
         // Without its agent, a host cannot know what it has to run.
         if let Some(cluster) = file.cluster()
@@ -44,26 +45,109 @@ pub(crate) fn run() -> Result<(), String> {
             {
                 eprintln!("palisade-jobs: {trouble}");
             }
-            start_jobs(cluster, &status, &mut started);
+            backups.look(cluster, &status);
+            starter.look(cluster, &status);
         }
-        // The end of a run does not make the scheduler look at once. A changed note does.
+        // A changed note and the end of a run make the scheduler look at once.
         let _ = news.recv_timeout(LOOK);
     }
 }
 
-fn start_jobs(cluster: &Cluster, status: &Status, started: &mut BTreeMap<String, Instant>) {
-    for job in jobs(cluster, status) {
-        let not_here = match job.runs_here(status) {
-            RunsHere::Yes => None,
-            RunsHere::No(why) => Some(why),
-            RunsHere::Unknown => continue,
-        };
-        if is_wanted(job.as_ref(), not_here, started) {
-            started.insert(job.name().to_owned(), Instant::now());
-            if let Err(error) = start(job.name(), mpsc::channel().0) {
-                eprintln!("palisade-jobs: {} cannot start: {error}", job.name());
+/// The runs that this process starts.
+struct Starter {
+    /// When each job was started last.
+    started: BTreeMap<String, Instant>,
+    /// Since when each job has been known.
+    known: BTreeMap<String, Instant>,
+    /// The runs that have not ended. One that has just been started does not have its lock yet.
+    under_way: BTreeSet<String>,
+    ends: mpsc::Sender<String>,
+    ended: mpsc::Receiver<String>,
+}
+
+impl Starter {
+    fn new(wake: mpsc::SyncSender<()>) -> Self {
+        let ((ends, all_ends), (pass_on, ended)) = (mpsc::channel(), mpsc::channel());
+        std::thread::spawn(move || {
+            for job in all_ends {
+                // If the second channel is full, the scheduler is about to look.
+                let _ = (pass_on.send(job), wake.try_send(()));
+            }
+        });
+        Self { started: BTreeMap::new(), known: BTreeMap::new(), under_way: BTreeSet::new(), ends, ended }
+    }
+
+    /// Starts the jobs whose turn it is.
+    fn look(&mut self, cluster: &Cluster, status: &Status) {
+        for job in self.ended.try_iter() {
+            self.under_way.remove(&job);
+        }
+        let (mut running, mut waiting, mut overdue) = (Vec::new(), Vec::new(), Vec::new());
+        for job in jobs(cluster, status) {
+            // The lock before the record: a run that ends in between has a result there.
+            let runs = self.under_way.contains(job.name()) || JobFiles(job.name()).runs();
+            running.extend(runs.then(|| job.lane()));
+            match job.runs_here(status) {
+                RunsHere::Yes => match self.overdue(job.as_ref()).filter(|_| !runs) {
+                    Some(time) => {
+                        overdue.push((job.lane(), time));
+                        waiting.push(job);
+                    }
+                    None => keep_plan(job.as_ref(), None, false),
+                },
+                RunsHere::No(why) => keep_plan(job.as_ref(), Some(why), false),
+                RunsHere::Unknown => {}
             }
         }
+        let next = due::next(&overdue, &running);
+        for (at, job) in waiting.iter().enumerate() {
+            keep_plan(job.as_ref(), None, !next.contains(&at));
+            if next.contains(&at) {
+                self.started.insert(job.name().to_owned(), Instant::now());
+                match start(job.name(), self.ends.clone()) {
+                    Ok(()) => drop(self.under_way.insert(job.name().to_owned())),
+                    Err(error) => eprintln!("palisade-jobs: {} cannot start: {error}", job.name()),
+                }
+            }
+        }
+    }
+
+    /// For how long a job has wanted to begin. `None`: it does not.
+    fn overdue(&mut self, job: &dyn Job) -> Option<Duration> {
+        let (files, now, zone) = (JobFiles(job.name()), Moment::now(), time::zone());
+        // A record that cannot be read is replaced by the next run.
+        let record = files.record().unwrap_or_default();
+        // A run that has succeeded may be needed again at once.
+        let has_succeeded = |at: &Instant| {
+            record
+                .succeeded
+                .as_ref()
+                .and_then(|begun| now.since(begun))
+                .is_some_and(|ago| ago <= at.elapsed())
+        };
+        if self.started.get(job.name()).is_some_and(|at| at.elapsed() < job.pause() && !has_succeeded(at)) {
+            return None;
+        }
+        let idle = self.known.entry(job.name().to_owned()).or_insert_with(Instant::now).elapsed();
+        // A first backup does not wait for its time of day.
+        let idle = Some(idle).filter(|_| !matches!(job.lane(), Lane::Saves(_)));
+        let when =
+            job.times().map_or(When::Every(job.every()), |times| When::At { times, zone: &zone, idle });
+        let overdue = due::overdue(&record, when, &now);
+        match files.is_asked() {
+            true => Some(Duration::MAX),
+            false => job.begins(overdue.is_some()).then(|| overdue.unwrap_or_default()),
+        }
+    }
+}
+
+/// Tells other programs whether this host runs a job, and whether the job waits for its turn.
+fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
+    let (files, plan) = (JobFiles(job.name()), JobPlan { every_ms: ms(job.every()), not_here, is_queued });
+    if files.plan().ok().flatten().as_ref() != Some(&plan)
+        && let Err(error) = files.keep_plan(&plan)
+    {
+        eprintln!("palisade-jobs: {error}");
     }
 }
 
@@ -88,42 +172,6 @@ impl Members {
     }
 }
 
-/// Whether a job has to start now. Its plan tells other programs whether this host runs it.
-fn is_wanted(job: &dyn Job, not_here: Option<String>, started: &BTreeMap<String, Instant>) -> bool {
-    let files = JobFiles(job.name());
-    let plan = JobPlan { every_ms: ms(job.every()), not_here };
-    if files.plan().ok().flatten().as_ref() != Some(&plan)
-        && let Err(error) = files.keep_plan(&plan)
-    {
-        eprintln!("palisade-jobs: {error}");
-    }
-    // A run that has succeeded may be needed again at once.
-    let has_succeeded = |at: &Instant| {
-        let succeeded = files.record().ok().and_then(|record| Moment::now().since(&record.succeeded?));
-        succeeded.is_some_and(|ago| ago <= at.elapsed())
-    };
-    let is_new = started.get(job.name()).is_some_and(|at| at.elapsed() < job.pause() && !has_succeeded(at));
-    // The lock before the record: a run that ends in between has a result there. A record that cannot be read is replaced by the next run.
-    plan.not_here.is_none()
-        && !is_new
-        && !files.runs()
-        && (files.is_asked()
-            || job.begins(is_due(&files.record().unwrap_or_default(), job.every(), &Moment::now())))
-}
-
-/// Whether a job that does not run at present should. It counts the time since its last run: neither a clock that jumps nor daylight saving
-/// changes that, and a host that was off runs the job once.
-fn is_due(record: &JobRecord, every: Duration, now: &Moment) -> bool {
-    let Some(begun) = &record.begun else { return true };
-    let wait = if record.last_end(false).is_some_and(|end| end.failure.is_some()) {
-        let took = record.ended.as_ref().map_or(0, |end| end.took_ms);
-        every.min(AGAIN + Duration::from_millis(took))
-    } else {
-        every
-    };
-    now.since(begun).is_none_or(|passed| passed >= wait)
-}
-
 /// The configuration, which is read again when its file changes.
 #[derive(Default)]
 struct Watched {
@@ -144,45 +192,5 @@ impl Watched {
             }
         }
         self.cluster.as_ref()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use palisade_client::jobs::RunEnd;
-
-    use super::*;
-
-    #[test]
-    fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
-        const HOUR: u64 = 3_600_000;
-        let moment = |boot: &str, unix_ms: u64, up_ms: u64| Moment { unix_ms, boot: boot.to_owned(), up_ms };
-        let begun = moment("one", 100 * HOUR, HOUR);
-        let ended = |failure: Option<&str>| {
-            let failure = failure.map(str::to_owned);
-            let end = RunEnd { took_ms: 60_000, failure, ..RunEnd::default() };
-            JobRecord { begun: Some(begun.clone()), ended: Some(end), ..JobRecord::default() }
-        };
-        let interrupted = JobRecord { begun: Some(begun.clone()), ..JobRecord::default() };
-        let after = |minutes: u64| moment("one", 7, HOUR + minutes * 60_000);
-        for (record, now, due, case) in [
-            (JobRecord::default(), after(0), true, "it has never run"),
-            (ended(None), after(59), false, "too early"),
-            (ended(None), after(60), true, "in time, whatever the clock says"),
-            (ended(None), moment("two", 100 * HOUR + 1, 5), false, "a quick reboot"),
-            (ended(None), moment("two", 900 * HOUR, 5), true, "the host was off for weeks"),
-            (ended(None), moment("two", 7, 5), true, "the clock went back over a reboot"),
-            (ended(Some("no")), after(10), false, "just failed"),
-            (ended(Some("no")), after(11), true, "ten minutes after the failure"),
-            (
-                interrupted.clone(),
-                moment("two", 100 * HOUR + 60_000, 5),
-                false,
-                "the host restarted in the middle",
-            ),
-            (interrupted, moment("two", 100 * HOUR + 600_000, 5), true, "ten minutes after that"),
-        ] {
-            assert_eq!(is_due(&record, Duration::from_millis(HOUR), &now), due, "{case}");
-        }
     }
 }

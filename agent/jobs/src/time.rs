@@ -33,7 +33,12 @@ pub fn parse(text: &str) -> Option<SystemTime> {
 /// # Errors
 /// Why it is not one moment, and how to write it.
 pub fn typed(text: &str, now: SystemTime) -> Result<SystemTime, String> {
-    typed::read(text, now, &jiff::tz::TimeZone::system())
+    typed::read(text, now, &zone())
+}
+
+/// This host's time zone.
+pub(crate) fn zone() -> jiff::tz::TimeZone {
+    jiff::tz::TimeZone::system()
 }
 
 /// A moment for people, in UTC and without fractions of a second.
@@ -58,9 +63,7 @@ pub fn shown_ms(time_ms: u64) -> String {
 
 /// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
 pub(crate) fn local(time_ms: u64) -> Option<(u8, u16)> {
-    let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?)
-        .ok()?
-        .to_zoned_datetime(jiff::tz::TimeZone::system());
+    let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?.to_zoned_datetime(zone());
     let minute = i16::from(time.hour()) * 60 + i16::from(time.minute());
     Some((time.weekday().to_monday_zero_offset().try_into().ok()?, minute.try_into().ok()?))
 }

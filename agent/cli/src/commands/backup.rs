@@ -9,9 +9,11 @@ commands! {
     Run(run),
     Prove(prove),
     Verify(verify),
+    Accept(accept),
+    Adopt(adopt),
 }
 
-/// List the backups, make one now, and test them.
+/// List the backups, make one now, test them, and say which of them may be deleted.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

@@ -9,11 +9,11 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::JobFiles;
-use palisade_jobs::backup::{BackupHere, Fetched};
 use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
+use palisade_jobs::backup::{BackupHere, Fetched, Snapshot, Which};
 use palisade_jobs::{Run, time};
 
-use crate::backups::{Backups, show_progress};
+use crate::backups::{Backups, by_operator, show_progress};
 use crate::command::{Ended, Failure, failed, print};
 use crate::terminal;
 use live::LiveWorkload;
@@ -26,10 +26,24 @@ use live::LiveWorkload;
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// Restore the last backup from this time or before, such as 2026-12-24T15:30+01:00. With pgbackrest, restore the data of exactly this
-    /// time. By default, the newest data.
+    /// Restore the last backup from this time or before. With pgbackrest, restore the data of exactly this time. By default, the newest data.
+    ///
+    /// Examples: "2026-12-24 15:30", "2026-12-24 15:30:01.25+01", "2026-12-24 14:30:01 UTC", "yesterday 18:00", "2h ago". A time without an
+    /// offset is in this host's time zone. A day without a time means its end.
     #[arg(long, value_name = "TIME", value_parser = moment)]
-    at: Option<SystemTime>,
+    at: Option<At>,
+    /// Restore the backup with this id, as `palisade backup list NAME` shows it.
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<String>,
+    /// Restore only a backup that a proof has restored before.
+    #[arg(long)]
+    proven: bool,
+    /// Restore only from this repository: `first`, `second`, or its place as the configuration has it.
+    #[arg(long, value_name = "PLACE")]
+    repository: Option<String>,
+    /// Restore a backup that the cluster with this name has made.
+    #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
+    cluster: Option<String>,
     /// Restore only this file or directory of the backup.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
@@ -42,15 +56,60 @@ pub(crate) struct Options {
     /// Leave the workload stopped afterwards.
     #[arg(long, conflicts_with = "other")]
     no_start: bool,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
 }
 
-fn moment(text: &str) -> Result<SystemTime, String> {
-    time::parse(text).ok_or_else(|| {
-        "write date, time and offset, such as 2026-12-24T15:30+01:00, or 2026-12-24T14:30Z for UTC".to_owned()
-    })
+/// People also copy the id of a snapshot into `--at`.
+#[derive(Clone, Debug)]
+enum At {
+    Time(SystemTime),
+    Snapshot(String),
+}
+
+fn moment(text: &str) -> Result<At, String> {
+    match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(At::Snapshot(text.to_owned())),
+        false => time::typed(text, SystemTime::now()).map(At::Time),
+    }
+}
+
+impl Options {
+    fn wanted<'a>(&'a self, backup: &'a BackupHere, below: Option<&'a Path>) -> Result<Wanted<'a>, Failure> {
+        let (at, snapshot) = match &self.at {
+            Some(At::Time(time)) => (Some(*time), self.snapshot.as_deref()),
+            Some(At::Snapshot(_)) if self.snapshot.is_some() => {
+                return Err(Failure::usage("--at and --snapshot both name a backup. Leave one out"));
+            }
+            Some(At::Snapshot(id)) => (None, Some(id.as_str())),
+            None => (None, self.snapshot.as_deref()),
+        };
+        let places: Vec<&str> = backup.settings.repositories.iter().map(|one| one.place.as_str()).collect();
+        let place = |typed: &str| {
+            let is_it = |(word, place): &(&str, &str)| {
+                *word == typed || place.trim_end_matches('/') == typed.trim_end_matches('/')
+            };
+            ["first", "second"]
+                .into_iter()
+                .zip(places.iter().copied())
+                .find(is_it)
+                .map(|(_, place)| place)
+                .ok_or_else(|| {
+                    Failure::usage(format!(
+                        "backup {} has no repository `{typed}`. Configured: {}",
+                        self.name,
+                        places.join(", ")
+                    ))
+                })
+        };
+        let repository = self.repository.as_deref().map(place).transpose()?;
+        let which = Which { snapshot, proven: self.proven, cluster: self.cluster.as_deref(), repository };
+        Ok(Wanted { at, only: self.only.as_deref(), below, which })
+    }
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -77,39 +136,68 @@ fn restore(options: &Options, backup: &BackupHere, live: Option<&LiveWorkload<'_
         .map(std::path::absolute)
         .transpose()
         .map_err(|error| failed("--as", &error))?;
-    let wanted = Wanted { at: options.at, only: options.only.as_deref(), below: other.as_deref() };
+    let wanted = options.wanted(backup, other.as_deref())?;
     let mut last = String::new();
     for (tried, restore) in Restore::of_each(backup, wanted, run).enumerate() {
         if tried > 0 {
             eprintln!("warning: {last}. Trying the second repository");
             run.clean_up().map_err(Failure::failed)?;
         }
-        let fetched = match restore {
-            Ok(restore) => {
-                agree(options, backup, &restore, live)?;
-                with_progress(|| restore.fetch(run)).map(|fetched| (restore, fetched))
-            }
-            Err(why) => Err(why),
-        };
-        let (restore, Fetched { reached, gap, advice }) = match fetched {
-            Ok(fetched) => fetched,
+        let restore = match restore {
+            Ok(restore) => restore,
             Err(why) => {
                 last = why.to_string();
                 continue;
             }
         };
-        if let Some(gap) = gap {
-            terminal::accept(&[gap], options.yes)?;
+        agree(options, backup, &restore, wanted, live)?;
+        let record = |text: String| {
+            let (Snapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
+            let into =
+                other.as_ref().map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
+            let text = format!(
+                "the restore of backup {} (snapshot {id} in {repository}) into {into} {text}",
+                options.name
+            );
+            backup
+                .record(&text)
+                .unwrap_or_else(|why| eprintln!("warning: this restore is not in the journal: {why}"));
+        };
+        record(format!("has begun, {}", by_operator(options.reason.as_deref())));
+        match with_progress(|| restore.fetch(run)) {
+            Ok(fetched) => {
+                let placed = put_in_place(options, &restore, &fetched, live, run);
+                record(match &placed {
+                    Ok(_) => format!("has brought back the data of {}", time::shown(fetched.reached)),
+                    Err(failure) => format!("has failed: {}", failure.message),
+                });
+                return placed;
+            }
+            Err(why) => last = why.to_string(),
         }
-        match live {
-            Some(live) => live.replace(&restore, !options.no_start, run)?,
-            None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
-        }
-        print(&format!("restored the data of {}\n", time::shown(reached)));
-        advice.iter().for_each(|advice| print(&format!("{advice}\n")));
-        return Ok(ExitCode::SUCCESS);
+        record(format!("has failed: {last}"));
     }
     Err(Failure::failed(format!("nothing was restored: {last}")))
+}
+
+fn put_in_place(
+    options: &Options,
+    restore: &Restore<'_>,
+    fetched: &Fetched,
+    live: Option<&LiveWorkload<'_>>,
+    run: &Run<'_>,
+) -> Ended {
+    terminal::accept(fetched.gap.as_slice(), options.yes)?;
+    match live {
+        Some(live) => live.replace(restore, !options.no_start, run)?,
+        None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
+    }
+    print(&format!("restored the data of {}\n", time::shown(fetched.reached)));
+    for place in restore.paths.iter().filter(|_| options.other.is_some()) {
+        print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
+    }
+    fetched.advice.iter().for_each(|advice| print(&format!("{advice}\n")));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Says what will happen, and asks.
@@ -117,6 +205,7 @@ fn agree(
     options: &Options,
     backup: &BackupHere,
     restore: &Restore<'_>,
+    wanted: Wanted<'_>,
     live: Option<&LiveWorkload<'_>>,
 ) -> Result<(), Failure> {
     let time = time::shown(restore.snapshot.time);
@@ -131,20 +220,23 @@ fn agree(
         }));
     }
     live.map_or(Ok(()), |live| live.check_mounts(restore))?;
-    let log = match options.at {
+    let log = match wanted.at {
         _ if !backup.settings.archives() => String::new(),
         Some(at) => format!(", with the writes until {}", time::shown(at)),
         None => ", with all later writes that the archive has".to_owned(),
     };
     print(&format!("The backup of {time} will be restored from {}{log}:\n", restore.snapshot.repository));
-    if !restore.snapshot.complete {
-        print("  Warning: files are missing or damaged in this backup\n");
-    }
     for place in &restore.paths {
         let kept = place.kept.as_deref().map(Path::display);
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
     }
+    print(if restore.snapshot.proven {
+        "This backup is proven.\n"
+    } else {
+        "This backup is not proven. For the newest proven one, add --proven\n"
+    });
+    restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
     live.iter().for_each(|live| print(&live.in_words(!options.no_start)));
     if !options.yes && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was restored, because you did not answer yes"));

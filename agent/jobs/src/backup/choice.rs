@@ -1,18 +1,256 @@
-//! Which backup is restored.
+//! Which backup is restored or proven. A newer backup is never passed over without a word.
 
+use std::path::PathBuf;
 use std::time::SystemTime;
 
-use super::Snapshot;
+use super::ledger::Ledger;
+use super::tool::{self, Tool};
+use super::{BackupHere, Owner, Snapshot, repository};
+use crate::job::Stopped;
+use crate::run::Run;
 use crate::time;
 
-/// The newest backup that is not newer than `at`. An incomplete backup, or one dated in the future, is the last choice.
-pub(super) fn newest(snapshots: Vec<Snapshot>, at: Option<SystemTime>) -> Result<Snapshot, String> {
-    let oldest = snapshots.first().map(|oldest| time::shown(oldest.time));
+/// What an operator says about the backup, apart from its time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Which<'a> {
+    /// The backup with this id.
+    pub snapshot: Option<&'a str>,
+    /// Only one that a proof has restored.
+    pub proven: bool,
+    /// One of the cluster with this name.
+    pub cluster: Option<&'a str>,
+    /// Only from the repository at this place.
+    pub repository: Option<&'a str>,
+}
+
+/// A backup, and what the operator has to know about it.
+#[derive(Debug)]
+pub(super) struct Chosen {
+    pub(super) snapshot: Snapshot,
+    pub(super) remarks: Vec<String>,
+}
+
+/// The backup of one repository for a restore.
+pub(super) fn for_restore(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    at: Option<SystemTime>,
+    which: Which<'_>,
+    run: &Run<'_>,
+) -> Result<Chosen, Stopped> {
+    let ledger = Ledger::read(backup);
+    let of = |tool: &dyn Tool, run: &Run<'_>| {
+        let all = repository::list(backup, tool, &ledger, run)?;
+        let all = if which.snapshot.is_some() && at.is_none() { all } else { tool.leading_to(at, all, run)? };
+        Ok::<_, Stopped>(choose(all, at, which, backup.settings.tool.paths(), SystemTime::now())?)
+    };
+    let mut chosen = of(tool, run)?;
+    let (place, stored) = (&tool.repository().place, ledger.series(backup).repositories);
+    let run_of = |one: &Snapshot| {
+        stored
+            .get(&one.repository)?
+            .last_ms
+            .filter(|(time_ms, _)| *time_ms == one.time_ms())
+            .map(|(_, run)| run)
+    };
+    for other in tool::all(backup)
+        .iter()
+        .filter(|other| other.repository().place != *place && which.snapshot.is_none())
+    {
+        let there = &other.repository().place;
+        match of(other.as_ref(), &Run::for_quick_questions()) {
+            // Each run saves into one repository after the other.
+            Ok(Chosen { snapshot, .. }) if run_of(&snapshot).is_some() && run_of(&snapshot) == run_of(&chosen.snapshot) => {}
+            Ok(Chosen { snapshot, .. }) if snapshot.time <= chosen.snapshot.time => {}
+            Ok(Chosen { snapshot, .. }) => chosen.remarks.push(format!(
+                "The other repository has a newer backup, of {}. To restore that one, add --repository {there}",
+                time::shown(snapshot.time)
+            )),
+            Err(why) => chosen.remarks.push(format!("No newer backup was found in {there}: {why}")),
+        }
+    }
+    Ok(chosen)
+}
+
+/// The backup of one repository for a proof.
+pub(super) fn for_proof(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<Snapshot, Stopped> {
+    let mut all = repository::list(backup, tool, ledger, run)?;
+    all.retain(|one| matches!(one.owner, Owner::Own | Owner::Unclaimed));
+    let newest = all.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
+    if newest.is_some_and(|newest| newest.shrunk) {
+        return Err(super::expire::hold(backup, ledger)
+            .unwrap_or_else(|| "the newest backup has shrunk. Make a new one".to_owned())
+            .into());
+    }
+    let Chosen { snapshot, .. } =
+        choose(tool.leading_to(None, all, run)?, None, Which::default(), &[], SystemTime::now())?;
+    match snapshot.complete {
+        true => Ok(snapshot),
+        false => Err("the repository has no complete backup".to_owned().into()),
+    }
+}
+
+/// The newest good backup that is not newer than `at`, of this cluster if it has one. `paths` are those that the configuration names.
+fn choose(
+    all: Vec<Snapshot>,
+    at: Option<SystemTime>,
+    which: Which<'_>,
+    paths: &[PathBuf],
+    now: SystemTime,
+) -> Result<Chosen, String> {
+    let names_cluster = |one: &Snapshot, name| one.maker.as_ref().is_some_and(|maker| maker.cluster == name);
+    let others = all.iter().filter(|one| one.owner == Owner::OtherCluster).find_map(|one| one.maker.clone());
+    let fits = |one: &Snapshot| match (which.snapshot, which.cluster, one.owner) {
+        (Some(id), ..) => one.is_called(id),
+        (None, Some(name), _) => names_cluster(one, name),
+        (None, None, Owner::Own | Owner::Unclaimed) => true,
+        (None, None, Owner::Manual) => paths.iter().any(|path| one.paths.contains(path)),
+        (None, None, Owner::OtherCluster) => false,
+    };
+    let mut all: Vec<Snapshot> = all.into_iter().filter(fits).collect();
+    match (which.snapshot, all.as_slice(), others) {
+        (Some(id), [], _) => {
+            return Err(format!(
+                "the repository has no backup `{id}`. `palisade backup list NAME` shows the ids"
+            ));
+        }
+        (Some(id), [_, _, ..], _) => {
+            return Err(format!("the ids of several backups begin with `{id}`. Write more of the id"));
+        }
+        (None, [], Some(other)) => {
+            return Err(format!(
+                "the repository has no such backup, but one of cluster {0}. To restore that one, add --cluster {0}",
+                other.cluster
+            ));
+        }
+        (None, [], None) => return Err("the repository has no such backup yet".to_owned()),
+        (_, [_, ..], _) => {}
+    }
+    all.retain(|one| one.proven || !which.proven);
+    let oldest = all.first().map(|oldest| time::shown(oldest.time));
     // People type the whole seconds that `palisade backup list` shows.
-    let in_time =
-        snapshots.into_iter().filter(|one| at.is_none_or(|at| time::seconds(one.time) <= time::seconds(at)));
-    in_time.max_by_key(|one| (one.complete, one.age().is_some(), one.time)).ok_or_else(|| match oldest {
+    all.retain(|one| at.is_none_or(|at| time::seconds(one.time) <= time::seconds(at)));
+    let rank = |one: &&Snapshot| {
+        let is_named = at.is_some_and(|at| time::seconds(at) == time::seconds(one.time));
+        (
+            is_named,
+            one.age_at(now).is_some(),
+            one.is_good(),
+            one.owner == Owner::Own,
+            one.owner != Owner::Manual,
+            one.time,
+        )
+    };
+    let snapshot = all.iter().max_by_key(rank).cloned().ok_or_else(|| match oldest {
         Some(oldest) => format!("the oldest backup is from {oldest}. Write this or a later time"),
-        None => "the repository has no such backup yet".to_owned(),
-    })
+        None => "the repository has no backup that is proven. Leave out --proven".to_owned(),
+    })?;
+    let mut remarks: Vec<String> =
+        flaws(&snapshot, now).map(|flaw| format!("Warning: this backup {flaw}")).collect();
+    if let Some(newer) = all.iter().rfind(|one| one.time > snapshot.time) {
+        remarks.push(format!(
+            "The newer backup of {} is passed over, because it {}. To restore that one, add --snapshot {}",
+            time::shown(newer.time),
+            flaws(newer, now).next().unwrap_or_default(),
+            newer.short_id()
+        ));
+    }
+    Ok(Chosen { snapshot, remarks })
+}
+
+/// What stands against a backup, as it follows "it".
+fn flaws(one: &Snapshot, now: SystemTime) -> impl Iterator<Item = &'static str> {
+    let owner = match one.owner {
+        Owner::Own => None,
+        Owner::Unclaimed => {
+            Some("may be another cluster's, as it is from before an upgrade or from an unknown machine")
+        }
+        Owner::Manual => Some("was not made by Palisade"),
+        Owner::OtherCluster => Some("belongs to another cluster"),
+    };
+    let others = [
+        (!one.complete, "is incomplete: files are missing or damaged"),
+        (one.shrunk, "has much less data than the ones before"),
+        (one.age_at(now).is_none(), "is dated in the future"),
+    ];
+    others.into_iter().filter_map(|(has_it, flaw)| has_it.then_some(flaw)).chain(owner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::backup::Maker;
+    use crate::backup::testing::snapshot;
+
+    #[test]
+    fn the_newest_good_backup_is_chosen_and_a_newer_one_is_named() {
+        let hour = |hour: usize| SystemTime::UNIX_EPOCH + Duration::from_secs(3600 * hour as u64);
+        let any = Which::default();
+        // One backup each hour: good, proven, incomplete, shrunk, unclaimed, manual, of other paths, of another cluster, future.
+        for (history, at, which, expected) in [
+            ("gg", None, any, "1: "),
+            ("ggg", Some(1), any, "1: "),
+            ("gi", None, any, "0: is incomplete"),
+            ("gi", Some(9), any, "0: --snapshot 1"),
+            ("gi", Some(1), any, "1: Warning: this backup is incomplete"),
+            ("gss", None, any, "0: much less data"),
+            ("gf", None, any, "0: in the future"),
+            ("gc", None, any, "0: "),
+            ("gu", None, any, "0: may be another cluster's"),
+            ("us", None, any, "0: much less data"),
+            ("um", None, any, "0: not made by Palisade"),
+            ("mo", None, any, "0: not made by Palisade"),
+            ("o", None, any, "has no such backup yet"),
+            ("c", None, any, "add --cluster other"),
+            ("gcg", None, Which { cluster: Some("other"), ..any }, "1: belongs to another cluster"),
+            ("gog", None, Which { snapshot: Some("1"), ..any }, "1: not made by Palisade"),
+            ("g", None, Which { snapshot: Some("7"), ..any }, "has no backup `7`"),
+            ("ppg", None, Which { proven: true, ..any }, "1: "),
+            ("g", None, Which { proven: true, ..any }, "no backup that is proven"),
+            ("cg", Some(0), any, "the oldest backup is from 1970-01-01T01:00:00Z"),
+        ] {
+            let one = |(at, mark): (usize, char)| {
+                let good = snapshot(&at.to_string(), hour(if mark == 'f' { 99 } else { at }));
+                let owners = [
+                    ('u', Owner::Unclaimed),
+                    ('m', Owner::Manual),
+                    ('o', Owner::Manual),
+                    ('c', Owner::OtherCluster),
+                ];
+                Snapshot {
+                    proven: mark == 'p',
+                    complete: mark != 'i',
+                    shrunk: mark == 's',
+                    owner: owners
+                        .iter()
+                        .find(|(known, _)| *known == mark)
+                        .map_or(Owner::Own, |(_, owner)| *owner),
+                    paths: if mark == 'o' { vec!["/etc".into()] } else { good.paths.clone() },
+                    maker: (mark == 'c')
+                        .then(|| Maker { cluster: "other".to_owned(), machine: String::new() }),
+                    ..good
+                }
+            };
+            let all = history.chars().enumerate().map(one).collect();
+            match (
+                choose(all, at.map(hour), which, &["/srv/shop".into()], hour(10)),
+                expected.split_once(": "),
+            ) {
+                (Ok(Chosen { snapshot, remarks }), Some((id, remark))) => {
+                    let is_said =
+                        remarks.concat().contains(remark) && remarks.is_empty() == remark.is_empty();
+                    assert!(snapshot.id == id && is_said, "{history}: {} {remarks:?}", snapshot.id);
+                }
+                (Err(why), None) => assert!(why.contains(expected), "{history}: {why}"),
+                (chosen, _) => panic!("{history}: {chosen:?}"),
+            }
+        }
+    }
 }

@@ -1,27 +1,52 @@
-//! Which backups `keep` no longer wants, for the tools that cannot decide it themselves. The rules are restic's, in UTC.
+//! Decides which backups `keep` no longer wants, for every tool. The rules are restic's, in UTC. It reads no clock and deletes nothing.
+//!
+//! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, and any backup after a shrink.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use palisade_core::config::Keep;
 
-use super::Snapshot;
+use super::shrink::Sizes;
+use super::{Owner, Snapshot};
 use crate::time;
 
 const DAY_S: u64 = 24 * 3600;
 
-/// The backups to delete, the oldest first. A chain is named by its full backup, and goes only when none of its backups is wanted.
-pub(super) fn outdated(snapshots: &[Snapshot], keep: &Keep) -> Vec<Snapshot> {
-    let name = |snapshot: &Snapshot| snapshot.chain.clone().unwrap_or_else(|| snapshot.id.clone());
-    let mut seen = BTreeSet::new();
-    for (rule, count) in keep.counts {
-        let mut periods = BTreeSet::new();
-        for snapshot in snapshots.iter().rev() {
-            if periods.len() < count as usize && periods.insert(period(rule, snapshot)) {
-                seen.insert(name(snapshot));
-            }
+/// The backups of one repository to delete, the oldest first. A chain goes only when none of its backups is wanted.
+pub(super) fn outdated(snapshots: &[Snapshot], keep: &Keep, sizes: &Sizes, now: SystemTime) -> Vec<Snapshot> {
+    let (mut own, others): (Vec<_>, Vec<_>) = snapshots.iter().partition(|one| one.owner == Owner::Own);
+    own.sort_by_key(|one| one.time);
+    // With a wrong clock, the order of the backups is not known.
+    if sizes.hold().is_some() || own.iter().any(|one| one.age_at(now).is_none()) {
+        return Vec::new();
+    }
+    let newest = |is_wanted: fn(&Snapshot) -> bool| own.iter().rfind(|one| is_wanted(one)).copied();
+    let guarded = [newest(Snapshot::is_good), newest(|one| one.complete), newest(|one| one.proven)];
+    let by_rules = keep.counts.iter().flat_map(|(rule, count)| kept_by(rule, *count as usize, &own));
+    let wanted: BTreeSet<&str> =
+        by_rules.chain(guarded.into_iter().flatten()).chain(others).map(chain).collect();
+    own.into_iter().filter(|one| !wanted.contains(chain(one))).cloned().collect()
+}
+
+/// The last good backup of each of the last `count` periods that have one. A period in between keeps its last flawed backup, and does not count.
+fn kept_by<'a>(rule: &str, count: usize, own: &[&'a Snapshot]) -> Vec<&'a Snapshot> {
+    let with_good: BTreeSet<String> =
+        own.iter().filter(|one| one.is_good()).map(|one| period(rule, one)).collect();
+    let (mut kept, mut periods, mut counted) = (Vec::new(), BTreeSet::new(), 0);
+    for one in own.iter().rev() {
+        let period = period(rule, one);
+        if counted < count && (one.is_good() || !with_good.contains(&period)) && periods.insert(period) {
+            counted += usize::from(one.is_good());
+            kept.push(*one);
         }
     }
-    snapshots.iter().filter(|one| !seen.contains(&name(one))).cloned().collect()
+    kept
+}
+
+/// A chain is named by its full backup.
+fn chain(snapshot: &Snapshot) -> &str {
+    snapshot.chain.as_ref().unwrap_or(&snapshot.id)
 }
 
 /// Names the hour, day, week, month or year of a backup.
@@ -37,3 +62,6 @@ fn period(rule: &str, snapshot: &Snapshot) -> String {
         _ => snapshot.id.clone(),
     }
 }
+
+#[cfg(test)]
+mod tests;

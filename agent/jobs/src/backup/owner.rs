@@ -1,4 +1,6 @@
-//! Whose a backup is.
+//! Whose a backup is. Only a backup that is provably this cluster's is ever deleted, or counts for the schedule.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -9,4 +11,29 @@ pub struct Maker {
     pub cluster: String,
     /// The `machine` of the host. It tells a cluster from a copy with the same name.
     pub machine: String,
+}
+
+/// Whose a backup is, as this cluster sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Owner {
+    /// This cluster has made or adopted it.
+    Own,
+    /// Version 0.3 has made it, or a machine that this cluster has never had. It may be this cluster's from before an upgrade or a rebuild.
+    Unclaimed,
+    /// Palisade has not made it.
+    Manual,
+    /// It names another cluster.
+    OtherCluster,
+}
+
+impl Maker {
+    /// `machines` are those that the cluster has, or once had.
+    pub(super) fn owner(&self, cluster: &str, machines: &BTreeSet<String>) -> Owner {
+        match (self.cluster == cluster, machines.contains(&self.machine)) {
+            (true, true) => Owner::Own,
+            (true, false) => Owner::Unclaimed,
+            (false, _) => Owner::OtherCluster,
+        }
+    }
 }

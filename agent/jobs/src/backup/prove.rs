@@ -11,8 +11,9 @@ use palisade_client::jobs::{Proof, ms};
 use palisade_client::{CONFIG, span};
 use palisade_core::config::{Cluster, Prove};
 
+use super::ledger::Ledger;
 use super::tool::{Fetch, Tool, below};
-use super::{BackupHere, restore};
+use super::{BackupHere, choice, repository, restore, sources};
 use crate::disks::Room;
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
@@ -24,14 +25,11 @@ const PROOFS_MAX: usize = 53;
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let settings = backup.settings.prove.as_ref().ok_or_else(|| "this backup has no proof".to_owned())?;
-    let mut worst: Option<Proof> = None;
+    let (ledger, mut worst) = (Ledger::read(backup), None::<Proof>);
     let proven = backup.with_each(|tool| {
-        let proof = prove(backup, settings, tool, run);
+        let proof = prove(backup, settings, tool, &ledger, run);
         run.clean_up()?;
-        let proof = proof.map_err(|stopped| match stopped {
-            Stopped::Failed(why) => Stopped::Failed(format!("the backup is not proven: {why}")),
-            elsewhere @ Stopped::NotHere(_) => elsewhere,
-        })?;
+        let proof = proof.map_err(|why| why.beginning_with("the backup is not proven"))?;
         let result = format!(
             "restored snapshot {} in {}. Its data was {} old",
             proof.snapshot,
@@ -48,9 +46,16 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     Ok(proven)
 }
 
-fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) -> Result<Proof, Stopped> {
+fn prove(
+    backup: &BackupHere,
+    settings: &Prove,
+    tool: &dyn Tool,
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<Proof, Stopped> {
     let now = SystemTime::now();
-    let snapshot = super::choice::newest(tool.leading_to(None, tool.snapshots(run)?, run)?, None)?;
+    repository::open(backup, tool, ledger, run)?;
+    let snapshot = choice::for_proof(backup, tool, ledger, run)?;
     let bytes = tool.bytes(&snapshot, run).unwrap_or(0);
     let scratch = settings.folder.join(run.files.0);
     if !settings.folder.exists() {
@@ -78,6 +83,9 @@ fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) 
         fetched.gap.map_or(Ok(()), Err)?;
         reached = reached.min(fetched.reached);
     }
+    if !snapshot.paths.iter().any(|path| sources::has_file(&below(&scratch, path))) {
+        return Err("it has no file. Check that its file systems are mounted".to_owned().into());
+    }
     run.step("asking the restored copy");
     if backup.workload.is_none() {
         let file = below(&scratch, Path::new(CONFIG));
@@ -87,11 +95,13 @@ fn prove(backup: &BackupHere, settings: &Prove, tool: &dyn Tool, run: &Run<'_>) 
     }
     let check = Check { words: settings.check.as_deref(), scratch: &scratch, reached };
     tool.try_out(&snapshot, &scratch, &check, run)?;
+    let recovery_ms = ms(begun.elapsed());
+    Ledger::change(backup, None, |ledger| ledger.note_proven(backup, &snapshot))?;
     Ok(Proof {
         time_ms: time::seconds(now) * 1000,
         snapshot: snapshot.short_id().to_owned(),
         loss_ms: ms(now.duration_since(reached).unwrap_or_default()),
-        recovery_ms: ms(begun.elapsed()),
+        recovery_ms,
     })
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::choice::newest;
+use super::choice::{self, Chosen, Which};
 use super::swap::{Swap, is_mount, is_there, kept_beside};
 use super::tool::{self, Fetch, Fetched, Snapshot, Tool, below};
 use super::{BackupHere, archive};
@@ -30,6 +30,8 @@ pub struct Wanted<'a> {
     pub only: Option<&'a Path>,
     /// Below this folder, instead of the paths that were saved.
     pub below: Option<&'a Path>,
+    /// Which of the backups.
+    pub which: Which<'a>,
 }
 
 /// A restore from one repository that was looked at.
@@ -39,6 +41,8 @@ pub struct Restore<'a> {
     wanted: Wanted<'a>,
     /// The backup.
     pub snapshot: Snapshot,
+    /// What the operator has to know about it, and about newer ones.
+    pub remarks: Vec<String>,
     /// Each file or directory, in the order of the backup.
     pub paths: Vec<RestoredPath>,
 }
@@ -65,7 +69,11 @@ impl<'a> Restore<'a> {
         wanted: Wanted<'a>,
         run: &'a Run<'a>,
     ) -> impl Iterator<Item = Result<Self, Stopped>> {
-        tool::all(backup).into_iter().map(move |tool| Self::prepare(backup, tool, wanted, run))
+        let is_wanted = move |place: &str| wanted.which.repository.is_none_or(|wanted| wanted == place);
+        tool::all(backup)
+            .into_iter()
+            .filter(move |tool| is_wanted(&tool.repository().place))
+            .map(move |tool| Self::prepare(backup, tool, wanted, run))
     }
 
     fn prepare(
@@ -74,7 +82,8 @@ impl<'a> Restore<'a> {
         wanted: Wanted<'a>,
         run: &Run<'_>,
     ) -> Result<Self, Stopped> {
-        let snapshot = newest(tool.leading_to(wanted.at, tool.snapshots(run)?, run)?, wanted.at)?;
+        let Chosen { snapshot, remarks } =
+            choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, run)?;
         let has_files = !backup.paths.is_empty();
         let is_part = |only: &Path, path: &PathBuf| only == path || has_files && only.starts_with(path);
         let saved = match wanted.only {
@@ -102,7 +111,7 @@ impl<'a> Restore<'a> {
             RestoredPath { saved, target, kept }
         };
         let paths = saved.into_iter().map(place).collect();
-        Ok(Self { backup, tool, wanted, snapshot, paths })
+        Ok(Self { backup, tool, wanted, snapshot, remarks, paths })
     }
 
     /// Restores all data beside its place, while the workload goes on.

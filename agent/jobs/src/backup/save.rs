@@ -1,118 +1,181 @@
-//! The job `backup-NAME`: makes a backup in each repository, and deletes the old ones.
+//! The job `backup-NAME`: makes a backup in each repository, and then has the old ones deleted.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
 
-use palisade_client::jobs::{JobFiles, ms};
+use palisade_client::jobs::ms;
 use palisade_client::span;
-use palisade_core::config::BackupTask;
+use palisade_core::config::Schedule;
 
-use super::restore::RESTORE;
-use super::tool::{Snapshot, Tool};
-use super::{BackupHere, size};
+use super::ledger::Ledger;
+use super::shrink::Measured;
+use super::tool::{self, Identity, Snapshot, Tool};
+use super::{BackupHere, Owner, expire, hooks, repository, size, sources};
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
-use crate::{disks, time};
+use crate::{due, time};
 
 /// The step in which the data is read.
 pub(super) const SAVING: &str = "saving";
-/// Below this size, a backup halves when a single file is tidied up.
-const SHRINKS_FROM: u64 = 64 << 10;
+/// If no size is on record, so many earlier backups are measured.
+const SAMPLES: usize = 4;
+
+/// A repository in the course of a run.
+enum Turn {
+    /// It has these backups, and needs another one.
+    Due(Identity, Vec<Snapshot>),
+    /// It has these backups, with the new one.
+    Saved(Vec<Snapshot>, String),
+    Ended(Result<Succeeded, Stopped>),
+}
+
+struct Saving<'a> {
+    backup: &'a BackupHere,
+    run: &'a Run<'a>,
+    ledger: Ledger,
+    begun_ms: u64,
+}
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-    let own = run.memory.borrow().saved.clone();
-    let mut is_first = true;
-    backup.with_each(|tool| save(backup, tool, own.as_ref(), std::mem::take(&mut is_first), run))
-}
-
-/// `own`: the last backup that this host has made in the first repository, and its size.
-fn save(
-    backup: &BackupHere,
-    tool: &dyn Tool,
-    own: Option<&(String, u64)>,
-    is_first: bool,
-    run: &Run<'_>,
-) -> Result<Succeeded, Stopped> {
-    check(tool, run).map_err(|why| format!("nothing was saved: {why}"))?;
     run.step("asking the repository");
-    let earlier = tool.snapshots(run)?;
-    let last = earlier.iter().rfind(|one| one.complete && one.age().is_some());
-    // The repository is the only memory that all hosts share. The next run of this host is never quite an interval after its own backup.
-    let every = Duration::from_millis(backup.settings.schedule.longest().0);
-    if let Some(age) = last.and_then(Snapshot::age).filter(|age| !run.is_asked && *age < every.mul_f32(0.9)) {
-        let result =
-            format!("the last backup was made {} ago, so the next one is not due yet", span(ms(age)));
-        return Ok(Succeeded { done_ago: Some(age), ..result.into() });
+    let (tools, mut saving) =
+        (tool::all(backup), Saving { backup, run, ledger: Ledger::read(backup), begun_ms: time::now_ms() });
+    let mut turns =
+        tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
+    let mut warnings = Vec::new();
+    if turns.iter().any(|turn| matches!(turn, Turn::Due(..))) {
+        warnings.extend(hooks::around(backup, run, || {
+            for (tool, turn) in tools.iter().zip(&mut turns) {
+                if let Turn::Due(identity, earlier) = turn {
+                    *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
+                }
+            }
+            Ok(!turns.iter().any(|turn| matches!(turn, Turn::Ended(Err(_)))))
+        })?);
     }
-    let known = |last: &Snapshot| own.filter(|(id, _)| last.id.starts_with(id)).map(|(_, bytes)| *bytes);
-    let before =
-        last.filter(|_| is_first).and_then(|last| known(last).or_else(|| tool.bytes(last, run))).unwrap_or(0);
+    // Only now, because a shrink in one repository also holds the deletions in the other one.
+    let mut turns = turns.into_iter();
+    let ended = backup.with_each(|tool| match turns.next() {
+        Some(Turn::Saved(all, result)) => {
+            let warning =
+                expire::run(backup, tool, &all, &saving.ledger, run).err().map(|why| why.to_string());
+            Ok(Succeeded { warning, ..(result + &expire::unclaimed(backup, &all)).into() })
+        }
+        Some(Turn::Ended(ended)) => ended,
+        Some(Turn::Due(..)) | None => Err("nothing was saved".to_owned().into()),
+    });
+    warnings.splice(..0, expire::hold(backup, &saving.ledger));
+    match ended {
+        Ok(succeeded) => {
+            warnings.extend(succeeded.warning);
+            Ok(Succeeded { warning: (!warnings.is_empty()).then(|| warnings.join(". ")), ..succeeded })
+        }
+        Err(Stopped::Failed(why)) => Err([vec![why], warnings].concat().join(". ").into()),
+        Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),
+    }
+}
 
-    run.count(SAVING, 0, 0);
-    let saved = tool.save(&earlier, run)?;
-    if is_first {
+/// A failure ends only the turn of its repository.
+fn or_ended(turn: Result<Turn, Stopped>) -> Result<Turn, Stopped> {
+    match turn {
+        Err(failed @ Stopped::Failed(_)) => Ok(Turn::Ended(Err(failed))),
+        Ok(_) | Err(Stopped::NotHere(_)) => turn,
+    }
+}
+
+impl Saving<'_> {
+    fn look(&self, tool: &dyn Tool) -> Result<Turn, Stopped> {
+        let Self { backup, run, ledger, .. } = self;
+        let identity = repository::open(backup, tool, ledger, run)?;
+        let earlier = repository::list(backup, tool, ledger, run)?;
+        // The repository tells also if the last host died before it could tell the others.
+        let last = earlier.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
+        let is_recent = |age: &Duration| match &backup.settings.schedule {
+            // The next run of this host is never quite an interval after its own backup.
+            Schedule::Every(every) => *age < Duration::from_millis(every.0).mul_f32(0.9),
+            Schedule::At(times) => due::at_times(times, *age, SystemTime::now(), &time::zone()).is_none(),
+        };
+        Ok(match last.and_then(Snapshot::age).filter(|age| !run.is_asked && is_recent(age)) {
+            Some(age) => {
+                let result =
+                    format!("the last backup was made {} ago, so the next one is not due yet", span(ms(age)));
+                Turn::Ended(Ok(Succeeded { done_ago: Some(age), ..result.into() }))
+            }
+            None => Turn::Due(identity, earlier),
+        })
+    }
+
+    fn save(&mut self, tool: &dyn Tool, identity: &Identity, earlier: &[Snapshot]) -> Result<Turn, Stopped> {
+        let (backup, run, place) = (self.backup, self.run, &tool.repository().place);
+        let checked = tool.sources(run).and_then(|paths| Ok(sources::check(&paths, tool.repository())?));
+        checked.map_err(|why| why.beginning_with("nothing was saved"))?;
+        let sizes = self.ledger.series(backup).sizes;
+        let usual = sizes.usual.clone().or_else(|| largest(tool, earlier, run));
+        let mut empty = sources::emptied(&backup.paths, &sizes);
+
+        run.count(SAVING, 0, 0);
+        let own: Vec<Snapshot> = earlier.iter().filter(|one| one.owner == Owner::Own).cloned().collect();
+        let saved = tool.save(&own, run).inspect_err(|why| self.note_failed(tool, earlier, why))?;
+        // The tool's word proves nothing.
+        run.step("asking the repository");
+        let all = tool.snapshots(run)?;
+        let new = all.iter().rfind(|one| one.id == saved.id || one.short_id() == saved.id);
+        let new = new.ok_or_else(|| format!("the repository does not list the new backup {}", saved.id))?;
+        let identity = if *identity == Identity::Unnamed { tool.identity(run)? } else { identity.clone() };
+        empty.extend(
+            sources::emptied(&backup.paths, &sizes)
+                .into_iter()
+                .filter(|path| !empty.contains(path))
+                .collect::<Vec<_>>(),
+        );
+
+        let measured = Measured::of(new, saved.bytes, sources::filled(&backup.paths));
+        self.ledger = Ledger::change(backup, None, |ledger| {
+            let series = ledger.series_mut(backup);
+            series.sizes.usual = series.sizes.usual.take().or_else(|| usual.clone());
+            series.sizes.note(measured.clone(), &empty);
+            series.users = sources::users(backup.settings.tool.paths());
+            let stored = ledger.stored_mut(backup, place);
+            stored.last_ms = Some((new.time_ms(), self.begun_ms));
+            if let Identity::Id(id) = &identity {
+                stored.ids.insert(id.clone());
+            }
+            if new.maker.as_ref() != Some(&backup.maker) {
+                ledger.claim(backup, place, std::slice::from_ref(new), &all);
+            }
+        })
+        .map_err(|why| format!("snapshot {} was saved, but {why}", saved.id))?;
         run.memory.borrow_mut().saved = Some((saved.id.clone(), saved.bytes));
+        let added =
+            saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
+        let result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
+        Ok(Turn::Saved(self.ledger.marked(backup, all), result))
     }
-    let new = saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
-    let result = format!("saved {} in snapshot {}{new}", size(saved.bytes), saved.id);
 
-    // In both cases, `keep` could delete the good backups and keep the wrong ones.
-    let warning = if before >= SHRINKS_FROM && saved.bytes < before / 2 {
-        Some(format!(
-            "the backup has {}, so it is less than half as large as the one before ({}). Check that no data is missing, and that its file systems are mounted",
-            size(saved.bytes),
-            size(before)
-        ))
-    } else if let Some(future) = earlier.iter().find(|one| one.age().is_none()) {
-        Some(format!(
-            "backup {} is dated {}, in the future, so no old backups are deleted. Correct the clock of this host, or delete that backup",
-            future.short_id(),
-            time::shown(future.time)
-        ))
-    } else if let Some(keep) = backup.settings.keep.as_ref().filter(|_| !is_being_read(backup)) {
-        run.step("deleting old backups");
-        tool.delete(&super::keep::outdated(&tool.snapshots(run)?, keep), run)
-            .err()
-            .map(|why| format!("old backups were not deleted: {why}"))
-    } else {
-        None
-    };
-    Ok(Succeeded { warning, ..result.into() })
-}
-
-/// These read without a lock, so the next backup deletes what is too old.
-fn is_being_read(backup: &BackupHere) -> bool {
-    backup.runs(BackupTask::Prove) || backup.runs(BackupTask::Verify) || JobFiles(RESTORE).runs()
-}
-
-/// Why the backup would be worth nothing, or less than it seems.
-fn check(tool: &dyn Tool, run: &Run<'_>) -> Result<(), Stopped> {
-    let sources = tool.sources(run)?;
-    are_there(&sources)?;
-    let Some(directory) = tool.repository().directory() else { return Ok(()) };
-    let there = directory.ancestors().find(|folder| folder.exists()).unwrap_or(directory);
-    match sources.iter().find(|path| disks::share_one(there, path).unwrap_or(false)) {
-        Some(path) => Err(format!(
-            "the repository {} is on the same disk as {}: if the disk breaks, both are lost. Use a repository on another disk, or better on another machine",
-            directory.display(),
-            path.display()
-        ).into()),
-        None => Ok(()),
-    }
-}
-
-/// Tools end with status 0 if only some of their paths are missing.
-pub(super) fn are_there(paths: &[PathBuf]) -> Result<(), String> {
-    for path in paths {
-        let shown = path.display();
-        let file = path.symlink_metadata().map_err(|error| {
-            format!("{shown} is missing: {error}. Correct cluster.toml, or mount the file system")
-        })?;
-        if file.is_symlink() {
-            return Err(format!(
-                "{shown} is a symbolic link, of which only the link would be saved. Write the path to which the link leads"
-            ));
+    /// A tool that has failed may list what it has written so far as a backup like any other.
+    fn note_failed(&self, tool: &dyn Tool, earlier: &[Snapshot], why: &Stopped) {
+        let Stopped::Failed(_) = why else { return };
+        let known: BTreeSet<_> = earlier.iter().map(|one| (&one.id, one.time)).collect();
+        let all = tool.snapshots(&Run::for_quick_questions()).unwrap_or_default();
+        let is_ours = |one: &&Snapshot| {
+            one.owner != Owner::Manual && one.maker.as_ref().is_none_or(|maker| *maker == self.backup.maker)
+        };
+        for new in
+            all.iter().filter(is_ours).filter(|one| one.complete && !known.contains(&(&one.id, one.time)))
+        {
+            // That the backup has failed is told even if this fails, too.
+            drop(Ledger::change(self.backup, None, |ledger| ledger.note_incomplete(self.backup, new)));
         }
     }
-    Ok(())
+}
+
+/// What a new backup is compared with after an upgrade, or after the loss of all hosts. The last backups may be empty already.
+fn largest(tool: &dyn Tool, earlier: &[Snapshot], run: &Run<'_>) -> Option<Measured> {
+    let ours =
+        earlier.iter().filter(|one| one.complete && matches!(one.owner, Owner::Own | Owner::Unclaimed));
+    let ours: Vec<&Snapshot> = ours.rev().collect();
+    let samples = ours.iter().step_by(ours.len().div_ceil(SAMPLES).max(1));
+    samples
+        .filter_map(|one| Some(Measured::of(one, tool.bytes(one, run)?, Vec::new())))
+        .max_by_key(|one| one.bytes)
 }

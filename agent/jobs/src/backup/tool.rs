@@ -13,7 +13,7 @@ use palisade_core::config::{BackupTool, Repository};
 use serde::Serialize;
 
 use super::prove::Check;
-use super::{BackupHere, Maker};
+use super::{BackupHere, Maker, Owner};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
@@ -43,6 +43,12 @@ pub struct Snapshot {
     pub repository: String,
     /// The origin that it names. `None`: it was made by hand, or by version 0.3.
     pub maker: Option<Maker>,
+    /// Whose it is.
+    pub owner: Owner,
+    /// Whether a proof has restored it.
+    pub proven: bool,
+    /// Whether it has much less data than the ones before, and no operator has accepted that.
+    pub shrunk: bool,
 }
 
 fn as_text<S: serde::Serializer>(time: &SystemTime, out: S) -> Result<S::Ok, S::Error> {
@@ -61,15 +67,36 @@ impl Snapshot {
             chain: None,
             repository: repository.place.clone(),
             maker: None,
+            owner: Owner::Unclaimed,
+            proven: false,
+            shrunk: false,
         }
     }
 
     /// How old it is. `None`: by this host's clock, it is from the future.
     pub(super) fn age(&self) -> Option<Duration> {
+        self.age_at(SystemTime::now())
+    }
+
+    pub(super) fn age_at(&self, now: SystemTime) -> Option<Duration> {
         // The clocks of the hosts differ a little.
         const SLACK: Duration = Duration::from_secs(300);
-        let now = SystemTime::now();
         (self.time <= now + SLACK).then(|| now.duration_since(self.time).unwrap_or_default())
+    }
+
+    /// Its time in ms since 1970.
+    pub(super) fn time_ms(&self) -> u64 {
+        palisade_client::jobs::ms(self.time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    }
+
+    /// Whether nothing is known to be missing in it.
+    pub(super) fn is_good(&self) -> bool {
+        self.complete && !self.shrunk
+    }
+
+    /// Whether an operator means it by this id. The begin of a hash is enough.
+    pub(super) fn is_called(&self, id: &str) -> bool {
+        self.id == id || (self.short_id() != self.id && !id.is_empty() && self.id.starts_with(id))
     }
 
     /// The name that people see and type.
@@ -175,6 +202,11 @@ pub(super) trait Tool {
 
     /// Makes a backup that names its [`Maker`]. `earlier` are the backups of this cluster in the repository, the oldest first.
     fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped>;
+
+    /// Whether a backup can be made to name its [`Maker`]. If not, the cluster notes by itself which backups it has made.
+    fn names_maker(&self) -> bool {
+        true
+    }
 
     /// Lets these backups name this cluster and host as their [`Maker`].
     fn adopt(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped>;

@@ -3,8 +3,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::BackupHere;
+use super::ledger::Ledger;
 use super::tool::PARTS;
+use super::{BackupHere, repository};
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
 use crate::time;
@@ -14,7 +15,9 @@ pub(super) const EVERY: Duration = Duration::from_secs(24 * 3600);
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let today = time::seconds(SystemTime::now()) / EVERY.as_secs();
     let parts = if run.is_asked { vec![None] } else { parts(run.memory.borrow().verified_day, today) };
+    let ledger = Ledger::read(backup);
     let verified = backup.with_each(|tool| {
+        repository::open(backup, tool, &ledger, run)?;
         let mut read = Vec::new();
         for part in &parts {
             let words = part.map_or_else(|| "all data".to_owned(), |part| format!("part {part} of {PARTS}"));

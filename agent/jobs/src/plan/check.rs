@@ -52,7 +52,7 @@ pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, S
 pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<'_>) -> Vec<String> {
     let check = |backup: &BackupHere| {
         let mut last = String::new();
-        for restore in Restore::of_each(backup, Wanted { at: None, only: None, below: None }, run) {
+        for restore in Restore::of_each(backup, Wanted::default(), run) {
             let Ok(restore) = restore.map_err(|why| last = why.to_string()) else { continue };
             // As in a restore: several paths may lie on several disks.
             let ([place], Some(bytes)) = (restore.paths.as_slice(), restore.snapshot.bytes) else {

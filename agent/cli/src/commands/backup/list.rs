@@ -1,12 +1,13 @@
-//! `palisade backup list`: the last backups of this host, and those in a repository.
+//! `palisade backup list`: the last backups, and those in a repository.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
-use palisade_core::config::{Backup, BackupTask};
-use palisade_jobs::backup::{BackupHere, Snapshot, size};
+use palisade_core::config::{Backup, BackupTask, READY_FOR_BACKUPS};
+use palisade_jobs::backup::{BackupHere, Owner, Snapshot, size};
 use palisade_jobs::time;
 use serde::Serialize;
 
@@ -16,8 +17,11 @@ use crate::command::{Ended, Failure, ago, failed, print, span, table};
 /// Show each backup with its last result, its last proof and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A backup. The command then lists what `palisade restore` can restore, and what the proofs on this host have measured.
+    /// A backup. The command then lists what `palisade restore` can restore, and what the proofs have measured.
     name: Option<String>,
+    /// With NAME: list the backups that another cluster has made in the same repository.
+    #[arg(long, value_name = "NAME", requires = "name")]
+    cluster: Option<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -33,12 +37,14 @@ struct Row {
     save: JobStatus,
     /// Its other jobs.
     jobs: Vec<JobStatus>,
+    /// The names of those of its jobs that wait for their turn.
+    queued: Vec<String>,
 }
 
-pub(crate) fn run(Options { name, json }: &Options) -> Ended {
+pub(crate) fn run(Options { name, cluster, json }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
     let text = match name {
-        Some(name) => stored(&backups.named(name)?, *json)?,
+        Some(name) => stored(&backups.named(name)?, cluster.as_deref(), *json)?,
         None => {
             let rows = backups
                 .cluster
@@ -63,14 +69,26 @@ pub(crate) fn run(Options { name, json }: &Options) -> Ended {
 }
 
 /// The backups in the repositories that answer.
-fn stored(backup: &BackupHere, json: bool) -> Result<String, Failure> {
+fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<String, Failure> {
     let (listed, silent): (Vec<_>, Vec<_>) = backup.snapshots().into_iter().partition(Result::is_ok);
     let silent: Vec<String> = silent.into_iter().filter_map(Result::err).collect();
     if listed.is_empty() {
         return Err(Failure::failed(silent.join(". ")));
     }
     silent.iter().for_each(|why| eprintln!("warning: {why}"));
-    let snapshots: Vec<Snapshot> = listed.into_iter().flatten().flatten().collect();
+    let is_wanted = |one: &Snapshot| match cluster {
+        Some(name) => one.maker.as_ref().is_some_and(|maker| maker.cluster == name),
+        None => one.owner != Owner::OtherCluster,
+    };
+    let (snapshots, others): (Vec<Snapshot>, Vec<_>) =
+        listed.into_iter().flatten().flatten().partition(is_wanted);
+    let others: BTreeSet<&str> =
+        others.iter().filter_map(|one| Some(&*one.maker.as_ref()?.cluster)).collect();
+    for other in others.iter().filter(|_| cluster.is_none() && !json) {
+        eprintln!(
+            "note: cluster {other} also has backups of this name there. To list them, add --cluster {other}"
+        );
+    }
     if json {
         return Ok(serde_json::to_string(&snapshots).map_err(Failure::unreadable)? + "\n");
     }
@@ -82,12 +100,12 @@ fn stored(backup: &BackupHere, json: bool) -> Result<String, Failure> {
         table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
     };
     let cells = |one: &Snapshot| {
-        let (bytes, note) =
-            (one.bytes.map_or_else(|| "-".to_owned(), size), if one.complete { "" } else { "incomplete" });
-        vec![time::shown(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), note.to_owned()]
+        let bytes = one.bytes.map_or_else(|| "-".to_owned(), size);
+        vec![time::shown(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), marks(one)]
     };
     let mut text =
         with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
+    backup.catch_up();
     let proofs = JobFiles(&BackupTask::Prove.job(name)).record().unwrap_or_default().memory.proofs;
     if !proofs.is_empty() {
         let time = |ms| time::shown(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
@@ -96,28 +114,58 @@ fn stored(backup: &BackupHere, json: bool) -> Result<String, Failure> {
             .map(|one| vec![time(one.time_ms), one.snapshot, span(one.recovery_ms), span(one.loss_ms)]);
         text += &with_heads(&["PROVEN", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
     }
+    if snapshots.iter().any(|one| one.owner == Owner::Unclaimed) {
+        text += &format!(
+            "An unclaimed backup does not name this cluster, so it is never deleted. If it is yours, run `palisade backup adopt {name}`\n"
+        );
+    }
     if let Some(command) = backup.command_for_server() {
         text += &format!("The server deletes old backups with:\n  {command}\n");
     }
     Ok(text)
 }
 
+fn marks(one: &Snapshot) -> String {
+    let owner = match one.owner {
+        Owner::Own => None,
+        Owner::Unclaimed => Some("unclaimed"),
+        Owner::Manual => Some("made by hand"),
+        Owner::OtherCluster => Some("of another cluster"),
+    };
+    let marks = [(one.proven, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
+    marks
+        .into_iter()
+        .filter_map(|(has_it, mark)| has_it.then_some(mark))
+        .chain(owner)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
 fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
+    let here = backups.here(backup);
+    here.catch_up();
     let status = |task: BackupTask| {
         JobFiles(&task.job(&backup.name))
             .status()
             .map_err(|error| failed("the result of the last run", &error))
     };
-    let save = JobStatus { name: backup.name.clone(), every_ms: backup.schedule.longest().0, ..status(BackupTask::Save)? };
+    let save = JobStatus {
+        name: backup.name.clone(),
+        every_ms: backup.schedule.longest().0,
+        ..status(BackupTask::Save)?
+    };
     let jobs =
         backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
-    Ok(Row { workload: backups.here(backup).workload, save, jobs })
+    let is_queued =
+        |job: &String| JobFiles(job).plan().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued));
+    let queued = backup.tasks().map(|task| task.job(&backup.name)).filter(is_queued).collect();
+    Ok(Row { workload: here.workload, save, jobs, queued })
 }
 
 fn render(rows: &[Row]) -> String {
     let heads =
         ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST PROOF", "STATE"].map(str::to_owned).to_vec();
-    let cells = |Row { workload, save, jobs }: &Row| {
+    let cells = |Row { workload, save, jobs, queued }: &Row| {
         let saves =
             workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
         let proven_ms = jobs.iter().find(|job| job.proof.is_some()).and_then(|job| job.succeeded_ms);
@@ -127,18 +175,21 @@ fn render(rows: &[Row]) -> String {
             span(save.every_ms),
             ago(save.succeeded_ms),
             ago(proven_ms),
-            state(save),
+            state(save, queued.contains(&BackupTask::Save.job(&save.name))),
         ]
     };
     let lines: Vec<_> = std::iter::once(heads).chain(rows.iter().map(cells)).collect();
-    let others = rows.iter().flat_map(|row| &row.jobs).filter(|job| job.not_here.is_none());
-    let others: Vec<_> =
-        others.map(|job| vec![job.name.clone(), ago(job.succeeded_ms), state(job)]).collect();
+    let ready = JobFiles(READY_FOR_BACKUPS).status().ok().filter(|job| job.failure.is_some());
+    let others = rows.iter().flat_map(|row| row.jobs.iter().map(|job| (job, row.queued.contains(&job.name))));
+    let others = others.chain(ready.iter().map(|job| (job, false))).filter(|(job, _)| job.not_here.is_none());
+    let others: Vec<_> = others
+        .map(|(job, is_queued)| vec![job.name.clone(), ago(job.succeeded_ms), state(job, is_queued)])
+        .collect();
     let heads = ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec();
     table(&lines) + &if others.is_empty() { String::new() } else { table(&[vec![heads], others].concat()) }
 }
 
-fn state(job: &JobStatus) -> String {
+fn state(job: &JobStatus, is_queued: bool) -> String {
     let JobStatus { progress, not_here, failure, warning, result, .. } = job;
     let failure = failure.as_ref().map(|why| format!("FAILED: {why}"));
     let told = progress
@@ -146,6 +197,7 @@ fn state(job: &JobStatus) -> String {
         .map(bar)
         .or_else(|| not_here.clone())
         .or(failure)
+        .or_else(|| is_queued.then(|| "waits for its turn".to_owned()))
         .or_else(|| warning.clone())
         .or_else(|| result.clone());
     told.unwrap_or_else(|| "has not run yet".to_owned())

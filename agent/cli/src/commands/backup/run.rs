@@ -14,14 +14,17 @@ pub(crate) struct Options {
     /// Create the repository first, if it does not exist.
     #[arg(long)]
     init: bool,
+    /// With --init: also create a repository that has had backups, because it is lost for good.
+    #[arg(long, requires = "init")]
+    anew: bool,
 }
 
-pub(crate) fn run(Options { name, init }: &Options) -> Ended {
+pub(crate) fn run(Options { name, init, anew }: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
     let backup = backups.named(name)?;
     if *init {
         backups.check_here(&backup.job(BackupTask::Save))?;
-        let created = backup.create_repositories().map_err(|why| Failure::failed(why.to_string()))?;
+        let created = backup.create_repositories(*anew).map_err(|why| Failure::failed(why.to_string()))?;
         created.iter().for_each(|place| print(&format!("created the repository {place}\n")));
         if !created.is_empty()
             && backup.settings.repositories.iter().any(|repository| repository.password.is_some())

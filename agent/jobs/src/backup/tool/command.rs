@@ -6,7 +6,8 @@ use std::process::Command;
 use palisade_core::config::{BackupCommand, Repository};
 
 use super::{Fetch, Fetched, Identity, PARTS, Saved, Snapshot, Tool};
-use crate::backup::{BackupHere, save};
+use crate::backup::{BackupHere, Maker, save, sources};
+use crate::disks::bytes_in;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::secrets;
@@ -23,17 +24,24 @@ impl OwnPrograms<'_> {
         let mut command = program::of_words(words);
         command.envs(secrets::variables(self.repository)?);
         command
+            .env("PALISADE_CLUSTER", &self.backup.maker.cluster)
             .env("PALISADE_BACKUP", &self.backup.settings.name)
             .env("PALISADE_REPOSITORY", &self.repository.place);
         Ok(command)
     }
 
-    /// `ID TIME`, and maybe the bytes.
+    /// `ID TIME`, maybe the bytes, and then maybe the cluster.
     fn read(&self, line: &str) -> Option<Snapshot> {
         let mut words = line.split_whitespace();
         let (id, time) = (words.next()?.to_owned(), time::parse(words.next()?)?);
         let bytes = words.next().map(str::parse).transpose().ok()?;
-        Some(Snapshot { bytes, ..Snapshot::new(id, time, self.programs.paths.clone(), self.repository) })
+        let maker =
+            words.next().map(|cluster| Maker { cluster: cluster.to_owned(), ..self.backup.maker.clone() });
+        Some(Snapshot {
+            bytes,
+            maker,
+            ..Snapshot::new(id, time, self.programs.paths.clone(), self.repository)
+        })
     }
 }
 
@@ -47,17 +55,29 @@ impl Tool for OwnPrograms<'_> {
     }
 
     fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
-        Ok(if self.snapshots(run).is_ok() { Identity::Unnamed } else { Identity::Missing })
+        match self.snapshots(run) {
+            Ok(_) => Ok(Identity::Unnamed),
+            Err(_) if self.repository.directory().is_some_and(|directory| !directory.exists()) => {
+                Ok(Identity::Missing)
+            }
+            Err(why) => Err(why),
+        }
+    }
+
+    fn names_maker(&self) -> bool {
+        false
     }
 
     fn adopt(&self, _: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
-        Err("this tool cannot note the cluster in a backup".to_owned().into())
+        Ok(())
     }
 
-    fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        self.snapshots(run)
-            .map(drop)
-            .map_err(|why| format!("{why}. Create the repository of your own programs by hand").into())
+    fn create(&self, _: &Run<'_>) -> Result<(), Stopped> {
+        Err(format!(
+            "Palisade cannot create {} for your own programs. Create it by hand",
+            self.repository.place
+        )
+        .into())
     }
 
     fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
@@ -73,13 +93,24 @@ impl Tool for OwnPrograms<'_> {
         Ok(snapshots)
     }
 
-    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+    fn save(&self, _: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        let earlier = self.snapshots(run)?;
         run.step(save::SAVING);
         run.does(&mut self.command(&self.programs.save)?)?;
-        save::are_there(&self.programs.paths)?;
+        sources::are_there(&self.programs.paths)?;
         // An exit status proves nothing.
         let known: std::collections::BTreeSet<_> = earlier.iter().map(|old| (&old.id, old.time)).collect();
-        let new = self.snapshots(run)?.into_iter().rfind(|one| !known.contains(&(&one.id, one.time)));
+        let mut new = self.snapshots(run)?;
+        new.retain(|one| {
+            !known.contains(&(&one.id, one.time)) && one.maker.iter().all(|maker| *maker == self.backup.maker)
+        });
+        if new.iter().filter(|one| one.maker.is_none()).count() > 1 {
+            return Err(format!(
+                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as BACKUPS.md describes",
+                self.programs.list.join(" ")
+            ).into());
+        }
+        let new = new.into_iter().max_by_key(|one| (one.maker.is_some(), one.time));
         let new = new.ok_or_else(|| {
             format!(
                 "`{}` has ended without an error, but `{}` shows no new backup",
@@ -87,7 +118,14 @@ impl Tool for OwnPrograms<'_> {
                 self.programs.list.join(" ")
             )
         })?;
-        Ok(Saved { id: new.id, bytes: new.bytes.unwrap_or(0), new_bytes: None })
+        let of_path = |path: &PathBuf| {
+            path.metadata()
+                .ok()
+                .filter(std::fs::Metadata::is_file)
+                .map_or_else(|| bytes_in(path), |file| file.len())
+        };
+        let bytes = new.bytes.unwrap_or_else(|| self.programs.paths.iter().map(of_path).sum());
+        Ok(Saved { id: new.id, bytes, new_bytes: None })
     }
 
     fn delete(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {

@@ -10,8 +10,6 @@ use crate::job::Stopped;
 use crate::program::Ended;
 use crate::run::Run;
 
-/// Hosts that share a repository often begin at the same time, and need it for seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(2);
 /// The most locks that are read (SAFE-12).
 const LOCKS_MAX: usize = 16;
@@ -26,17 +24,18 @@ struct Lock {
 }
 
 impl Restic<'_> {
-    /// Runs a command of restic that needs a lock.
+    /// Runs a command of restic that needs a lock, and waits so long for it. `line` also gets the lines of its standard error.
     pub(super) fn when_unlocked(
         &self,
         run: &Run<'_>,
+        patience: Duration,
         command: &mut Command,
         line: &mut dyn FnMut(&str),
     ) -> Result<Ended, Stopped> {
         let begun = Instant::now();
         let mut last_attempt = false;
         loop {
-            let ended = run.program(command, line)?;
+            let ended = run.with_errors(command, line)?;
             if ended.status.success() || !ended.errors.iter().any(|line| line.contains("already locked")) {
                 return Ok(ended);
             }
@@ -57,7 +56,7 @@ impl Restic<'_> {
                 None if locks.is_empty() => {}
                 None => drop(self.ask(&["unlock", "--remove-all"], run)?),
             }
-            last_attempt = begun.elapsed() > PATIENCE;
+            last_attempt = begun.elapsed() > patience;
         }
     }
 

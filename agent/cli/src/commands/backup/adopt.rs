@@ -1,0 +1,82 @@
+//! `palisade backup adopt`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_jobs::backup::Adoption;
+use palisade_jobs::time;
+
+use crate::backups::{Backups, by_operator};
+use crate::command::{Ended, Failure, print};
+use crate::terminal;
+
+/// Declare that earlier backups, or another repository at the same place, belong to this cluster.
+///
+/// Palisade deletes only backups that name this cluster. Those of version 0.3, and those from before a rebuild on other machines, stay until
+/// this command has adopted them. The command shows what it has found, and asks before it changes anything.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The backup's name in the configuration.
+    name: String,
+    /// Adopt only the backup with this id, which may also be one that was made by hand. Can be given several times.
+    #[arg(long, value_name = "ID")]
+    snapshot: Vec<String>,
+    /// Adopt the backups of the cluster with this name, after this cluster was renamed.
+    #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
+    cluster: Option<String>,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) -> Ended {
+    let all = Backups::of_this_host()?.of_each_host(name)?;
+    let (mut wanted, mut failures) = (Vec::new(), Vec::new());
+    for adoption in all.iter().flat_map(|backup| Adoption::of_each(backup, snapshot, cluster.as_deref())) {
+        match adoption {
+            Ok(adoption) if adoption.is_new_repository || !adoption.snapshots.is_empty() => {
+                wanted.push(adoption)
+            }
+            Ok(_) => {}
+            Err(why) => failures.push(why.to_string()),
+        }
+    }
+    wanted.iter().for_each(|adoption| print(&in_words(adoption)));
+    if !wanted.is_empty() {
+        print("Go on only if no other cluster has made these backups, or still uses them.\n");
+        if !yes && !terminal::agrees("Type yes to continue: ")? {
+            return Err(Failure::failed("nothing was adopted, because you did not answer yes"));
+        }
+    } else if failures.is_empty() {
+        print(&format!(
+            "there is nothing to adopt. `palisade backup list {name}` shows whose each backup is\n"
+        ));
+    }
+    for adoption in &wanted {
+        match adoption.carry_out(&by_operator(reason.as_deref())) {
+            Ok(()) => print(&format!("{}: adopted\n", adoption.place())),
+            Err(why) => failures.push(format!("{}: {why}", adoption.place())),
+        }
+    }
+    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed(failures.join(". "))) }
+}
+
+fn in_words(adoption: &Adoption<'_>) -> String {
+    let Adoption { is_new_repository, snapshots, outdated, .. } = adoption;
+    let mut text = format!("{}:\n", adoption.place());
+    if *is_new_repository {
+        text += "  This repository is not one that was here before. Backups will go to it too.\n";
+    }
+    if let (Some(first), Some(last)) = (snapshots.first(), snapshots.last()) {
+        text += &format!(
+            "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated}\n",
+            snapshots.len(),
+            time::shown(first.time),
+            time::shown(last.time)
+        );
+    }
+    text
+}

@@ -1,0 +1,94 @@
+//! Deletes the backups that `keep` has found outdated, and looks afterwards that just these are gone.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use palisade_client::jobs::JobFiles;
+use palisade_core::config::BackupTask;
+
+use super::ledger::Ledger;
+use super::restore::RESTORE;
+use super::tool::Tool;
+use super::{BackupHere, Owner, Snapshot, keep};
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::time;
+
+/// `all` are the backups of the repository. An error is a warning of a backup that has succeeded.
+pub(super) fn run(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    all: &[Snapshot],
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<(), Stopped> {
+    let sizes = ledger.series(backup).sizes;
+    if let Some(keep) = backup.settings.keep.filter(|_| sizes.hold().is_none() && !is_being_read(backup)) {
+        run.step("deleting old backups");
+        let outdated = keep::outdated(all, &keep, &sizes, SystemTime::now());
+        tool.delete(&outdated, run).map_err(|why| why.beginning_with("old backups were not deleted"))?;
+        if !outdated.is_empty() && !tool.repository().append_only {
+            compare(all, &outdated, &tool.snapshots(run)?)?;
+        }
+    }
+    let Some(future) = all.iter().rfind(|one| one.owner != Owner::OtherCluster && one.age().is_none()) else {
+        return Ok(());
+    };
+    let effect = if future.owner == Owner::Own { ", so no old backups are deleted" } else { "" };
+    Err(format!(
+        "backup {} is dated {}, in the future{effect}. Correct the clock of this host, or delete that backup",
+        future.short_id(),
+        time::shown(future.time)
+    )
+    .into())
+}
+
+fn compare(before: &[Snapshot], outdated: &[Snapshot], after: &[Snapshot]) -> Result<(), String> {
+    let ids = |snapshots: &[Snapshot]| snapshots.iter().map(|one| one.id.clone()).collect::<BTreeSet<_>>();
+    let (outdated, after) = (ids(outdated), ids(after));
+    match before
+        .iter()
+        .find(|one| one.owner == Owner::Own && outdated.contains(&one.id) == after.contains(&one.id))
+    {
+        None => Ok(()),
+        Some(one) if after.contains(&one.id) => Err(format!(
+            "old backups were not deleted: the repository still lists {}. Check that this host may delete there",
+            one.short_id()
+        )),
+        Some(one) => Err(format!(
+            "backup {} was to be kept, but is gone after old backups were deleted. Check the program that deletes them",
+            one.short_id()
+        )),
+    }
+}
+
+/// The warning of every run, from a shrink until an operator accepts the size.
+pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<String> {
+    let (sizes, name) = (ledger.series(backup).sizes, &backup.settings.name);
+    let way_out = match sizes.is_last_shrunk() {
+        true => {
+            "Check that no data is missing, and that its file systems are mounted. If the size is right, run"
+        }
+        false => "The newest backup has its usual size again. To go on deleting, run",
+    };
+    Some(format!(
+        "{}, so no old backups are deleted. {way_out} `palisade backup accept {name}`",
+        sizes.hold()?
+    ))
+}
+
+/// Tells of the backups that would expire if they were adopted.
+pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
+    match all.iter().filter(|one| one.owner == Owner::Unclaimed).count() {
+        count if count == 0 || backup.settings.keep.is_none() => String::new(),
+        count => format!(
+            ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
+            backup.settings.name
+        ),
+    }
+}
+
+/// These read without a lock, so the next backup deletes what is too old.
+fn is_being_read(backup: &BackupHere) -> bool {
+    backup.runs(BackupTask::Prove) || backup.runs(BackupTask::Verify) || JobFiles(RESTORE).runs()
+}

@@ -1,0 +1,113 @@
+//! The jobs of one backup: when and where each of them runs.
+
+use std::time::Duration;
+
+use palisade_client::Status;
+use palisade_client::jobs::{JobFiles, JobRecord};
+use palisade_core::config::{BackupTask, Schedule, Times};
+
+use super::ledger::Ledger;
+use super::{BackupHere, archive, prove, save, scrub, verify};
+use crate::job::{Job, Lane, RunsHere, Stopped, Succeeded, where_it_runs};
+use crate::run::Run;
+
+pub(super) struct BackupJob {
+    pub(super) name: String,
+    pub(super) task: BackupTask,
+    pub(super) backup: BackupHere,
+}
+
+impl BackupJob {
+    /// `None`: the configuration has no say.
+    fn schedule(&self) -> Option<&Schedule> {
+        let settings = &self.backup.settings;
+        match self.task {
+            BackupTask::Save => Some(&settings.schedule),
+            BackupTask::Prove => settings.prove.as_ref().map(|prove| &prove.schedule),
+            BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| &scrub.schedule),
+            BackupTask::Verify | BackupTask::Archive => None,
+        }
+    }
+}
+
+impl Job for BackupJob {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn every(&self) -> Duration {
+        let own = if self.task == BackupTask::Archive { archive::EVERY } else { verify::EVERY };
+        self.schedule().map_or(own, |schedule| Duration::from_millis(schedule.longest().0))
+    }
+
+    fn times(&self) -> Option<&Times> {
+        match self.schedule()? {
+            Schedule::At(times) => Some(times),
+            Schedule::Every(_) => None,
+        }
+    }
+
+    fn lane(&self) -> Lane {
+        match self.task {
+            BackupTask::Save => {
+                Lane::Saves(self.backup.settings.repositories.iter().map(|one| one.place.clone()).collect())
+            }
+            BackupTask::Prove | BackupTask::Verify | BackupTask::Scrub => Lane::Reads,
+            BackupTask::Archive => Lane::Brief,
+        }
+    }
+
+    fn catch_up(&self) {
+        self.backup.catch_up();
+    }
+
+    fn share(&self, record: &mut JobRecord) {
+        let mut serial = record.serial;
+        let shared = self
+            .backup
+            .follows_workload(self.task)
+            .then(|| Ledger::change(&self.backup, None, |ledger| serial = ledger.share(&self.name, record)));
+        match shared {
+            Some(Err(why)) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {why}"),
+            Some(Ok(_)) | None => record.serial = serial,
+        }
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::from_millis(self.backup.settings.timeout.0)
+    }
+
+    fn runs_here(&self, status: &Status) -> RunsHere {
+        match &self.backup.workload {
+            None => RunsHere::Yes,
+            Some(workload) if self.backup.follows_workload(self.task) => where_it_runs(workload, status),
+            Some(workload) => scrub::where_a_copy_is(workload, status),
+        }
+    }
+
+    fn begins(&self, is_due: bool) -> bool {
+        // Before the first backup, each of these would only repeat the alarm of the backup.
+        let has_backup = || {
+            let record = JobFiles(&BackupTask::Save.job(&self.backup.settings.name)).record();
+            record.is_ok_and(|record| record.succeeded.is_some() || record.memory.saved.is_some())
+        };
+        match self.task {
+            BackupTask::Save | BackupTask::Scrub => is_due,
+            BackupTask::Archive => is_due && has_backup(),
+            // They read without a lock, so they do not begin while old backups may be deleted.
+            BackupTask::Prove | BackupTask::Verify => {
+                is_due && has_backup() && !self.backup.runs(BackupTask::Save)
+            }
+        }
+    }
+
+    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        match self.task {
+            BackupTask::Save => save::run(&self.backup, run),
+            BackupTask::Prove => prove::run(&self.backup, run),
+            BackupTask::Verify => verify::run(&self.backup, run),
+            BackupTask::Archive => archive::run(&self.backup, run),
+            BackupTask::Scrub => scrub::run(&self.backup, run),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! What the cluster knows of a backup beyond its repositories: their ids, the sizes, which backups are proven, and how each job ended. It is
+//! a note, so every member has it, and it goes on with the workload on the next host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use palisade_client::jobs::{JobFiles, JobRecord};
+use palisade_client::notes::{Note, NoteHead};
+use palisade_core::config::Backup;
+use serde::{Deserialize, Serialize};
+
+use super::shrink::Sizes;
+use super::{BackupHere, Owner, Snapshot};
+use crate::notes::{self, Change, Content, Needs};
+
+/// Begins the name of the note, before the name of the backup.
+const NOTE: &str = "backup-";
+/// Where the agent keeps the notes.
+const NOTES_DIR: &str = "/var/lib/palisade/notes";
+/// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay small.
+const TIMES_MAX: usize = 53;
+/// The same for the backups of a tool that cannot name the cluster. Further ones are kept.
+const CLAIMED_MAX: usize = 2000;
+/// The same for the machines that the cluster has had.
+const MACHINES_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// The machines that have been hosts, so that the backups of a replaced host stay this cluster's.
+    machines: BTreeSet<String>,
+    /// By the name under which the backups stand in a repository.
+    series: BTreeMap<String, Series>,
+    /// The last runs of the jobs that follow the workload, by their names.
+    jobs: BTreeMap<String, JobRecord>,
+}
+
+/// The backups of a workload, or of one host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Series {
+    pub(super) sizes: Sizes,
+    /// The users that own the saved directories, with their numbers.
+    pub(super) users: BTreeMap<String, u32>,
+    /// By the place, once a backup was stored there.
+    pub(super) repositories: BTreeMap<String, Stored>,
+}
+
+/// The backups in one place. They are named by their times, which stay the same when a tool gives an adopted backup a new id.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Stored {
+    /// The repositories that may be there: disks can take turns.
+    pub(super) ids: BTreeSet<String>,
+    /// The newest backup, and the begin of the run that has made it.
+    pub(super) last_ms: Option<(u64, u64)>,
+    proven_ms: BTreeSet<u64>,
+    incomplete_ms: BTreeSet<u64>,
+    /// The backups that are this cluster's although they cannot say so, by [`fingerprint`].
+    claimed: BTreeSet<String>,
+}
+
+impl Content for Ledger {
+    fn head(&self) -> NoteHead {
+        let hold = self.series.values().find_map(|series| series.sizes.hold());
+        let state = if hold.is_some() { "held" } else { "normal" };
+        NoteHead {
+            state: state.to_owned(),
+            summary: hold.unwrap_or_default().to_owned(),
+            ..NoteHead::default()
+        }
+    }
+}
+
+impl Ledger {
+    /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work then, too.
+    pub(super) fn read(backup: &BackupHere) -> Self {
+        let name = note(&backup.settings);
+        let on_disk = |_| {
+            let text = std::fs::read(Path::new(NOTES_DIR).join(format!("{name}.json"))).ok()?;
+            serde_json::from_slice::<Note<Self>>(&text).ok().map(|note| note.content)
+        };
+        notes::newest(&name).unwrap_or_else(on_disk).unwrap_or_default()
+    }
+
+    /// Changes the newest version on all members, and returns it. Their journals get the `record`.
+    pub(super) fn change(
+        backup: &BackupHere,
+        record: Option<&str>,
+        mut change: impl FnMut(&mut Self),
+    ) -> Result<Self, String> {
+        let changed = notes::change(&note(&backup.settings), Needs::Nothing, |ledger: Option<Self>, _| {
+            let mut ledger = ledger.unwrap_or_default();
+            let room = MACHINES_MAX.saturating_sub(ledger.machines.len());
+            ledger.machines.extend(backup.machines.iter().take(room).cloned());
+            change(&mut ledger);
+            Ok(match record {
+                Some(text) => Change::told(ledger, text.to_owned()),
+                None => Change::silent(ledger),
+            })
+        });
+        changed.map_err(|why| {
+            format!(
+                "the agent has not taken the record of backup {}: {}",
+                backup.settings.name,
+                String::from(why)
+            )
+        })
+    }
+
+    pub(super) fn series(&self, backup: &BackupHere) -> Series {
+        self.series.get(&backup.owner).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn series_mut(&mut self, backup: &BackupHere) -> &mut Series {
+        self.series.entry(backup.owner.clone()).or_default()
+    }
+
+    pub(super) fn stored_mut(&mut self, backup: &BackupHere, place: &str) -> &mut Stored {
+        let repositories = &mut self.series_mut(backup).repositories;
+        repositories.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
+        repositories.entry(place.to_owned()).or_default()
+    }
+
+    /// The machines that this cluster has or had.
+    pub(super) fn machines(&self, backup: &BackupHere) -> BTreeSet<String> {
+        self.machines.union(&backup.machines).cloned().collect()
+    }
+
+    /// Adds to the backups of a repository whose they are, and what is known of them. The oldest one comes first.
+    pub(super) fn marked(&self, backup: &BackupHere, mut snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
+        let (series, machines, unknown) = (self.series(backup), self.machines(backup), Stored::default());
+        for one in &mut snapshots {
+            let (stored, time_ms) =
+                (series.repositories.get(&one.repository).unwrap_or(&unknown), one.time_ms());
+            one.owner =
+                one.maker.as_ref().map_or(one.owner, |maker| maker.owner(&backup.maker.cluster, &machines));
+            if !stored.claimed.is_empty() && stored.claimed.contains(&fingerprint(one)) {
+                one.owner = Owner::Own;
+            }
+            one.proven |= one.owner != Owner::OtherCluster && stored.proven_ms.contains(&time_ms);
+            one.complete &= !stored.incomplete_ms.contains(&time_ms);
+            one.shrunk = one.owner == Owner::Own && series.sizes.is_shrunk(time_ms);
+        }
+        snapshots.sort_by_key(|one| one.time);
+        snapshots
+    }
+
+    pub(super) fn note_proven(&mut self, backup: &BackupHere, snapshot: &Snapshot) {
+        add_time(&mut self.stored_mut(backup, &snapshot.repository).proven_ms, snapshot);
+    }
+
+    pub(super) fn note_incomplete(&mut self, backup: &BackupHere, snapshot: &Snapshot) {
+        add_time(&mut self.stored_mut(backup, &snapshot.repository).incomplete_ms, snapshot);
+    }
+
+    /// Notes that the `new` backups are this cluster's, and forgets those that are no longer among `all`.
+    pub(super) fn claim(&mut self, backup: &BackupHere, place: &str, new: &[Snapshot], all: &[Snapshot]) {
+        let stored = self.stored_mut(backup, place);
+        if stored.claimed.len() + new.len() > CLAIMED_MAX {
+            let there: BTreeSet<String> = all.iter().map(fingerprint).collect();
+            stored.claimed.retain(|one| there.contains(one));
+        }
+        let room = CLAIMED_MAX.saturating_sub(stored.claimed.len());
+        stored.claimed.extend(new.iter().take(room).map(fingerprint));
+    }
+
+    /// Notes the end of a job's run, so that the next host of the workload goes on from there.
+    pub(super) fn share(&mut self, job: &str, record: &JobRecord) -> u64 {
+        let serial = self.jobs.get(job).map_or(0, |known| known.serial).max(record.serial).saturating_add(1);
+        self.jobs.insert(job.to_owned(), JobRecord { serial, ..record.clone() });
+        serial
+    }
+
+    /// Lets the programs of this host see the runs of the other hosts.
+    pub(super) fn show_runs(&self, backup: &BackupHere) {
+        let shared = backup.settings.tasks().filter(|task| backup.follows_workload(*task));
+        for job in shared.map(|task| task.job(&backup.settings.name)) {
+            if let Some(Err(error)) = self.jobs.get(&job).map(|record| JobFiles(&job).keep_shared(record)) {
+                eprintln!("warning: the last run of {job} on another host is not shown: {error}");
+            }
+        }
+    }
+}
+
+/// The name of the note.
+pub(super) fn note(backup: &Backup) -> String {
+    format!("{NOTE}{}", backup.name)
+}
+
+fn add_time(times: &mut BTreeSet<u64>, snapshot: &Snapshot) {
+    times.insert(snapshot.time_ms());
+    if times.len() > TIMES_MAX {
+        times.pop_first();
+    }
+}
+
+/// A short name for a backup whose own name may be long, or be used again: the FNV-1a hash of its name and its time.
+fn fingerprint(snapshot: &Snapshot) -> String {
+    let bytes = snapshot.id.bytes().chain(snapshot.time_ms().to_le_bytes());
+    let hash = bytes
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    format!("{hash:016x}")
+}

@@ -1,0 +1,129 @@
+//! The job `ready-for-backups`: each host of a workload checks that it could make and restore its backups, before a failover shows that it
+//! cannot. It changes nothing.
+
+use std::process::Command;
+use std::time::Duration;
+
+use nix::unistd::User;
+use palisade_client::Status;
+use palisade_core::config::{BackupTool, READY_FOR_BACKUPS};
+
+use super::ledger::Ledger;
+use super::tool::{self, Identity, Tool};
+use super::{BackupHere, repository};
+use crate::job::{Job, Lane, RunsHere, Stopped, Succeeded};
+use crate::program;
+use crate::run::Run;
+use crate::sandbox::Sandbox;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// The backups that this host may have to make.
+pub(super) struct Ready(pub(super) Vec<BackupHere>);
+
+impl Job for Ready {
+    fn name(&self) -> &str {
+        READY_FOR_BACKUPS
+    }
+
+    fn every(&self) -> Duration {
+        DAY
+    }
+
+    fn time_limit(&self) -> Duration {
+        DAY
+    }
+
+    fn lane(&self) -> Lane {
+        Lane::Reads
+    }
+
+    fn runs_here(&self, _: &Status) -> RunsHere {
+        if self.0.is_empty() {
+            RunsHere::No("no workload of this host has a backup".to_owned())
+        } else {
+            RunsHere::Yes
+        }
+    }
+
+    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let mut lacks = Vec::new();
+        for backup in &self.0 {
+            run.step(&format!("checking backup {}", backup.settings.name));
+            let ledger = Ledger::read(backup);
+            let of_tools = tool::all(backup)
+                .into_iter()
+                .filter_map(|tool| reaches(backup, tool.as_ref(), &ledger, run).err());
+            let mut own: Vec<String> = of_tools
+                .map(|why| why.to_string())
+                .chain(programs(backup))
+                .chain(users(backup, &ledger))
+                .collect();
+            own.dedup();
+            lacks.extend(own.iter().map(|why| {
+                format!("this host could not make or restore backup {}: {why}", backup.settings.name)
+            }));
+        }
+        if self.0.iter().any(|backup| backup.settings.prove.is_some()) {
+            let nothing = Sandbox::new("/run/palisade/jobs".as_ref()).command(&Command::new("true"))?;
+            lacks.extend(
+                run.ask(&mut { nothing })
+                    .err()
+                    .map(|why| format!("this host could not prove a backup: {why}")),
+            );
+        }
+        match lacks.is_empty() {
+            true => Ok("this host could make and restore its backups".to_owned().into()),
+            false => Err(lacks.join(". ").into()),
+        }
+    }
+}
+
+/// The tool runs, and opens the right repository with this host's logins.
+fn reaches(backup: &BackupHere, tool: &dyn Tool, ledger: &Ledger, run: &Run<'_>) -> Result<(), Stopped> {
+    // Before the first backup, this would only repeat the alarm of the backup.
+    if repository::is_away(backup, tool.repository(), ledger).is_none()
+        && tool.identity(run)? == Identity::Missing
+    {
+        return Ok(());
+    }
+    repository::open(backup, tool, ledger, run)?;
+    tool.check_host(run)
+}
+
+/// The administrator's own programs that are missing.
+fn programs(backup: &BackupHere) -> Vec<String> {
+    let settings = &backup.settings;
+    let mut all = vec![
+        settings.before.as_ref(),
+        settings.after.as_ref(),
+        settings.prove.as_ref().and_then(|prove| prove.check.as_ref()),
+    ];
+    if let BackupTool::Command(own) = &settings.tool {
+        all.extend([Some(&own.save), Some(&own.restore), own.delete.as_ref(), own.verify.as_ref()]);
+    }
+    let missing = all
+        .into_iter()
+        .flatten()
+        .filter_map(|words| words.first())
+        .filter(|name| program::find(name).is_none());
+    missing.map(|name| format!("the program {name} is missing. Install it")).collect()
+}
+
+/// A restore gives each file the number of its owner, not the name.
+fn users(backup: &BackupHere, ledger: &Ledger) -> Vec<String> {
+    let differs = |(name, uid): (String, u32)| match User::from_name(&name)
+        .ok()
+        .flatten()
+        .map(|user| user.uid.as_raw())
+    {
+        Some(here) if here == uid => None,
+        Some(here) => Some(format!(
+            "the saved files belong to {name} with uid {uid}, but {name} has uid {here} here. Give {name} the same uid on every host"
+        )),
+        None => Some(format!(
+            "the saved files belong to {name}, but this host has no such user. Create {name} with uid {uid}"
+        )),
+    };
+    ledger.series(backup).users.into_iter().filter_map(differs).collect()
+}

@@ -1,0 +1,131 @@
+//! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the same place.
+
+use palisade_client::jobs::JobFiles;
+use palisade_core::config::{BackupTask, Repository};
+
+use super::ledger::Ledger;
+use super::tool::{self, Identity, Tool};
+use super::{BackupHere, Owner, Snapshot};
+use crate::job::Stopped;
+use crate::mounts;
+use crate::run::Run;
+
+/// Checks that the repository at its place is the one that has this cluster's backups.
+pub(super) fn open(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<Identity, Stopped> {
+    let (found, repository) = (tool.identity(run)?, tool.repository());
+    if found == Identity::Missing {
+        return Err(missing(backup, repository, ledger).into());
+    }
+    match is_known(&found, backup, repository, ledger) {
+        true => Ok(found),
+        false => Err(format!(
+            "the repository at {} is not the one that has the earlier backups. Check that the right share or disk is mounted there. To use this repository too, run `palisade backup adopt {}`",
+            repository.place, backup.settings.name
+        ).into()),
+    }
+}
+
+/// The first repository that is found at a place is the right one.
+pub(super) fn is_known(
+    found: &Identity,
+    backup: &BackupHere,
+    repository: &Repository,
+    ledger: &Ledger,
+) -> bool {
+    let ids = ledger.series(backup).repositories.remove(&repository.place).unwrap_or_default().ids;
+    ids.is_empty() || matches!(found, Identity::Id(id) if ids.contains(id))
+}
+
+/// Why a repository that is not at its place must not be created there.
+pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
+    let (place, name) = (&repository.place, &backup.settings.name);
+    if let Some(point) = repository.directory().and_then(mounts::unmounted_above) {
+        return Some(format!(
+            "the repository {place} is on {}, which is not mounted. Run `mount {}`",
+            point.display(),
+            point.display()
+        ));
+    }
+    ledger.series(backup).repositories.contains_key(place).then(|| {
+        format!(
+            "the repository {place}, which has the earlier backups, is not there on this host. If it is on a share or a disk, mount it. If it is lost for good, run `palisade backup run {name} --init --anew`"
+        )
+    })
+}
+
+/// The message for a repository that is not at its place.
+pub(super) fn missing(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> String {
+    is_away(backup, repository, ledger).unwrap_or_else(|| {
+        format!(
+            "the repository {} does not exist. If it is on a share or a disk, mount it. If it is new, run `palisade backup run {} --init`",
+            repository.place, backup.settings.name
+        )
+    })
+}
+
+/// The backups in a repository, with whose they are and what is known of them. The oldest one comes first.
+pub(super) fn list(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<Vec<Snapshot>, Stopped> {
+    let mut snapshots = ledger.marked(backup, tool.snapshots(run)?);
+    // Version 0.3 has noted its proofs only in the record of their job.
+    let proofs =
+        JobFiles(&BackupTask::Prove.job(&backup.settings.name)).record().unwrap_or_default().memory.proofs;
+    for one in snapshots.iter_mut().filter(|one| one.owner == Owner::Unclaimed) {
+        one.proven |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
+    }
+    Ok(snapshots)
+}
+
+impl BackupHere {
+    /// The backups of any owner in each repository, the oldest first, or why a repository does not tell.
+    #[must_use]
+    pub fn snapshots(&self) -> Vec<Result<Vec<Snapshot>, String>> {
+        let (run, ledger) = (Run::for_questions(), Ledger::read(self));
+        tool::all(self)
+            .iter()
+            .map(|tool| list(self, tool.as_ref(), &ledger, &run).map_err(|why| why.to_string()))
+            .collect()
+    }
+
+    /// Creates the repositories that do not exist yet, and returns their places. `anew`: also one that has had backups.
+    ///
+    /// # Errors
+    /// A repository cannot be created, or may only be unmounted.
+    pub fn create_repositories(&self, anew: bool) -> Result<Vec<String>, Stopped> {
+        let (run, tools) = (Run::for_questions(), tool::all(self));
+        let ledger = if anew { Ledger::default() } else { Ledger::read(self) };
+        let mut missing = Vec::new();
+        for tool in &tools {
+            if tool.identity(&run)? == Identity::Missing {
+                is_away(self, tool.repository(), &ledger)
+                    .map_or(Ok(()), |why| Err(format!("nothing was created: {why}")))?;
+                missing.push(tool);
+            }
+        }
+        for tool in &missing {
+            let place = &tool.repository().place;
+            tool.create(&run)?;
+            match tool.identity(&run)? {
+                Identity::Missing => {
+                    return Err(
+                        format!("the repository {place} is still missing after it was created").into()
+                    );
+                }
+                Identity::Unnamed => {}
+                Identity::Id(id) => drop(Ledger::change(self, None, |ledger| {
+                    ledger.stored_mut(self, place).ids.insert(id.clone());
+                })?),
+            }
+        }
+        Ok(missing.iter().map(|tool| tool.repository().place.clone()).collect())
+    }
+}

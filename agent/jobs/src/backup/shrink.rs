@@ -1,0 +1,176 @@
+//! Decides whether a backup has lost its data, as happens when a file system is not mounted. From then on nothing is deleted, until an
+//! operator accepts the size. It reads no clock and no file.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Snapshot, size};
+use crate::time;
+
+/// Below this size, a backup halves when a single file is tidied up.
+const SHRINKS_FROM: u64 = 64 << 10;
+/// A backup is compared with the largest one of about so long before, so that data that disappears in steps is noticed too.
+const MEMORY_MS: u64 = 7 * 24 * 3_600_000;
+/// The most runs of shrunk backups, and of directories that may be empty, that are remembered (SAFE-12).
+const REMEMBERED_MAX: usize = 64;
+
+/// The size of one backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Measured {
+    pub(super) time_ms: u64,
+    pub(super) bytes: u64,
+    /// The saved directories and the mount points in them, as far as they had content.
+    pub(super) filled: Vec<PathBuf>,
+}
+
+impl Measured {
+    pub(super) fn of(snapshot: &Snapshot, bytes: u64, filled: Vec<PathBuf>) -> Self {
+        Self { time_ms: snapshot.time_ms(), bytes, filled }
+    }
+}
+
+/// Backups in a row that have shrunk to about the same size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Shrunk {
+    from_ms: u64,
+    until_ms: u64,
+    bytes: u64,
+}
+
+/// What is known of the sizes of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Sizes {
+    /// What the next backup is compared with. A backup that has shrunk never takes its place by itself.
+    pub(super) usual: Option<Measured>,
+    /// The newest backup.
+    pub(super) last: Option<Measured>,
+    /// The directories that have lost their content in the newest backup.
+    emptied: Vec<PathBuf>,
+    /// An operator has accepted that these are empty at times.
+    may_be_empty: BTreeSet<PathBuf>,
+    shrunk: Vec<Shrunk>,
+    /// Why nothing is deleted.
+    hold: Option<String>,
+}
+
+impl Sizes {
+    /// Notes a new backup. `empty` are the directories of [`Self::watched`] that have no content now.
+    pub(super) fn note(&mut self, new: Measured, empty: &[PathBuf]) {
+        self.emptied = empty.to_vec();
+        match self.usual.as_ref().and_then(|usual| loss(usual, &new, empty)) {
+            Some(why) => {
+                let goes_on = self.is_last_shrunk();
+                match self
+                    .shrunk
+                    .last_mut()
+                    .filter(|run| goes_on && !halves(run.bytes, new.bytes) && !halves(new.bytes, run.bytes))
+                {
+                    Some(run) if run.until_ms <= new.time_ms => run.until_ms = new.time_ms,
+                    Some(_) | None => self.shrunk.push(Shrunk {
+                        from_ms: new.time_ms,
+                        until_ms: new.time_ms,
+                        bytes: new.bytes,
+                    }),
+                }
+                self.shrunk.drain(..self.shrunk.len().saturating_sub(REMEMBERED_MAX));
+                self.hold = Some(why);
+            }
+            None => {
+                let stays = |usual: &Measured| {
+                    usual.bytes > new.bytes && usual.time_ms.abs_diff(new.time_ms) < MEMORY_MS
+                };
+                let larger = self.usual.take().filter(stays).unwrap_or_else(|| new.clone());
+                self.usual = Some(Measured { filled: new.filled.clone(), ..larger });
+            }
+        }
+        self.last = Some(new);
+    }
+
+    /// An operator says that the size of the newest backup is right. Earlier backups that were much smaller still count as shrunk.
+    pub(super) fn accept(&mut self) {
+        if self.is_last_shrunk() {
+            self.shrunk.pop();
+        }
+        let room = REMEMBERED_MAX.saturating_sub(self.may_be_empty.len());
+        self.may_be_empty.extend(self.emptied.drain(..).take(room));
+        (self.usual, self.hold) = (self.last.clone(), None);
+    }
+
+    /// The directories that must not lose their content.
+    pub(super) fn watched(&self) -> impl Iterator<Item = &PathBuf> {
+        self.usual.iter().flat_map(|usual| &usual.filled).filter(|path| !self.may_be_empty.contains(*path))
+    }
+
+    /// Why nothing may be deleted.
+    pub(super) fn hold(&self) -> Option<&str> {
+        self.hold.as_deref()
+    }
+
+    pub(super) fn is_shrunk(&self, time_ms: u64) -> bool {
+        self.shrunk.iter().any(|run| (run.from_ms..=run.until_ms).contains(&time_ms))
+    }
+
+    pub(super) fn is_last_shrunk(&self) -> bool {
+        self.last.as_ref().zip(self.shrunk.last()).is_some_and(|(last, run)| run.until_ms == last.time_ms)
+    }
+}
+
+fn halves(before: u64, now: u64) -> bool {
+    (before >= SHRINKS_FROM && now < before / 2) || (before > 0 && now == 0)
+}
+
+fn loss(usual: &Measured, new: &Measured, empty: &[PathBuf]) -> Option<String> {
+    let time = time::shown_ms(new.time_ms);
+    if halves(usual.bytes, new.bytes) {
+        let (now, before) = (size(new.bytes), size(usual.bytes));
+        return Some(format!(
+            "the backup of {time} has {now}, so it is less than half as large as the one before ({before})"
+        ));
+    }
+    Some(format!("{} has lost its content in the backup of {time}", empty.first()?.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shrink_holds_until_an_operator_accepts_the_size() {
+        // One backup a day with so many MiB. `a`: accepted. `e`: a small directory is empty. The result marks the shrunk ones.
+        for (history, shrunk, holds) in [
+            ("8 9 5", "...", false),
+            ("8 0 0", ".ss", true),
+            ("8 0 8", ".s.", true),
+            ("8 0 8 a 8", ".s..", false),
+            ("8 3 3 a 3", "....", false),
+            ("8 0 3 a 3", ".s..", false),
+            ("8 6 5 3", "...s", true),
+            ("8 7 7 6 6 5 5 5 4 4 3", "...........", false),
+            ("8 e", ".s", true),
+            ("8 e a 8 e", "....", false),
+        ] {
+            let (mut sizes, mut times) = (Sizes::default(), Vec::new());
+            for word in history.split(' ') {
+                if word == "a" {
+                    sizes.accept();
+                    continue;
+                }
+                let (time_ms, uploads) =
+                    (times.len() as u64 * 24 * 3_600_000, vec![PathBuf::from("/uploads")]);
+                let (filled, empty) = if word == "e" {
+                    (Vec::new(), sizes.watched().cloned().collect())
+                } else {
+                    (uploads, Vec::new())
+                };
+                sizes.note(Measured { time_ms, bytes: word.parse().unwrap_or(8) << 20, filled }, &empty);
+                times.push(time_ms);
+            }
+            let marks: String =
+                times.iter().map(|time| if sizes.is_shrunk(*time) { 's' } else { '.' }).collect();
+            assert_eq!((marks.as_str(), sizes.hold().is_some()), (shrunk, holds), "{history}");
+        }
+    }
+}

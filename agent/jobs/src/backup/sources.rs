@@ -1,0 +1,99 @@
+//! The live files that a backup saves, as they are at its time.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Uid, User};
+use palisade_core::config::Repository;
+
+use super::shrink::Sizes;
+use crate::{disks, mounts};
+
+/// The most directories whose content is watched (SAFE-12).
+const WATCHED_MAX: usize = 128;
+/// These come and go with containers, and are not where data lasts.
+const PASSING: [&str; 5] = ["overlay", "nsfs", "proc", "sysfs", "squashfs"];
+
+/// Why a backup of these paths would be worth nothing, or less than it seems.
+pub(super) fn check(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
+    are_there(paths)?;
+    let Some(directory) = repository.directory() else { return Ok(()) };
+    let there = directory.ancestors().find(|folder| folder.exists()).unwrap_or(directory);
+    match paths.iter().find(|path| disks::share_one(there, path).unwrap_or(false)) {
+        Some(path) => Err(format!(
+            "the repository {} is on the same disk as {}: if the disk breaks, both are lost. Use a repository on another disk, or better on another machine",
+            directory.display(),
+            path.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Tools end with status 0 if only some of their paths are missing.
+pub(super) fn are_there(paths: &[PathBuf]) -> Result<(), String> {
+    for path in paths {
+        let shown = path.display();
+        let file = path.symlink_metadata().map_err(|error| {
+            format!("{shown} is missing: {error}. Correct cluster.toml, or mount the file system")
+        })?;
+        if file.is_symlink() {
+            return Err(format!(
+                "{shown} is a symbolic link, of which only the link would be saved. Write the path to which the link leads"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The directories and the mount points in them, as far as they have content.
+pub(super) fn filled(paths: &[PathBuf]) -> Vec<PathBuf> {
+    let mounts =
+        mounts::all().unwrap_or_default().into_iter().filter(|mount| !PASSING.contains(&mount.kind.as_str()));
+    let within =
+        mounts.map(|mount| mount.point).filter(|point| !paths.contains(point) && is_saved(point, paths));
+    paths
+        .iter()
+        .cloned()
+        .chain(within)
+        .filter(|path| has_content(path) == Some(true))
+        .take(WATCHED_MAX)
+        .collect()
+}
+
+/// The directories that had content at earlier backups, and have none now.
+pub(super) fn emptied(paths: &[PathBuf], sizes: &Sizes) -> Vec<PathBuf> {
+    sizes
+        .watched()
+        .filter(|path| is_saved(path, paths) && has_content(path) == Some(false))
+        .cloned()
+        .collect()
+}
+
+fn is_saved(path: &Path, paths: &[PathBuf]) -> bool {
+    paths.iter().any(|saved| path.starts_with(saved))
+}
+
+/// `None`: it is not a directory.
+fn has_content(path: &Path) -> Option<bool> {
+    Some(fs::read_dir(path).ok()?.flatten().any(|entry| entry.file_name() != "lost+found"))
+}
+
+/// The users that own the paths, with their numbers.
+pub(super) fn users(paths: &[PathBuf]) -> BTreeMap<String, u32> {
+    let user = |path: &PathBuf| User::from_uid(Uid::from_raw(path.metadata().ok()?.uid())).ok()?;
+    paths.iter().filter_map(user).map(|user| (user.name, user.uid.as_raw())).collect()
+}
+
+/// Whether a restored path is a file, or has one somewhere below it.
+pub(super) fn has_file(path: &Path) -> bool {
+    let mut unseen = vec![path.to_owned()];
+    while let Some(path) = unseen.pop() {
+        if path.symlink_metadata().is_ok_and(|file| !file.is_dir()) {
+            return true;
+        }
+        unseen.extend(fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()));
+    }
+    false
+}

@@ -1,0 +1,29 @@
+//! Backups for the tests of decisions.
+
+use std::time::SystemTime;
+
+use palisade_core::config::Cluster;
+
+use super::{BackupHere, Owner, Snapshot};
+
+/// A backup of /srv/shop with the repositories /first and /second, and further settings.
+pub(crate) fn backup(settings: &str) -> BackupHere {
+    let text = format!(
+        "[cluster]\nname = \"t\"\nkeys = [{{ id = 1, file = \"/k\" }}]\n\
+         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:1\"]\n\
+         [[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n\
+         [[backup]]\nname = \"shop\"\nworkload = \"shop\"\nsecond = {{ repository = \"/second\" }}\n{settings}\n\
+         restic = {{ repository = \"/first\", paths = [\"/srv/shop\"], password = {{ file = \"/p\" }} }}\n"
+    );
+    let cluster = Cluster::parse(&text, "t").unwrap();
+    BackupHere::new(&cluster, &cluster.backups[0], "a")
+}
+
+/// A good backup of that cluster in /first.
+pub(super) fn snapshot(id: &str, time: SystemTime) -> Snapshot {
+    thread_local!(static BACKUP: BackupHere = backup(""));
+    let new = |backup: &BackupHere| {
+        Snapshot::new(id.to_owned(), time, backup.paths.clone(), &backup.settings.repositories[0])
+    };
+    Snapshot { owner: Owner::Own, ..BACKUP.with(new) }
+}

@@ -1,0 +1,112 @@
+//! How restic deletes and adopts backups. It gets their ids, never a rule: by a rule, it would also delete what is not this cluster's.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use palisade_core::config::{Keep, Schedule};
+
+use super::{CLUSTER, MACHINE, Restic, Snapshot};
+use crate::backup::BackupHere;
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::time;
+
+/// An append-only server applies `keep` only to the backups with this tag. Those after a shrink lack it, so they push out no good one.
+pub(super) const EXPIRES: &str = "palisade-expires";
+const DAY_S: u64 = 24 * 3600;
+/// Hosts that share a repository often begin at the same time, and need it for seconds.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The most ids in one command line.
+const IDS_MAX: usize = 2000;
+
+impl Restic<'_> {
+    pub(super) fn forget(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
+        let settings = &self.backup.settings;
+        let for_server = settings.keep.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
+        if self.repository.append_only {
+            // The server's own job runs once a day, and may be a day late.
+            let late = 2 * DAY_S * 1000 / interval_ms(&settings.schedule) + 2;
+            return match outdated
+                .iter()
+                .filter(|one| one.tags.iter().flatten().any(|tag| tag == EXPIRES))
+                .count()
+            {
+                count if count as u64 <= late => Ok(()),
+                count => Err(format!(
+                    "the server still has {count} of them. Let it run this command every day: {for_server}"
+                )
+                .into()),
+            };
+        }
+        // Unused data is removed once a day, since that reads the whole index.
+        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.place);
+        let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
+        for some in outdated.chunks(IDS_MAX) {
+            let mut forget = self.command(&["forget"])?;
+            forget.args(prunes.then_some("--prune")).args(some.iter().map(|one| &one.id));
+            let ended = self.when_unlocked(run, PATIENCE, &mut forget, &mut |_| {})?;
+            // restic 0.18 ends with status 0 if the server has refused.
+            if ended.errors.iter().any(|line| line.contains("(403)") || line.contains("403 Forbidden")) {
+                return Err(format!(
+                    "the server lets no host delete a backup. Add `append_only = true` to the repository, and let the server run this command every day: {for_server}"
+                ).into());
+            }
+            self.succeeded(&ended)?;
+            run.memory.borrow_mut().pruned_day.insert(place.clone(), today);
+        }
+        Ok(())
+    }
+
+    pub(super) fn retag(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
+        let own = self.tags();
+        let is_origin = |tag: &&String| tag.starts_with(CLUSTER) || tag.starts_with(MACHINE);
+        let former: BTreeSet<&String> =
+            snapshots.iter().flat_map(|one| one.tags.iter().flatten()).filter(is_origin).collect();
+        let former = former.into_iter().filter(|tag| !own.split(',').any(|own| own == *tag));
+        let mut words: Vec<String> = ["tag".to_owned(), format!("--add={own}")]
+            .into_iter()
+            .chain(former.map(|tag| format!("--remove={tag}")))
+            .collect();
+        if self.repository.append_only && !snapshots.is_empty() {
+            words.extend(
+                [format!("--add={EXPIRES}")]
+                    .into_iter()
+                    .chain(snapshots.iter().map(|one| one.short_id().to_owned())),
+            );
+            return Err(format!(
+                "the server lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE {}",
+                palisade_client::command_line(&words)
+            ).into());
+        }
+        for some in snapshots.chunks(IDS_MAX) {
+            let mut tag = self.command(&[])?;
+            tag.args(&words).args(some.iter().map(|one| &one.id));
+            self.succeeded(&self.when_unlocked(run, PATIENCE, &mut tag, &mut |_| {})?)?;
+        }
+        Ok(())
+    }
+}
+
+/// How an append-only server applies `keep` to its own directory.
+pub(crate) fn command_for_server(backup: &BackupHere, keep: &Keep) -> String {
+    let counts = keep
+        .counts
+        .iter()
+        .filter(|(_, count)| *count > 0)
+        .map(|(name, count)| format!(" --keep-{name} {count}"));
+    // Without the group, each list of paths would be one of its own, and the last backup of an old list would never expire.
+    format!(
+        "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER}{},{EXPIRES} --host {} --group-by host{} --prune",
+        backup.maker.cluster,
+        backup.owner,
+        counts.collect::<String>()
+    )
+}
+
+/// The usual time between two backups on a day that has some.
+fn interval_ms(schedule: &Schedule) -> u64 {
+    match schedule {
+        Schedule::Every(every) => every.0,
+        Schedule::At(times) => DAY_S * 1000 / times.minutes.len().max(1) as u64,
+    }
+}

@@ -1,0 +1,141 @@
+//! How restic makes a backup, and which of its complaints leave the backup incomplete.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::forget::EXPIRES;
+use super::{INCOMPLETE, Restic, Saved, Snapshot, plain};
+use crate::backup::ledger::Ledger;
+use crate::backup::restore::STAGE;
+use crate::backup::save::SAVING;
+use crate::backup::sources;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// The inputs of the agent's decisions, a part of the journal: large, and replaced while they are read.
+const RECORDING: &str = "/var/lib/palisade/journal/recording";
+/// By this exit status, restic says that it has saved only a part.
+const SOME_UNREAD: i32 = 3;
+/// Another backup may be removing unused data from the same repository.
+const PATIENCE: Duration = Duration::from_secs(600);
+/// So many of the files that could not be read are named.
+const UNREAD_MAX: usize = 4;
+
+/// A line of `restic backup --json`.
+#[derive(Deserialize)]
+#[serde(tag = "message_type", rename_all = "snake_case")]
+enum Line {
+    Status {
+        #[serde(default)]
+        bytes_done: u64,
+        #[serde(default)]
+        total_bytes: u64,
+    },
+    Summary(Summary),
+    Error {
+        #[serde(default)]
+        error: Value,
+        #[serde(default)]
+        during: String,
+        #[serde(default)]
+        item: String,
+    },
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Deserialize)]
+struct Summary {
+    snapshot_id: String,
+    total_bytes_processed: u64,
+    data_added: u64,
+}
+
+impl Restic<'_> {
+    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        let paths = &self.backup.paths;
+        let mut command =
+            self.command(&["backup", "--json", "--host", &self.backup.owner, "--tag", &self.tags()])?;
+        if self.repository.append_only {
+            let sizes = Ledger::read(self.backup).series(self.backup).sizes;
+            let is_sound = sizes.hold().is_none() && sources::emptied(paths, &sizes).is_empty();
+            command.args(is_sound.then_some(["--tag", EXPIRES]).into_iter().flatten());
+        }
+        // By itself, restic would compare the files with the last backup of any cluster.
+        command.args(
+            earlier.iter().rfind(|one| one.age().is_some()).map(|last| format!("--parent={}", last.id)),
+        );
+        let own = [RECORDING.to_owned(), format!("{STAGE}*")];
+        command.args(
+            self.backup.settings.exclude.iter().chain(&own).map(|pattern| format!("--exclude={pattern}")),
+        );
+        command.arg("--").args(paths);
+
+        let (mut saved, mut unread, mut has_vanished) = (None, Vec::new(), false);
+        let ended =
+            self.when_unlocked(run, PATIENCE, &mut command, &mut |line| match serde_json::from_str(line) {
+                Ok(Line::Status { bytes_done, total_bytes }) => run.count(SAVING, bytes_done, total_bytes),
+                Ok(Line::Summary(summary)) => saved = Some(summary),
+                // The scan only counts the bytes.
+                Ok(Line::Error { during, .. }) if during == "scan" => {}
+                Ok(Line::Error { error, item, .. }) if is_gone(&error, &item) => has_vanished = true,
+                Ok(Line::Error { error, item, .. }) => {
+                    unread.extend((unread.len() < UNREAD_MAX).then(|| why_unread(&error, &item, line)))
+                }
+                Ok(Line::Other) | Err(_) => {}
+            })?;
+        let is_partial = ended.status.code() == Some(SOME_UNREAD);
+        if !is_partial || saved.is_none() {
+            self.succeeded(&ended)?;
+        }
+        let saved = saved.ok_or_else(|| "restic has not said which snapshot it has made".to_owned())?;
+        if is_partial && !has_vanished && unread.is_empty() {
+            unread.extend(
+                ended
+                    .errors
+                    .iter()
+                    .map(|line| plain(line))
+                    .chain(["restic could not read all files".to_owned()]),
+            );
+        }
+        // restic ends with status 0 if a source has vanished meanwhile.
+        unread.extend(sources::are_there(paths).err());
+        if !unread.is_empty() {
+            // The cluster also notes it by itself, since an append-only server or a lock may refuse this.
+            let mut tag = self.command(&["tag", "--add", INCOMPLETE, &saved.snapshot_id])?;
+            drop(Run::for_quick_questions().ask(&mut tag));
+            return Err(format!("the backup is incomplete: {}", unread.join(". ")).into());
+        }
+        Ok(Saved {
+            id: saved.snapshot_id,
+            bytes: saved.total_bytes_processed,
+            new_bytes: Some(saved.data_added),
+        })
+    }
+}
+
+/// Whether a file was deleted between the reading of its directory and its own turn. A backup a moment later would lack it too.
+fn is_gone(error: &Value, item: &str) -> bool {
+    // In JSON, a name that is not UTF-8 has lost some letters.
+    let is_missing = || {
+        !item.contains('\u{fffd}')
+            && Path::new(item).symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    };
+    match error.get("Err").and_then(Value::as_i64) {
+        Some(number) => number == i64::from(nix::libc::ENOENT),
+        None => !item.is_empty() && is_missing(),
+    }
+}
+
+/// Version 0.14 has the number of the system's error, or nothing at all.
+fn why_unread(error: &Value, item: &str, line: &str) -> String {
+    match error.get("Err").and_then(Value::as_i64).and_then(|number| number.try_into().ok()) {
+        Some(number) => format!("{item}: {}", std::io::Error::from_raw_os_error(number)),
+        None if error.get("message").is_some() => plain(line),
+        None => format!("{item} cannot be read"),
+    }
+}

@@ -1,0 +1,52 @@
+//! The scheduler's look at the records of the backups, which other hosts change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_client::Status;
+use palisade_client::jobs::JobFiles;
+use palisade_client::notes::NoteHead;
+use palisade_core::config::{Backup, Cluster, READY_FOR_BACKUPS};
+
+use super::BackupHere;
+use super::ledger::{self, Ledger};
+use crate::notes;
+
+/// What a host has to be ready for, beside the settings: the ids of the repositories by their places, and the users.
+type Needs = (BTreeMap<String, BTreeSet<String>>, BTreeMap<String, u32>);
+
+#[derive(Default)]
+pub(crate) struct Watch {
+    settings: Option<Vec<Backup>>,
+    /// By the name of the note.
+    seen: BTreeMap<String, (NoteHead, Needs)>,
+}
+
+impl Watch {
+    /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host checks again that it is ready.
+    pub(crate) fn look(&mut self, cluster: &Cluster, status: &Status) {
+        let mut has_changed = self.settings.as_ref() != Some(&cluster.backups);
+        for backup in &cluster.backups {
+            let name = ledger::note(backup);
+            let head = status.notes.iter().find(|head| head.name == name);
+            let Some(head) = head.filter(|head| self.seen.get(&name).is_none_or(|(seen, _)| seen != *head))
+            else {
+                continue;
+            };
+            let Ok(Some(ledger)) = notes::read::<Ledger>(&name) else { continue };
+            let backup = BackupHere::new(cluster, backup, &status.host);
+            ledger.show_runs(&backup);
+            let series = ledger.series(&backup);
+            let needs = (
+                series.repositories.into_iter().map(|(place, stored)| (place, stored.ids)).collect(),
+                series.users,
+            );
+            has_changed |= self.seen.get(&name).is_none_or(|(_, seen)| *seen != needs);
+            self.seen.insert(name, (head.clone(), needs));
+        }
+        if has_changed {
+            self.settings = Some(cluster.backups.clone());
+            // Otherwise, the job runs within a day.
+            drop(JobFiles(READY_FOR_BACKUPS).ask());
+        }
+    }
+}
