@@ -1,6 +1,7 @@
 //! Backups by the real restic, and by programs of the administrator.
 
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
@@ -41,7 +42,9 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
 #[test]
 fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
-    host.palisade("backup run shop --init");
+    host.create_repository("shop");
+    host.palisade("backup run shop");
+    host.palisade("backup run shop");
     let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
     write("/etc/palisade/b.pass", "other");
     assert!(host.refused("backup run shop").contains("Check the password in file /etc/palisade/b.pass"));
@@ -91,33 +94,108 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     );
     write("/run/tar", &example.replace("srv/shop", "run/shop"));
     host.palisade("backup run shop");
-    // The check has the restored files, and no network but its own loopback.
+    // The check has the restored files and a loopback of its own. It reaches neither the live data, the repository, the agent nor a server.
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let attempts = [
+        "echo spoiled >/run/shop/orders".to_owned(),
+        format!("rm {}/*.tar", host.dir.path().display()),
+        "mount -o remount,rw /run".to_owned(),
+        "echo spoiled >/proc/1/root/run/shop/orders".to_owned(),
+        format!("kill -0 {}", std::process::id()),
+        "curl --unix-socket /run/palisade/agent.sock http://agent/v1/status".to_owned(),
+        format!("bash -c 'echo >/dev/tcp/127.0.0.1/{}'", server.local_addr().unwrap().port()),
+    ];
+    let attempts = attempts
+        .map(|attempt| format!("if ({attempt}) 2>/dev/null; then echo \"could: {attempt}\"; exit 1; fi\n"))
+        .concat();
     write(
         "/run/check",
-        "grep first $PALISADE_FOLDER/run/shop/orders && test $(ip -o link | wc -l) = $(ip -o link | grep -c 'lo:\\|state DOWN')",
+        &format!(
+            "{attempts}grep first $PALISADE_FOLDER/run/shop/orders >own-file && mktemp && ip -o address | grep 127.0.0.1"
+        ),
     );
     assert!(host.palisade("backup prove shop").starts_with("restored snapshot "));
     assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
     host.palisade("backup verify shop");
 
-    write("/run/check", "setsid sleep 1000 & echo $! >/run/child; kill -KILL $PPID");
-    assert!(host.refused("backup prove shop").contains("the last run was interrupted"));
-    assert!(host.path("/run/scratch/prove-shop/run/shop/orders").exists());
-    let child = format!("/proc/{}/environ", std::fs::read_to_string(host.path("/run/child")).unwrap().trim());
+    write("/run/check", "setsid flock lock sh -c 'touch begun; sleep 1000' & wait");
+    let mut proof = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "run prove-shop").spawn().unwrap();
+    host.waits("shop", |_| host.path("/run/scratch/prove-shop/begun").exists());
+    let lock = std::fs::File::open(host.path("/run/scratch/prove-shop/lock")).unwrap();
+    proof.kill().unwrap();
+    proof.wait().unwrap();
+    host.waits("shop", |row| {
+        row["jobs"][0]["failure"].to_string().contains("the last run was interrupted")
+            && lock.try_lock().is_ok()
+    });
     let mut jobs = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "").spawn().unwrap();
-    host.waits("shop", |_| {
-        !host.path("/run/scratch/prove-shop").exists() && std::fs::read(&child).unwrap_or_default().is_empty()
+    host.waits("shop", |row| {
+        !host.path("/run/scratch/prove-shop").exists() && row["jobs"][1]["progress"].is_null()
     });
     jobs.kill().unwrap();
     jobs.wait().unwrap();
 
+    // Of the three earlier backups, the proven one stays, and the one that Palisade has not made.
+    host.palisade("backup run shop");
+    host.shell("tar -cf DIR/2020-01-01T00:00:00Z.tar /run/shop");
     write("/run/shop/large", &"x".repeat(2 << 20));
     host.palisade("backup run shop");
-    assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 1);
+    assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 3);
     let said = host.refused("backup prove shop");
     assert!(
         said.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
         "{said}"
     );
     assert!(!host.path("/run/scratch/prove-shop").exists());
+}
+
+#[test]
+fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_incomplete() {
+    let around = "workload = \"db\"\nexclude = [\"*.tmp\"]\nbefore = [\"/bin/sh\", \"/run/before\"]\n\
+                  after = [\"/bin/sh\", \"-c\", \"echo $PALISADE_RESULT >>/run/results\"]";
+    let host =
+        Host::start(&backup("shop", around, "DIR/shop", "paths = [\"/run/shop\", \"/run/shop/empty\"], "));
+    host.create_repository("shop");
+    host.shell("echo 'echo no room >&2; exit 1' >/run/before; touch /run/shop/cache.tmp; cd /run/shop/empty; seq -f %g.a 2000 | xargs touch");
+    assert!(
+        host.refused("backup run shop")
+            .contains("nothing was saved, because `before` has failed: /bin/sh: no room")
+    );
+    host.shell("echo 'kill -KILL $PPID' >/run/before");
+    assert!(host.refused("backup run shop").contains("the last run was interrupted"));
+
+    // A service replaces its session files all the time.
+    host.shell("echo 'echo rows >/run/shop/dump' >/run/before");
+    let (sessions, is_done) = (host.path("/run/shop/empty"), AtomicBool::new(false));
+    let saved = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for number in (1..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                std::fs::rename(
+                    sessions.join(format!("{number}.a")),
+                    sessions.join(format!("{}.a", number + 2000)),
+                )
+                .unwrap();
+            }
+        });
+        let saved = host.command(env!("CARGO_BIN_EXE_palisade"), "backup run shop").output().unwrap();
+        is_done.store(true, Ordering::Relaxed);
+        saved
+    });
+    assert!(saved.status.success(), "{}", String::from_utf8_lossy(&saved.stderr));
+    assert_eq!(host.shell("cat /run/results"), "failed\ninterrupted\nsaved\n");
+
+    // Each read of this file fails, as on a broken disk.
+    host.shell(&format!(
+        "touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken",
+        std::process::id()
+    ));
+    let said = host.refused("backup run shop");
+    assert!(said.contains("the backup is incomplete: ") && said.contains("/run/shop/broken"), "{said}");
+    let said = host.palisade("restore shop --as /run/copy --yes");
+    assert!(
+        said.contains("is passed over, because it is incomplete")
+            && said.contains("the copy of /run/shop is /run/copy/run/shop"),
+        "{said}"
+    );
+    assert_eq!(host.shell("ls /run/copy/run/shop"), "dump\nempty\norders\n");
 }

@@ -58,6 +58,24 @@ impl Host {
         );
     }
 
+    /// Makes an empty repository of restic below `DIR`, which opens faster than one that restic has made.
+    pub(crate) fn create_repository(&self, name: &str) {
+        let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/backups/quick-restic");
+        self.shell(&format!(
+            "cp -r {sample} DIR/{name} && cd DIR/{name} && mkdir data index locks snapshots"
+        ));
+    }
+
+    /// The output of a script that must succeed. Its restic has the password.
+    #[track_caller]
+    pub(crate) fn shell(&self, script: &str) -> String {
+        let script = script.replace("DIR", &self.dir.path().to_string_lossy());
+        let output =
+            self.command("sh", "-ec").arg(&script).env("RESTIC_PASSWORD", "secret").output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     /// A path of the host, as this process reaches it.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.first.id()).into()

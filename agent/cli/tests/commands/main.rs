@@ -10,6 +10,7 @@
 
 mod backup;
 mod backup_host;
+mod backup_retention;
 #[path = "../../../../fencing/devices/tests/peers/common/mod.rs"]
 mod bmc;
 mod check_fences;

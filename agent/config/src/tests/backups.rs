@@ -23,7 +23,7 @@ fn with(from: &str, to: &str) -> Result<Cluster, String> {
 
 #[test]
 fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
-    let cluster = with("", "").unwrap();
+    let cluster = with("\"/srv/shop/\"", "\"/srv/shop/uploads\", \"/srv/shop/\"").unwrap();
     let [backup] = cluster.backups.as_slice() else { panic!("{:?}", cluster.backups) };
     let paths = vec!["/srv/shop".into()];
     assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
@@ -44,6 +44,23 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     assert_eq!((probe.on_failure, probe.judges_the_host()), (Policy::Report, false));
     // Hosts with and without it form one cluster.
     assert_eq!(cluster.digest(), sound().digest());
+}
+
+#[test]
+fn a_schedule_is_said_back_in_words() {
+    for (settings, words, longest_h) in [
+        ("every = \"90min\"", "every 90 minutes", 1),
+        ("at = \"2:00\"", "every day at 02:00", 24),
+        (
+            "at = [\"14:00\", \"02:00\"]\ndays = [\"Fridays\", \"TUE\"]",
+            "every Tuesday, Friday at 02:00, 14:00",
+            84,
+        ),
+        ("at = \"02:00\"\nevery = \"28d\"", "every 28 days at 02:00", 672),
+    ] {
+        let schedule = with("every = \"1h\"", settings).unwrap().backups.remove(0).schedule;
+        assert_eq!((schedule.to_string().as_str(), schedule.longest().0 / 3_600_000), (words, longest_h));
+    }
 }
 
 #[test]
@@ -81,6 +98,15 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         ("{ file = \"/etc/palisade/shop.pass\" }", "\"hunter2\"", "a secret must not be written"),
         ("every = \"1h\"", "every = \"1s\"", "`1s` is not a valid time here"),
         ("every = \"1h\"", "every = \"90days\"", "`90days` is not a valid time here"),
+        ("every = \"1h\"", "at = \"2\"", "`2` is not a valid time of day"),
+        ("every = \"1h\"", "at = \"24:00\"", "`24:00` is not a valid time of day"),
+        ("every = \"1h\"", "at = 02:00:00", "a time of day in quotes"),
+        ("every = \"1h\"", "at = []", "`at` has 0 times"),
+        ("every = \"1h\"", "days = [\"mon\"]", "`days` needs a time of day"),
+        ("every = \"1h\"", "at = \"02:00\"\ndays = [\"Montag\"]", "`montag` is not a valid day"),
+        ("every = \"1h\"", "every = \"1h\"\nat = \"02:00\"", "with `at`, `every` must be whole days"),
+        ("every = \"1h\"", "exclude = [\"srv\"]", "`srv` would leave out all of `/srv/shop`"),
+        ("every = \"1h\"", "before = [\"dump\"]", "`dump` is not an absolute path"),
         ("last = 3, daily = 30", "last = 0", "`keep` would delete every backup"),
         ("last = 3", "last = -3", "last -3 is out of range"),
         (RESTIC, "", "needs exactly one of `restic`, `pgbackrest`, `virtnbdbackup` and `command`"),

@@ -5,7 +5,7 @@ use palisade_core::config::{BackupTask, Repository};
 
 use super::ledger::Ledger;
 use super::tool::{self, Identity, Tool};
-use super::{BackupHere, Owner, Snapshot};
+use super::{BackupHere, Owner, Snapshot, sources};
 use crate::job::Stopped;
 use crate::mounts;
 use crate::run::Run;
@@ -41,7 +41,7 @@ pub(super) fn is_known(
     ids.is_empty() || matches!(found, Identity::Id(id) if ids.contains(id))
 }
 
-/// Why a repository that is not at its place must not be created there.
+/// Why a repository that is not at its place probably exists all the same.
 pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
     let (place, name) = (&repository.place, &backup.settings.name);
     if let Some(point) = repository.directory().and_then(mounts::unmounted_above) {
@@ -58,9 +58,17 @@ pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Led
     })
 }
 
+/// Why a repository must not be created.
+fn objection(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
+    // The paths may be mounted only by `before`.
+    let on_same_disk =
+        || sources::are_apart(&backup.paths, repository).err().filter(|_| backup.settings.before.is_none());
+    is_away(backup, repository, ledger).or_else(on_same_disk)
+}
+
 /// The message for a repository that is not at its place.
 pub(super) fn missing(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> String {
-    is_away(backup, repository, ledger).unwrap_or_else(|| {
+    objection(backup, repository, ledger).unwrap_or_else(|| {
         format!(
             "the repository {} does not exist. If it is on a share or a disk, mount it. If it is new, run `palisade backup run {} --init`",
             repository.place, backup.settings.name
@@ -106,7 +114,7 @@ impl BackupHere {
         let mut missing = Vec::new();
         for tool in &tools {
             if tool.identity(&run)? == Identity::Missing {
-                is_away(self, tool.repository(), &ledger)
+                objection(self, tool.repository(), &ledger)
                     .map_or(Ok(()), |why| Err(format!("nothing was created: {why}")))?;
                 missing.push(tool);
             }

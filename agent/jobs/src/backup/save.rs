@@ -107,7 +107,9 @@ impl Saving<'_> {
 
     fn save(&mut self, tool: &dyn Tool, identity: &Identity, earlier: &[Snapshot]) -> Result<Turn, Stopped> {
         let (backup, run, place) = (self.backup, self.run, &tool.repository().place);
-        let checked = tool.sources(run).and_then(|paths| Ok(sources::check(&paths, tool.repository())?));
+        let checked = tool.sources(run).and_then(|paths| {
+            Ok(sources::are_there(&paths).and_then(|()| sources::are_apart(&paths, tool.repository()))?)
+        });
         checked.map_err(|why| why.beginning_with("nothing was saved"))?;
         let sizes = self.ledger.series(backup).sizes;
         let usual = sizes.usual.clone().or_else(|| largest(tool, earlier, run));

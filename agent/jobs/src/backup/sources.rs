@@ -16,14 +16,13 @@ const WATCHED_MAX: usize = 128;
 /// These come and go with containers, and are not where data lasts.
 const PASSING: [&str; 5] = ["overlay", "nsfs", "proc", "sysfs", "squashfs"];
 
-/// Why a backup of these paths would be worth nothing, or less than it seems.
-pub(super) fn check(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
-    are_there(paths)?;
+/// A repository must not be lost together with the paths that it saves.
+pub(super) fn are_apart(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
     let Some(directory) = repository.directory() else { return Ok(()) };
     let there = directory.ancestors().find(|folder| folder.exists()).unwrap_or(directory);
     match paths.iter().find(|path| disks::share_one(there, path).unwrap_or(false)) {
         Some(path) => Err(format!(
-            "the repository {} is on the same disk as {}: if the disk breaks, both are lost. Use a repository on another disk, or better on another machine",
+            "the repository {} is on the same disk as {}: if the disk breaks, both are lost. Mount its share or disk, or use a repository on another machine",
             directory.display(),
             path.display()
         )),
