@@ -164,8 +164,8 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
     host.shell("echo 'kill -KILL $PPID' >/run/before");
     assert!(host.refused("backup run shop").contains("the last run was interrupted"));
 
-    // A service replaces its session files all the time.
-    host.shell("echo 'echo rows >/run/shop/dump' >/run/before");
+    // The repository is there only after `before`. A service replaces its session files all the time.
+    host.shell("mv DIR/shop DIR/asleep; echo 'echo rows >/run/shop/dump; ! test -e DIR/asleep || mv DIR/asleep DIR/shop' >/run/before");
     let (sessions, is_done) = (host.path("/run/shop/empty"), AtomicBool::new(false));
     let saved = std::thread::scope(|scope| {
         scope.spawn(|| {

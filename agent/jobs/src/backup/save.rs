@@ -29,6 +29,12 @@ enum Turn {
     Ended(Result<Succeeded, Stopped>),
 }
 
+impl Turn {
+    fn has_failed(&self) -> bool {
+        matches!(self, Self::Ended(Err(_)))
+    }
+}
+
 struct Saving<'a> {
     backup: &'a BackupHere,
     run: &'a Run<'a>,
@@ -43,26 +49,32 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     let mut turns =
         tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
     let mut warnings = Vec::new();
-    if turns.iter().any(|turn| matches!(turn, Turn::Due(..))) {
+    // `before` may mount a repository, or wake its server.
+    let may_appear = |turn: &Turn| backup.settings.before.is_some() && turn.has_failed();
+    if turns.iter().any(|turn| matches!(turn, Turn::Due(..)) || may_appear(turn)) {
         warnings.extend(hooks::around(backup, run, || {
+            let mut has_appeared = false;
             for (tool, turn) in tools.iter().zip(&mut turns) {
+                if may_appear(turn) {
+                    *turn = or_ended(saving.look(tool.as_ref()))?;
+                    has_appeared |= !turn.has_failed();
+                }
                 if let Turn::Due(identity, earlier) = turn {
                     *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
                 }
             }
-            Ok(!turns.iter().any(|turn| matches!(turn, Turn::Ended(Err(_)))))
+            // Otherwise `after` comes first: it may end a pause of the service, and deleting can take long.
+            if has_appeared {
+                saving.expire(&tools, &mut turns);
+            }
+            Ok(!turns.iter().any(Turn::has_failed))
         })?);
     }
-    // Only now, because a shrink in one repository also holds the deletions in the other one.
+    saving.expire(&tools, &mut turns);
     let mut turns = turns.into_iter();
-    let ended = backup.with_each(|tool| match turns.next() {
-        Some(Turn::Saved(all, result)) => {
-            let warning =
-                expire::run(backup, tool, &all, &saving.ledger, run).err().map(|why| why.to_string());
-            Ok(Succeeded { warning, ..(result + &expire::unclaimed(backup, &all)).into() })
-        }
+    let ended = backup.with_each(|_| match turns.next() {
         Some(Turn::Ended(ended)) => ended,
-        Some(Turn::Due(..)) | None => Err("nothing was saved".to_owned().into()),
+        Some(Turn::Due(..) | Turn::Saved(..)) | None => Err("nothing was saved".to_owned().into()),
     });
     warnings.splice(..0, expire::hold(backup, &saving.ledger));
     match ended {
@@ -152,6 +164,18 @@ impl Saving<'_> {
             saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
         let result = format!("saved {} in snapshot {}{added}", size(saved.bytes), saved.id);
         Ok(Turn::Saved(self.ledger.marked(backup, all), result))
+    }
+
+    /// Only after all repositories have their backup, because a shrink in one of them also holds the deletions in the other one.
+    fn expire(&self, tools: &[Box<dyn Tool + '_>], turns: &mut [Turn]) {
+        for (tool, turn) in tools.iter().zip(turns) {
+            let Turn::Saved(all, result) = turn else { continue };
+            let warning = expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run)
+                .err()
+                .map(|why| why.to_string());
+            let result = format!("{result}{}", expire::unclaimed(self.backup, all));
+            *turn = Turn::Ended(Ok(Succeeded { warning, ..result.into() }));
+        }
     }
 
     /// A tool that has failed may list what it has written so far as a backup like any other.

@@ -58,8 +58,15 @@ struct Summary {
 impl Restic<'_> {
     pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
         let paths = &self.backup.paths;
-        let mut command =
-            self.command(&["backup", "--json", "--host", &self.backup.owner, "--tag", &self.tags()])?;
+        let mut command = self.command(&[
+            "backup",
+            "--json",
+            "--cleanup-cache",
+            "--host",
+            &self.backup.owner,
+            "--tag",
+            &self.tags(),
+        ])?;
         if self.repository.append_only {
             let sizes = Ledger::read(self.backup).series(self.backup).sizes;
             let is_sound = sizes.hold().is_none() && sources::emptied(paths, &sizes).is_empty();
