@@ -13,7 +13,7 @@ use crate::error::ConfigError;
 use crate::part::PartKind;
 use crate::schedule::{RawTimes, Schedule};
 use crate::setting::{Setting, Table};
-use crate::source::{Number, Occurrences, Source, Text, duration, shown};
+use crate::source::{Number, Occurrences, Source, Text};
 use crate::workload::Workload;
 use repository::RawRepository;
 pub use repository::Repository;
@@ -344,7 +344,7 @@ impl Source<'_> {
             before: raw.before.as_ref().map(|words| self.words(words)).transpose()?,
             after: raw.after.as_ref().map(|words| self.words(words)).transpose()?,
             schedule: self.job_schedule(
-                self.every(raw.every.as_ref())?,
+                self.every(raw.every.as_ref(), DAY)?,
                 raw.at.as_ref(),
                 raw.days.as_ref(),
                 DAY,
@@ -374,7 +374,7 @@ impl Source<'_> {
         }
         Ok(Some(Prove {
             schedule: self.job_schedule(
-                self.every(raw.every.as_ref())?,
+                self.every(raw.every.as_ref(), WEEK)?,
                 raw.at.as_ref(),
                 raw.days.as_ref(),
                 WEEK,
@@ -408,22 +408,23 @@ impl Source<'_> {
         })?;
         let RawScrub { every, at, days, .. } = raw.get_ref();
         Ok(Scrub {
-            schedule: self.job_schedule(self.every(every.as_ref())?, at.as_ref(), days.as_ref(), WEEK)?,
+            schedule: self.job_schedule(
+                self.every(every.as_ref(), WEEK)?,
+                at.as_ref(),
+                days.as_ref(),
+                WEEK,
+            )?,
             by,
         })
     }
 
-    fn every(&self, text: Option<&Text>) -> Result<Option<Spanned<Duration>>, ConfigError> {
-        text.map(|text| Ok(Spanned::new(text.span(), self.days_or(Some(text), DAY)?))).transpose()
+    fn every(&self, text: Option<&Text>, usual: Duration) -> Result<Option<Spanned<Duration>>, ConfigError> {
+        text.map(|text| Ok(Spanned::new(text.span(), self.days_or(Some(text), usual)?))).transpose()
     }
 
     /// A time of up to a month.
     fn days_or(&self, text: Option<&Text>, usual: Duration) -> Result<Duration, ConfigError> {
-        let Some(text) = text else { return Ok(usual) };
-        duration(text.get_ref()).filter(|length| (EVERY_MIN..=EVERY_MAX).contains(length)).ok_or_else(|| {
-            let what = format!("`{}` is not a valid time here", shown(text.get_ref()));
-            self.error(text.span(), what, "write a time from \"1min\" to \"31days\", such as \"1h\"")
-        })
+        text.map_or(Ok(usual), |text| self.time_within(text, EVERY_MIN..=EVERY_MAX, usual))
     }
 
     fn keep(&self, raw: &Spanned<RawKeep>) -> Result<Keep, ConfigError> {

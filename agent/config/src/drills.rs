@@ -12,6 +12,8 @@ use crate::setting::{Setting, Table};
 use crate::source::{Source, Text, duration, shown};
 
 const DAY_MIN: u16 = 24 * 60;
+/// A typical interval, for hints.
+const EVERY: Duration = Duration::secs(30 * 24 * 3600);
 const ANNOUNCE: Duration = Duration::secs(24 * 3600);
 const DAYS: [(&str, u8); 7] =
     [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
@@ -150,7 +152,7 @@ impl Source<'_> {
                 )
             })
         })?;
-        let days = raw.days.as_ref().map(|days| self.choices(days, "day", &DAYS)).transpose()?;
+        let days = raw.days.as_ref().map(|days| self.days(days)).transpose()?;
         let hours = DrillHours { from, until, days: days.unwrap_or_default() };
         Ok(Drills { hours, schedule: self.schedule(raw)?, without_margin: raw.without_margin })
     }
@@ -172,11 +174,11 @@ impl Source<'_> {
             raw.kinds.as_ref().map(|kinds| self.choices(kinds, "kind of drill", &KINDS)).transpose()?;
         let announce = match &raw.announce {
             Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
-            Some(text) => Some(self.long_time(text)?),
+            Some(text) => Some(self.long_time(text, ANNOUNCE)?),
             None => Some(ANNOUNCE),
         };
         Ok(Some(DrillSchedule {
-            every: self.long_time(every)?,
+            every: self.long_time(every, EVERY)?,
             kinds: kinds.unwrap_or_else(|| vec![DrillKind::Host]),
             announce,
         }))
@@ -213,7 +215,7 @@ fn hours(text: &str) -> Option<(u16, u16)> {
         let (hour, minute) = (u16::from(hour.parse::<u8>().ok()?), u16::from(minute.parse::<u8>().ok()?));
         Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= DAY_MIN)
     };
-    let (from, until) = text.split_once(['-', '\u{2013}'])?;
+    let (from, until) = text.split_once(['-', '\u{2013}']).or_else(|| text.split_once(" to "))?;
     let (from, until) = (minutes(from)?, minutes(until)?);
     (from != until && from < DAY_MIN).then_some((from, until % DAY_MIN))
 }

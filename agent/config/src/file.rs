@@ -186,6 +186,7 @@ impl Cluster {
         };
         let probes = source.probes(&raw_probes, &health, &hosts, &has)?;
 
+        let drills = source.drills(&raw.drills)?;
         let operators = source.operators(&raw.operator)?;
         let orders = raw.orders.as_ref().map(|raw| source.orders(raw, telemetry.is_some(), &operators));
 
@@ -226,7 +227,7 @@ impl Cluster {
             workloads,
             backups,
             channels,
-            drills: source.drills(&raw.drills)?,
+            drills,
             plans,
             reminders,
             operators,

@@ -4,6 +4,7 @@ use palisade_proto::broker::special_space;
 use toml::de::DeValue;
 
 use crate::exposed::{may_hold_secret, names_secret};
+use crate::quantity::{units_like, with_unit};
 use crate::setting::nearest;
 use crate::source::shown;
 
@@ -81,20 +82,27 @@ pub(crate) fn rewritten(name: &str, example: &str, raw: &str) -> String {
     let words: Vec<&str> =
         raw.split(|char| is_space(char) || marks.contains(char)).filter(|word| !word.is_empty()).collect();
     let quoted = |word: &str| format!("\"{}\"", shown(word));
-    // That of a time, a size or a percentage.
-    let unit =
-        example.trim_matches('"').trim_start_matches(|char: char| char.is_ascii_digit() || char == '.');
-    let has_unit = ["ms", "s", "min", "h", "MiB", "GiB", "%"].contains(&unit);
+    let bare = example.trim_matches('"');
+    let is_number = |word: &str| word.parse::<f64>().is_ok();
     let written = match (Form::of(example), words.as_slice()) {
-        (Form::Text, [number]) if has_unit && number.parse::<f64>().is_ok() => {
-            let units = if unit.ends_with('B') { "KiB, MiB or GiB" } else { "ms, s, min or h" };
-            return match number.parse::<u64>() {
-                _ if unit == "%" => format!("write {setting}\"{number}%\""),
-                Ok(_) => {
-                    format!("write the value with its unit ({units}), such as {setting}\"{number}{unit}\"")
+        (Form::Text, [number]) if bare.ends_with('%') && is_number(number) => Some(format!("\"{number}%\"")),
+        (Form::Text, [word]) if let Some(units) = units_like(bare) => {
+            return match with_unit(word, bare, &(1..=u64::MAX)) {
+                Some(value) => {
+                    format!("write the value with its unit ({units}), such as {setting}\"{value}\"")
                 }
-                Err(_) => format!("write a whole number with its unit ({units}), such as {setting}{example}"),
+                None if is_number(word) => {
+                    format!("write a whole number with its unit ({units}), such as {setting}{example}")
+                }
+                None if flag(word).is_some() => such_as,
+                None => format!("write {setting}{}", quoted(word)),
             };
+        }
+        // A number alone is neither a time of day nor an address, and `true` is not a name.
+        (Form::Text, [word])
+            if (bare.contains(':') && is_number(word)) || ["true", "false"].contains(&raw) =>
+        {
+            None
         }
         (Form::Text, [word]) => Some(quoted(word)),
         (Form::Text, [_, _, ..]) if !raw.starts_with('[') => Some(quoted(&words.join(" "))),
@@ -111,6 +119,11 @@ pub(crate) fn rewritten(name: &str, example: &str, raw: &str) -> String {
         _ => None,
     };
     written.map_or(such_as, |written| format!("write {setting}{written}"))
+}
+
+/// Whether a value is meant to switch its setting off.
+pub(crate) fn is_off(raw: &str) -> bool {
+    ["false", "no", "off", "never", "none"].contains(&raw.trim_matches(['"', '\'']))
 }
 
 /// `true` or `false`, as people and other formats write them.

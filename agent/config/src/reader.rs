@@ -5,18 +5,21 @@ use std::ops::Range;
 use crate::error::{ConfigError, Excerpt};
 use crate::form::{Form, rewritten};
 use crate::shape::{settings_of, table_named};
-use crate::source::{Source, printable};
+use crate::source::{Source, printable, shown};
 
 /// The most characters of a message of the reader: room for every key that a table can have.
 const READER_MAX: usize = 1000;
 
+const COMPARE: &str = "compare the file with `man 5 palisade.toml`";
+
 /// The reader's names of the forms that a value can have.
-const FORMS: [(&str, Form); 5] = [
+const FORMS: [(&str, Form); 6] = [
     ("a string", Form::Text),
     ("i64", Form::Number),
     ("a boolean", Form::Flag),
     ("a sequence", Form::List),
     ("a table", Form::Table),
+    ("a map", Form::Table),
 ];
 
 /// Whether a text in the place of a secret is a path. A secret could begin with a slash, too.
@@ -26,12 +29,25 @@ fn is_path_of_secret(text: &str) -> bool {
     folders.iter().any(|folder| text.starts_with(folder)) && text.bytes().all(is_plain)
 }
 
+/// A step of a plan that is written as a sentence, such as "move shop to b", as a table.
+fn step_in_braces(raw: &str) -> Option<String> {
+    let words: Vec<&str> = raw.trim_matches(['"', '\'']).split_whitespace().collect();
+    match words.as_slice() {
+        [verb @ ("stop" | "start" | "drain" | "undrain" | "backup" | "prove" | "restore"), name] => {
+            Some(format!("{{ {verb} = \"{}\" }}", shown(name)))
+        }
+        ["move", name, "to", host] => {
+            Some(format!("{{ move = \"{}\", to = \"{}\" }}", shown(name), shown(host)))
+        }
+        _ => None,
+    }
+}
+
 impl Source<'_> {
     pub(crate) fn toml_error(&self, error: &toml::de::Error) -> ConfigError {
         let said = error.message().trim().replace('\n', "; ");
         let Some(span) = error.span() else {
-            return self
-                .placeless(printable(&said, READER_MAX), "compare the file with `man 5 palisade.toml`");
+            return self.placeless(printable(&said, READER_MAX), COMPARE);
         };
         // The whole message: a long secret would hide its end.
         if said.ends_with("a table that names the file of the secret")
@@ -55,7 +71,7 @@ impl Source<'_> {
         let mut names = said.split('`').skip(1).step_by(2);
         if said.starts_with("unknown field") {
             let (key, here) = (names.next().unwrap_or_default(), names.chain(self.beside.iter().copied()));
-            return self.unknown(span, key, &here.collect::<Vec<_>>(), &[]);
+            return self.unknown(span, key, &here.collect::<Vec<_>>());
         }
         if said.starts_with("missing field") {
             let name = names.next().unwrap_or_default();
@@ -75,14 +91,25 @@ impl Source<'_> {
             .and_then(|(_, wanted)| FORMS.iter().find(|(name, _)| *name == wanted));
         if let Some((_, form)) = wanted {
             // The reader itself repeats the value, which may be a secret.
-            let help = rewritten("", form.example(), self.harmless(&span));
+            let own =
+                self.example_at(span.start).filter(|_| *form == Form::Text).map(|text| format!("\"{text}\""));
+            let help = rewritten("", own.as_deref().unwrap_or(form.example()), self.harmless(&span));
             return self.error(span, format!("this value must be {}", form.in_words()), help);
         }
         if said.contains("overflow") {
             return self.error(span, "this number is too large", "write a smaller number");
         }
-        let help = rewritten("", Form::Text.example(), self.harmless(&span));
-        self.error(span, printable(&said, READER_MAX), help)
+        let Some((_, wanted)) = said.rsplit_once(", expected ") else {
+            let help = rewritten("", Form::Text.example(), self.harmless(&span));
+            return self.error(span, printable(&said, READER_MAX), help);
+        };
+        let (kind, example) = wanted.split_once(", such as ").unwrap_or((wanted, ""));
+        let help = match (step_in_braces(self.harmless(&span)).filter(|_| kind == "a step"), example) {
+            (Some(step), _) => format!("write {step}"),
+            (None, "") => COMPARE.to_owned(),
+            (None, example) => format!("write a value such as {example}"),
+        };
+        self.error(span, format!("this value must be {kind}"), help)
     }
 
     /// SAFE-6: the text of a place, unless its line may hold a secret.

@@ -7,6 +7,9 @@ use crate::error::ConfigError;
 use crate::setting::{Setting, Table};
 use crate::source::{Source, Text};
 
+/// A typical age, for hints.
+const AGE: Duration = Duration::secs(365 * 24 * 3600);
+
 pub(crate) const TABLE: Table = Table::new(
     "[reminders]",
     "An alarm for keys and passwords whose file has not changed for too long.",
@@ -45,7 +48,7 @@ pub(crate) struct RawReminders {
 
 impl Source<'_> {
     pub(crate) fn reminders(&self, raw: &RawReminders) -> Result<Reminders, ConfigError> {
-        let age = |text: &Option<Text>| text.as_ref().map(|text| self.long_time(text)).transpose();
+        let age = |text: &Option<Text>| text.as_ref().map(|text| self.long_time(text, AGE)).transpose();
         Ok(Reminders { keys: age(&raw.keys)?, passwords: age(&raw.passwords)? })
     }
 }

@@ -8,10 +8,10 @@ use toml::de::{DeTable, DeValue};
 
 use crate::error::ConfigError;
 use crate::exposed::names_secret;
-use crate::form::{Form, rewritten};
+use crate::form::{Form, is_off, rewritten};
 use crate::part::KINDS;
 use crate::reference::{tables, tables_with};
-use crate::setting::{Setting, Table, nearest, one_of};
+use crate::setting::{Setting, Table, nearest};
 use crate::source::{Source, shown};
 
 /// The name of a table without its brackets.
@@ -74,6 +74,10 @@ impl Source<'_> {
             _ if is_header && KINDS.iter().any(|kind| kind.name == key.get_ref()) => (
                 format!("`{name}` is not a table of its own"),
                 format!("write [workload.{name}] below its [[workload]]"),
+            ),
+            _ if is_header && name.trim_end_matches('s') == "site" => (
+                format!("`{name}` is not a table of its own"),
+                "write site = \"north\" in each [[host]], with the name of its site".to_owned(),
             ),
             _ if (1..=2).contains(&owners.len()) => {
                 (format!("`{name}` does not belong here"), format!("move it to {}", owners.join(" or ")))
@@ -138,10 +142,7 @@ impl Source<'_> {
                 Some(setting) => found.extend(self.value(setting, value)),
                 // One of another kind: the reader of the kind names both kinds.
                 None if all.iter().any(|setting| setting.name == written) => {}
-                None => {
-                    let names: Vec<&str> = settings.iter().map(|setting| setting.name).collect();
-                    found.push(self.unknown(key.span(), written, &names, &tables_with(written)));
-                }
+                None => found.push(self.unknown_in_table(key.span(), written, &settings)),
             }
         }
     }
@@ -153,7 +154,8 @@ impl Source<'_> {
         let is_short = written == Form::Text && part.is_some_and(|part| part.short.is_some());
         // A port of a switch has a name or a number.
         let is_port = setting.name == "port" && written == Form::Number;
-        if wanted == written || is_short || is_port {
+        let is_times = setting.name == "at" && written == Form::List;
+        if wanted == written || is_short || is_port || is_times {
             return None;
         }
         if names_secret(setting.name) && wanted == Form::Table && written != Form::List {
@@ -182,6 +184,9 @@ impl Source<'_> {
                 format!("write {} = \"{}\"", part.name, shown(text))
             }
             (Some(part), None) if raw.starts_with("[[") => format!("write [workload.{}]", part.name),
+            (None, None) if setting.meaning.contains("`\"never\"`") && is_off(raw) => {
+                format!("write {} = {{ every = \"never\" }}", setting.name)
+            }
             _ => rewritten(setting.name, setting.example, raw),
         };
         let error = self.error(span, what, help);
@@ -191,28 +196,5 @@ impl Source<'_> {
             return None;
         }
         Some(error)
-    }
-
-    /// An unknown key, the settings that can stand there, and the tables that have a setting of this name.
-    pub(crate) fn unknown(
-        &self,
-        span: Range<usize>,
-        key: &str,
-        here: &[&str],
-        tables: &[&str],
-    ) -> ConfigError {
-        let near = nearest(key, here.iter().copied());
-        let help = match (near.as_slice(), tables) {
-            ([], []) => format!("valid settings here are: {}", here.join(", ")),
-            ([], tables) => format!("move it to {}", tables.join(" or ")),
-            (near, []) => format!("did you mean {}?", one_of(near)),
-            (near, tables) => {
-                format!("did you mean {}? Otherwise, move it to {}", one_of(near), tables.join(" or "))
-            }
-        };
-        // SAFE-6: what follows an unknown key may be a secret.
-        let end = span.end;
-        self.error(span, format!("`{}` is not a valid setting here", shown(key)), help)
-            .with_excerpt_until(self.text, end)
     }
 }

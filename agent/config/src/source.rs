@@ -5,21 +5,20 @@ use core::ops::{Range, RangeInclusive};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use palisade_proto::Drift;
 use palisade_proto::broker::special_space;
-use palisade_proto::{Drift, Duration};
 use toml::Spanned;
 
 use crate::error::{ConfigError, Excerpt, Mistake};
 use crate::exposed::without_secrets;
+pub use crate::quantity::duration;
 use crate::setting::{nearest, one_of};
+use crate::shape::table_named;
 
-/// The longest time that any setting may name.
-const DURATION_MAX: Duration = Duration::secs(24 * 3600);
 /// The largest drift, in ppm: clocks further apart than this are broken, not drifting.
 const DRIFT_MAX_PPM: u32 = 200_000;
 /// The most words of one command.
 const WORDS_MAX: usize = 64;
-const MIB: u64 = 1024 * 1024;
 /// The longest name of a host, device, storage or workload.
 const LABEL_MAX: usize = 64;
 
@@ -94,70 +93,6 @@ impl Source<'_> {
         Ok(())
     }
 
-    pub(crate) fn duration(&self, text: &Text) -> Result<Duration, ConfigError> {
-        let written = text.get_ref();
-        let help = "write a whole number with its unit: ms, s, min or h, such as \"200ms\" or \"10min\"";
-        let Some(length) = duration(written) else {
-            let help = match written.trim().parse::<u64>() {
-                Ok(number) => {
-                    format!("write a whole number with its unit: ms, s, min or h, such as \"{number}s\"")
-                }
-                Err(_) => help.to_owned(),
-            };
-            return Err(self.error(text.span(), format!("`{}` is not a valid time", shown(written)), help));
-        };
-        if length == Duration(0) {
-            return Err(self.error(text.span(), "the time must be more than zero", help));
-        }
-        if length > DURATION_MAX {
-            return Err(self.error(text.span(), format!("`{written}` is too long"), "write at most \"24h\""));
-        }
-        Ok(length)
-    }
-
-    pub(crate) fn duration_or(
-        &self,
-        text: Option<&Text>,
-        default: Duration,
-    ) -> Result<Duration, ConfigError> {
-        text.map_or(Ok(default), |text| self.duration(text))
-    }
-
-    /// A time that may be longer than a day.
-    pub(crate) fn long_time(&self, text: &Text) -> Result<Duration, ConfigError> {
-        let allowed = Duration::secs(60)..=Duration::secs(3650 * 24 * 3600);
-        duration(text.get_ref()).filter(|length| allowed.contains(length)).ok_or_else(|| {
-            let what = format!("`{}` is not a valid time here", shown(text.get_ref()));
-            self.error(text.span(), what, "write a time from \"1min\" to \"3650days\", such as \"30d\"")
-        })
-    }
-
-    /// A size within a range, in bytes.
-    pub(crate) fn size(&self, text: &Text, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
-        let written = text.get_ref();
-        let in_words = |bytes: &u64| match bytes / MIB {
-            mib if mib > 1024 * 1024 => format!("{}GiB", mib / 1024),
-            mib => format!("{mib}MiB"),
-        };
-        let help = format!(
-            "write a whole number with its unit, KiB, MiB or GiB, from \"{}\" to \"{}\"",
-            in_words(range.start()),
-            in_words(range.end())
-        );
-        // `64GB`, `64G` and `64 Gi`.
-        let unit = quantity(written.trim()).and_then(|(number, unit, _)| {
-            let first = unit.chars().next()?.to_ascii_uppercase();
-            let is_near = "KMG".contains(first) && size(written).is_none();
-            is_near.then(|| format!("write \"{number}{first}iB\", or {}", help.trim_start_matches("write ")))
-        });
-        let help = unit.unwrap_or(help);
-        match size(written) {
-            Some(bytes) if range.contains(&bytes) => Ok(bytes),
-            Some(_) => Err(self.error(text.span(), format!("`{}` is out of range", shown(written)), &help)),
-            None => Err(self.error(text.span(), format!("`{}` is not a valid size", shown(written)), &help)),
-        }
-    }
-
     pub(crate) fn drift(&self, text: &Text) -> Result<Drift, ConfigError> {
         drift(text.get_ref()).filter(|drift| drift.ppm <= DRIFT_MAX_PPM).ok_or_else(|| {
             let what = format!("`{}` is not a valid clock drift", shown(text.get_ref()));
@@ -201,9 +136,18 @@ impl Source<'_> {
     ) -> Result<T, ConfigError> {
         choices.iter().find(|(name, _)| name == text.get_ref()).map(|(_, value)| *value).ok_or_else(|| {
             let names: Vec<String> = choices.iter().map(|(name, _)| format!("\"{name}\"")).collect();
+            let is_day = what == "day";
             let what = format!("`{}` is not a valid {what}", shown(text.get_ref()));
             let near = nearest(text.get_ref(), choices.iter().map(|(name, _)| *name));
+            let place = |word: &str| choices.iter().position(|(name, _)| *name == word.trim());
+            let range = text
+                .get_ref()
+                .split_once('-')
+                .and_then(|(first, last)| names.get(place(first)?..=place(last)?));
             let help = match names.len() {
+                _ if let Some(all @ [_, _, ..]) = range.filter(|_| is_day) => {
+                    format!("write each day as a text of its own: {}", all.join(", "))
+                }
                 ..=CHOICES_MAX => format!("write {}", names.join(" or ")),
                 _ if near.is_empty() => format!("write one of: {}", names.join(", ")),
                 _ => format!("did you mean {}? Valid values are: {}", one_of(&near), names.join(", ")),
@@ -244,8 +188,14 @@ impl Source<'_> {
             let near = nearest(text.get_ref(), known.iter().copied());
             let words: Vec<&str> =
                 text.get_ref().split([',', ';', ' ']).filter(|word| !word.is_empty()).collect();
+            let has_table = table_named(what).is_some();
             let help = if words.len() > 1 && words.iter().all(|word| known.contains(word)) {
                 format!("write each {what} as a text of its own: \"{}\"", words.join("\", \""))
+            } else if near.iter().any(|near| near.eq_ignore_ascii_case(text.get_ref())) || !has_table {
+                match near.as_slice() {
+                    [] => format!("write one of: {}", known.join(", ")),
+                    near => format!("did you mean {}?", one_of(near)),
+                }
             } else if known.is_empty() {
                 format!("add a [[{what}]] with the name `{written}`")
             } else if near.is_empty() {
@@ -367,52 +317,6 @@ pub(crate) fn printable(text: &str, max: usize) -> String {
     shown
 }
 
-/// `200ms`, `10 min`, `1h 30min`: whole numbers, each with its unit, in upper or lower case. The configuration and the command line take
-/// the same. `1M` may be a minute or a month, so it is neither.
-#[must_use]
-pub fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    let mut length = 0u64;
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let (number, unit, after) = quantity(rest)?;
-        let factor = match unit.to_ascii_lowercase().as_str() {
-            _ if unit == "M" => return None,
-            "ms" | "msec" => 1,
-            "s" | "sec" | "second" | "seconds" => 1000,
-            "m" | "min" | "minute" | "minutes" => 60_000,
-            "h" | "hour" | "hours" => 3_600_000,
-            "d" | "day" | "days" => 86_400_000,
-            _ => return None,
-        };
-        length = length.checked_add(number.checked_mul(factor)?)?;
-        rest = after;
-    }
-    Some(Duration(length))
-}
-
-/// `64MiB`; also in another case, and with a space before the unit.
-fn size(text: &str) -> Option<u64> {
-    let (number, unit, "") = quantity(text.trim())? else { return None };
-    let factor = match unit.to_ascii_lowercase().as_str() {
-        "kib" => 1024,
-        "mib" => MIB,
-        "gib" => 1024 * MIB,
-        _ => return None,
-    };
-    number.checked_mul(factor)
-}
-
-/// A whole number, the unit after it, and what follows.
-fn quantity(text: &str) -> Option<(u64, &str, &str)> {
-    let (number, rest) = text.split_at_checked(text.bytes().take_while(u8::is_ascii_digit).count())?;
-    let rest = rest.trim_start();
-    let (unit, rest) = rest.split_at_checked(rest.bytes().take_while(u8::is_ascii_alphabetic).count())?;
-    Some((number.parse().ok()?, unit, rest.trim_start()))
-}
-
 /// A percentage with at most four digits after the point, so that it is a whole number of ppm.
 fn drift(text: &str) -> Option<Drift> {
     let number = text.strip_suffix('%')?;
@@ -429,42 +333,6 @@ fn drift(text: &str) -> Option<Drift> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_length_of_time_is_whole_numbers_with_their_units() {
-        for (text, ms) in [
-            ("200ms", 200),
-            ("1s", 1000),
-            ("10 min", 600_000),
-            ("10m", 600_000),
-            ("2h", 7_200_000),
-            ("1h 30min", 5_400_000),
-            ("1h30m", 5_400_000),
-            (" 2 Days ", 172_800_000),
-            ("5S", 5000),
-            ("0s", 0),
-        ] {
-            assert_eq!(duration(text), Some(Duration(ms)), "{text}");
-        }
-        for text in
-            ["", " ", "1", "s", "1.5s", "-1s", "1M", "1month", "99999999999999999999s", "1sx", "１s", "1h30"]
-        {
-            assert_eq!(duration(text), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn a_size_is_a_whole_number_with_its_unit() {
-        for (text, bytes) in
-            [("1KiB", 1024), ("64MiB", 64 << 20), ("64mib", 64 << 20), ("1 GiB", 1 << 30), ("0MiB", 0)]
-        {
-            assert_eq!(size(text), Some(bytes), "{text}");
-        }
-        for text in ["", "1", "MiB", "64MB", "64M", "1.5MiB", "-1MiB", "1MiB 2MiB", "99999999999999999999GiB"]
-        {
-            assert_eq!(size(text), None, "{text}");
-        }
-    }
 
     #[test]
     fn a_drift_is_a_percentage() {

@@ -5,6 +5,7 @@ mod checks;
 mod devices;
 mod edit;
 mod grades;
+mod hints;
 mod losses;
 mod misread;
 mod probes;

@@ -8,6 +8,9 @@ use palisade_proto::HostId;
 use crate::cluster::Cluster;
 use crate::device::Device;
 use crate::host::Host;
+use crate::part::PartKind;
+use crate::schedule::interval;
+use crate::workload::Workload;
 
 impl Cluster {
     /// One sentence each, in the operator's words.
@@ -102,6 +105,7 @@ impl Cluster {
                     "workload `{name}` has only one host in `hosts`, so no other host can run the workload if that host fails: add another host to `hosts`"
                 ));
             }
+            warnings.extend(copied_too_seldom(workload));
             let is_reached = |host: &&HostId| !self.keeps_clients_out(**host);
             if workload.has_address()
                 && workload.proofs.contains(&Effect::Network)
@@ -172,6 +176,20 @@ impl Cluster {
             ));
         }
     }
+}
+
+/// A copy is as old as its interval just before it is made anew.
+fn copied_too_seldom(workload: &Workload) -> Option<String> {
+    let Workload { name, max_loss, .. } = workload;
+    let intervals = workload
+        .parts
+        .iter()
+        .filter_map(|part| if let PartKind::OwnCopy(copy) = &part.kind { copy.every } else { None });
+    let every = intervals.max().filter(|every| (1..=every.0).contains(&max_loss.0))?;
+    Some(format!(
+        "the data of workload `{name}` is copied only every {}, but `max_loss` is {max_loss}. No host takes over with a copy that is older than `max_loss`. Make `max_loss` longer than `every` and the time of one copy together",
+        interval(every)
+    ))
 }
 
 /// Whether this name or address is one of the host's own.

@@ -20,6 +20,8 @@ const OF_PGBACKREST: [&str; 4] = ["/", "s3:/", "azure:/", "gcs:/"];
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Repository {
+    /// The tool that writes it, as [`BackupTool::name`] calls it.
+    pub tool: &'static str,
     /// As the tool takes it; without a password (SAFE-6).
     pub place: String,
     /// The password that encrypts the repository. restic always has one.
@@ -97,6 +99,7 @@ impl Source<'_> {
         let secret =
             |raw: &Option<Spanned<RawSecret>>| raw.as_ref().map(|file| self.secret(file)).transpose();
         let repository = Repository {
+            tool: tool.name(),
             place: self.place(tool, &raw.repository)?,
             password: secret(&raw.password)?,
             environment: secret(&raw.environment)?,

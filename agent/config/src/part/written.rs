@@ -95,7 +95,7 @@ impl<'t> RawPart<'t> {
         let (Some((entry, value)), None) = (found.next(), found.next()) else {
             let known: Vec<&str> = KINDS.iter().map(|entry| entry.name).chain(OPTIONAL).collect();
             if let Some(slip) = rest.keys().find(|key| !known.contains(&key.get_ref().as_ref())) {
-                return Err(source.unknown(slip.span(), slip.get_ref(), &known, &[]));
+                return Err(source.unknown(slip.span(), slip.get_ref(), &known));
             }
             let names: Vec<String> = KINDS.iter().map(|entry| format!("`{}`", entry.name)).collect();
             let what = format!("an entry of `parts` needs exactly one of {}", names.join(", "));
@@ -137,7 +137,7 @@ fn whole<'t>(
         return Ok(Spanned::new(span, DeValue::Table(rest)));
     }
     match rest.keys().next() {
-        Some(unknown) => Err(source.unknown(unknown.span(), unknown.get_ref(), &OPTIONAL, &[])),
+        Some(unknown) => Err(source.unknown(unknown.span(), unknown.get_ref(), &OPTIONAL)),
         None => Ok(value),
     }
 }

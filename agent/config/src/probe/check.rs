@@ -56,7 +56,7 @@ impl Source<'_> {
         let (Some((entry, own, value)), None) = (found.next(), found.next()) else {
             let known: Vec<&str> = kinds().map(|(_, name, _)| name).chain(OPTIONAL).collect();
             if let Some(slip) = written.keys().find(|key| !known.contains(&key.get_ref().as_ref())) {
-                return Err(self.unknown(slip.span(), slip.get_ref(), &known, &[]));
+                return Err(self.unknown(slip.span(), slip.get_ref(), &known));
             }
             let names: Vec<String> = kinds().map(|(_, name, _)| format!("`{name}`")).collect();
             return Err(self.error(
@@ -67,7 +67,7 @@ impl Source<'_> {
         };
         drop(found);
         if let Some(unknown) = written.keys().find(|key| !OPTIONAL.contains(&key.get_ref().as_ref())) {
-            return Err(self.unknown(unknown.span(), unknown.get_ref(), &OPTIONAL, &[]));
+            return Err(self.unknown(unknown.span(), unknown.get_ref(), &OPTIONAL));
         }
         // From here on it is written as a [[probe]].
         let mut write = |setting: &'static str, value| {

@@ -27,8 +27,17 @@ impl Kind for Http {
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
         let url: Text = at.needed("url")?;
         read(url.get_ref()).ok_or_else(|| {
-            let what = format!("`{}` is not a valid URL for a probe", shown(url.get_ref()));
-            let help = "write a URL such as \"http://127.0.0.1:8080/healthz\", with a numeric address and without user or password";
+            let written = url.get_ref().trim();
+            let what = format!("`{}` is not a valid URL for a probe", shown(written));
+            let (scheme, rest) = written.split_once("://").unwrap_or(("http", written));
+            let plain = format!("http://{rest}");
+            let help = if scheme.eq_ignore_ascii_case("https") {
+                "a probe cannot use https. Write an http:// URL of the service, or use `tcp` to see whether its port accepts connections, or `command` with a program such as curl".to_owned()
+            } else if scheme.eq_ignore_ascii_case("http") && read(&plain).is_some() {
+                format!("write \"{}\"", shown(&plain))
+            } else {
+                "write a URL such as \"http://127.0.0.1:8080/healthz\", with a numeric address and without user or password".to_owned()
+            };
             at.error(url.span(), what, help)
         })
     }

@@ -102,6 +102,6 @@ fn the_spool_has_a_size() {
     assert_eq!(with("spool = \"16MiB\"").map(|cluster| cluster.digest()), plain);
     for (spool, what) in [("64", "`64` is not a valid size"), ("64KiB", "`64KiB` is out of range")] {
         let error = with(&format!("spool = \"{spool}\"")).unwrap_err().to_string();
-        assert!(error.contains(what) && error.contains("\"1MiB\" to \"4096MiB\""), "{error}");
+        assert!(error.contains(what) && error.contains("\"1MiB\" to \"4GiB\""), "{error}");
     }
 }

@@ -200,7 +200,8 @@ fn a_value_in_a_wrong_form_is_shown_in_the_right_one() {
     let mut faults = Vec::new();
     for table in tables() {
         for setting in table.settings {
-            for written in misspelt(setting) {
+            // `at` can be a list too.
+            for written in misspelt(setting).into_iter().filter(|line| !line.starts_with("at = [")) {
                 let (text, line) = with_line(&table, &written);
                 faults.extend(
                     fault(&text, line, &[&format!("{} = {}", setting.name, setting.example)])
