@@ -179,6 +179,7 @@ fn start(sandbox: &Sandbox, words: &[OsString]) -> io::Result<Child> {
                 Err(error) => return Err(error.into()),
             }
         }
+        inherit_no_capability()?;
         if let Some((user, group)) = user {
             setgroups(&[])
                 .and_then(|()| setgid(Gid::from_raw(group)))
@@ -189,6 +190,17 @@ fn start(sandbox: &Sandbox, words: &[OsString]) -> io::Result<Child> {
     };
     // SAFETY: this process has one thread, so its child may call anything between `fork` and `exec`.
     unsafe { first.pre_exec(confine) }.spawn()
+}
+
+/// A program of root gets the inheritable capabilities beside those of the bounding set, and systemd makes those of a unit inheritable.
+fn inherit_no_capability() -> Result<(), Errno> {
+    // capget(2): version 3 and this thread; then the effective, permitted and inheritable set, for each half of the capabilities.
+    let (mut header, mut sets) = ([0x2008_0522_u32, 0], [[0_u32; 3]; 2]);
+    // SAFETY: both arrays have the layout and the size of the kernel's structs of version 3.
+    Errno::result(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()) })?;
+    let sets = sets.map(|[effective, permitted, _]| [effective, permitted, 0]);
+    // SAFETY: as above.
+    Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) }).map(drop)
 }
 
 fn by_descriptor(file: &File) -> PathBuf {
