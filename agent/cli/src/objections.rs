@@ -1,6 +1,8 @@
 //! Checks a configuration on the host that is to use it. Finds secrets that cannot be read, devices that cannot be logged in to, parts of
 //! workloads that cannot start.
 
+mod jobs;
+
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,11 +14,13 @@ use palisade_agent::workload::ocf::{self, Objection};
 use palisade_agent::{fences, identity, secret, watchdog};
 use palisade_core::config::part::Drbd;
 use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
+use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::broker::special_space;
 use zeroize::Zeroizing;
 
 use super::parcel;
 use crate::this_host::parts_here;
+use jobs::{OfJob, Unusable};
 
 /// The result of the checks on this host.
 pub(crate) struct Judged {
@@ -28,16 +32,18 @@ pub(crate) struct Judged {
     pub(crate) faults: Vec<String>,
 }
 
-pub(crate) fn judge(cluster: &Cluster) -> Judged {
-    let (mut notes, mut faults) = secrets(cluster);
+/// `files` says where the secrets of jobs are read.
+pub(crate) fn judge(cluster: &Cluster, files: SecretFiles) -> Judged {
+    let (mut notes, mut faults) = secrets(cluster, files);
     let unknown = identity::machine_uuid().err();
     notes.extend(unknown.map(|error| {
         format!("cannot check whether the configuration has a [[host]] for this machine: {error}")
     }));
     faults.extend(cluster.hazards.iter().map(|hazard| hazard.error().to_string()));
     faults.extend(unsafe_here(cluster));
-    let (doubts, wrong) = parts(cluster);
+    let (mut doubts, wrong) = parts(cluster);
     faults.extend(wrong);
+    doubts.extend(identity::host_in(cluster).into_iter().flat_map(|me| jobs::missing_programs(cluster, me)));
     Judged { notes, doubts, faults }
 }
 
@@ -77,10 +83,18 @@ pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
 }
 
 /// Loads each secret and forgets it again: what was only noted, and what is wrong.
-fn secrets(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) {
     let (mut notes, mut faults, mut keys) = (Vec::new(), Vec::new(), Vec::<(String, secret::Key)>::new());
     let mut for_root = 0;
     let mut check = |whose: String, secret: &SecretRef, is_key: bool| {
+        if let Some(of_job) = OfJob::of(cluster, secret) {
+            match of_job.check(secret, files) {
+                Ok(note) => notes.extend(note.map(|note| format!("{whose}: {note}"))),
+                Err(Unusable::NeedsRoot) => for_root += 1,
+                Err(Unusable::Wrong(why)) => faults.push(format!("{whose}: {why}")),
+            }
+            return;
+        }
         if let (SecretRef::Credential(name), None) = (secret, std::env::var_os("CREDENTIALS_DIRECTORY")) {
             notes.push(format!(
                 "{whose}: not checked, because systemd gives credential `{name}` only to palisade.service"
@@ -111,6 +125,9 @@ fn secrets(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     for (whose, secret, is_key) in parcel::secrets(cluster) {
         check(whose, secret, is_key);
     }
+    // Both repositories of a backup may have the same file.
+    notes.dedup();
+    faults.dedup();
     if for_root > 0 {
         faults.push(format!(
             "only root can read {for_root} of the keys and passwords that the configuration names. Run the same command with sudo"

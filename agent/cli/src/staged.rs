@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use palisade_agent::identity;
 use palisade_core::config::part::Systemd;
 use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_jobs::secrets::SecretFiles;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -118,7 +119,8 @@ fn judged(config: &Packed<'_>) -> (Vec<String>, Vec<String>) {
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     match Cluster::parse(text, &config.path.display().to_string()) {
         Ok(cluster) => {
-            let Judged { doubts, mut faults, .. } = objections::judge(&cluster);
+            let newest = SecretFiles(|path| arrived(path).map_or_else(|| path.to_owned(), PathBuf::from));
+            let Judged { doubts, mut faults, .. } = objections::judge(&cluster, newest);
             faults.extend(objections::elsewhere(&cluster));
             faults.extend(missing_units(&cluster, load_state));
             (doubts, faults)

@@ -22,7 +22,7 @@ mod recorded;
 mod run;
 mod sandbox;
 mod scheduler;
-mod secrets;
+pub mod secrets;
 pub mod start;
 pub mod time;
 

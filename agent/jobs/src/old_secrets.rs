@@ -54,7 +54,7 @@ impl Job for OldSecrets {
         for (is_key, most, remedy) in kinds {
             let Some(most) = most.map(|most| Duration::from_millis(most.0)) else { continue };
             // `palisade push` leaves a file alone whose content stays. A credential without a file has no age.
-            let age = |secret| secrets::file(secret).ok()?.metadata().ok()?.modified().ok()?.elapsed().ok();
+            let age = |secret| secrets::original(secret).metadata().ok()?.modified().ok()?.elapsed().ok();
             let all = files::secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
             let old: Vec<String> = all
                 .filter_map(|(whose, secret, _)| {

@@ -3,12 +3,13 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_core::config::{SentBy, is_webhook_url};
+use palisade_core::config::SentBy;
 
 use super::message::Message;
 use crate::job::Stopped;
+use crate::program;
 use crate::run::Run;
-use crate::{program, secrets};
+use crate::secrets::SecretFiles;
 
 /// A server that needs longer counts as unreachable.
 const LIMIT: Duration = Duration::from_secs(45);
@@ -26,12 +27,7 @@ pub(super) fn send(by: &SentBy, message: &Message, run: &Run<'_>) -> Result<Stri
             told("sendmail has accepted the mail", &mut command, &message.mail(to, from.as_deref()), run)
         }
         SentBy::Webhook(url) => post(url, &json, run),
-        SentBy::SecretWebhook(secret) => match secrets::text(secret)?.trim() {
-            url if is_webhook_url(url) => post(url, &json, run),
-            _ => {
-                Err(format!("{secret} does not contain one URL that begins with https:// or http://").into())
-            }
-        },
+        SentBy::SecretWebhook(secret) => post(&SecretFiles::PRESENT.webhook(secret)?, &json, run),
         SentBy::Command(words) => {
             let mut command = program::of_words(words);
             command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state);

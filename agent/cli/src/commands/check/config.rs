@@ -2,6 +2,7 @@
 
 mod guests;
 mod here;
+mod schedules;
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -13,6 +14,7 @@ use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::{self, address, unguarded};
 use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, Part, PartKind, Policy, Profile, Workload};
+use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 
 use crate::command::{Ended, Failure, print, table};
@@ -44,7 +46,7 @@ fn check(file: &Path) -> Ended {
     for warning in warnings.chain(guests::told(&cluster)) {
         print(&format!("warning: {warning}\n"));
     }
-    let objections::Judged { notes, doubts, faults } = objections::judge(&cluster);
+    let objections::Judged { notes, doubts, faults } = objections::judge(&cluster, SecretFiles::PRESENT);
     for note in notes.iter().chain(&doubts) {
         print(&format!("note: {note}\n"));
     }
@@ -120,6 +122,7 @@ fn summary(cluster: &Cluster) -> String {
     text.push('\n');
     text.push_str(&probes(cluster));
     text.push('\n');
+    text.push_str(&schedules::in_words(cluster));
     text
 }
 

@@ -142,3 +142,107 @@ fn a_missing_key_and_a_missing_file_are_each_one_message_and_status_2() {
     let failure = check(&dir.path().join("none.toml")).unwrap_err();
     assert!(failure.status == 2 && failure.message.contains("none.toml"), "{}", failure.message);
 }
+
+/// A configuration whose host `a` is this machine, with a workload and more tables. `DIR` stands for the directory.
+fn with_jobs(dir: &TempDir, tables: &str) -> std::path::PathBuf {
+    let key = dir.path().join("key");
+    write_key(&key);
+    let file = file(dir, &format!("file = {key:?}"));
+    let machine = identity::machine_uuid().expect("this test needs root").to_string();
+    let text =
+        std::fs::read_to_string(&file).unwrap().replace("4c4c4544-0051-3510-8052-b4c04f4d3130", &machine);
+    let workload = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n";
+    std::fs::write(&file, text + workload + &tables.replace("DIR", dir.path().to_str().unwrap())).unwrap();
+    file
+}
+
+const JOBS: &str = r#"
+[[backup]]
+name = "shop"
+workload = "shop"
+restic = { repository = "/mnt/shop", paths = ["/srv"], password = { file = "DIR/key" }, environment = { file = "DIR/env" } }
+at = "02:00"
+days = ["Monday"]
+keep = { last = 3, daily = 30 }
+before = ["DIR/dump"]
+after = ["/bin/true"]
+prove = { every = "2 weeks", check = ["DIR/key"] }
+[[notify]]
+name = "chat"
+webhook = { file = "DIR/url" }
+[drills]
+hours = "02:00-04:00"
+days = ["tue"]
+every = "90d"
+[reminders]
+keys = "365d"
+"#;
+
+fn write_secret(path: &Path, text: &str) {
+    std::fs::write(path, text).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+}
+
+#[test]
+fn schedules_are_said_back_in_words() {
+    let text = summary(&configuration(&with_jobs(&TempDir::new(), JOBS)).unwrap());
+    let schedules: Vec<&str> =
+        text.lines().skip_while(|line| !line.starts_with("SCHEDULES")).skip(1).collect();
+    assert_eq!(
+        schedules,
+        [
+            "  backup `shop`: saved every Monday at 02:00; proven every 14 days; keeps the last 3 and 30 daily",
+            "  channel `chat`: sends an incident every 15 minutes until it is acknowledged or over",
+            "  drills: a host fails every 90 days, from 02:00 to 04:00 on tue; announced 1 day before",
+            "  reminders: of keys that are older than 365 days",
+            "",
+        ]
+    );
+}
+
+#[test]
+fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
+    let dir = TempDir::new();
+    let cluster = configuration(&with_jobs(&dir, JOBS)).unwrap();
+    let judged = |environment: &str, url: &str| {
+        write_secret(&dir.path().join("env"), environment);
+        write_secret(&dir.path().join("url"), url);
+        objections::judge(&cluster, SecretFiles::PRESENT)
+    };
+    let sound = judged("\u{feff}export A=\"b\" # id\r\nB=c\r\n", "\u{feff}# chat\r\nhttps://chat.lan/x\r\n");
+    assert_eq!((sound.notes, sound.faults), (vec![], vec![]));
+    let [before, check] = sound.doubts.as_slice() else { panic!("{:?}", sound.doubts) };
+    assert!(
+        before.starts_with("`before` of backup `shop`") && before.contains("/dump is missing"),
+        "{before}"
+    );
+    assert!(check.starts_with("`check` of backup `shop`") && check.contains("not an executable"), "{check}");
+    for (environment, url, why) in [
+        ("A: b", "https://chat.lan/x", "env, line 1: write this line as NAME=VALUE"),
+        ("RESTIC_REPOSITORY=/mnt/old", "https://chat.lan/x", "made with this line are in /mnt/old"),
+        ("", "URL=https://chat.lan/x", "url does not contain one URL"),
+    ] {
+        let faults = judged(environment, url).faults;
+        assert!(matches!(faults.as_slice(), [fault] if fault.contains(why)), "{faults:?}");
+    }
+}
+
+/// The other hosts still have the previous file while they check.
+#[test]
+fn a_push_is_judged_by_the_new_environment() {
+    let dir = TempDir::new();
+    let config = with_jobs(&dir, JOBS);
+    let text =
+        std::fs::read_to_string(&config).unwrap().replace("systemd = \"shop.service\"", "podman = \"shop\"");
+    let (path, wrong) = (dir.path().join("env"), "RESTIC_REPOSITORY=/mnt/old");
+    write_secret(&dir.path().join("url"), "https://chat.lan/x");
+    for (present, new) in [(wrong, "A=b"), ("A=b", wrong)] {
+        write_secret(&path, present);
+        let sent = [(&path, new), (&config, &text)].map(|(path, content)| crate::parcel::Packed {
+            path,
+            mode: 0o600,
+            content: content.as_bytes(),
+        });
+        assert_eq!(crate::staged::stage(&sent, &config).is_err(), new == wrong, "{new}");
+    }
+}

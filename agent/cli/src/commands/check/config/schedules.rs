@@ -1,0 +1,86 @@
+//! Everything that happens by itself at a time, in words, so that an operator sees whether the file says what was meant.
+
+use palisade_client::all_of;
+use palisade_core::config::{
+    Backup, BackupTool, Channel, Cluster, DrillHours, DrillKind, Drills, Reminders, Schedule, interval,
+};
+use palisade_proto::Duration;
+
+/// One line for each. Empty if the configuration has none.
+pub(super) fn in_words(cluster: &Cluster) -> String {
+    let mut lines: Vec<String> = cluster.backups.iter().map(backup).collect();
+    lines.extend(cluster.channels.iter().map(channel));
+    lines.extend(drills(&cluster.drills));
+    lines.extend(reminders(&cluster.reminders));
+    if lines.is_empty() {
+        return String::new();
+    }
+    format!("SCHEDULES (times of day are in each host's time zone)\n  {}\n\n", lines.join("\n  "))
+}
+
+fn backup(backup: &Backup) -> String {
+    let mut told = vec![format!("saved {}", backup.schedule)];
+    match &backup.tool {
+        BackupTool::PgBackRest { full_every, .. } | BackupTool::VirtNbdBackup { full_every, .. } => {
+            told.push(format!("in full {}", Schedule::Every(*full_every)));
+        }
+        BackupTool::Restic { .. } | BackupTool::Command(_) => {}
+    }
+    told.push(
+        backup.prove.as_ref().map_or("never proven".to_owned(), |prove| format!("proven {}", prove.schedule)),
+    );
+    told.extend(backup.scrub.as_ref().map(|scrub| format!("live data checked {}", scrub.schedule)));
+    told.push(backup.keep.map_or("keeps all backups".to_owned(), |keep| {
+        let counts = keep.counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| match *name {
+            "last" => format!("the last {count}"),
+            name => format!("{count} {name}"),
+        });
+        format!("keeps {}", all_of(&counts.collect::<Vec<_>>()))
+    }));
+    format!("backup `{}`: {}", backup.name, told.join("; "))
+}
+
+fn channel(channel: &Channel) -> String {
+    let again = |time| format!("{} until it is acknowledged or over", Schedule::Every(time));
+    format!(
+        "channel `{}`: sends an incident {}",
+        channel.name,
+        channel.repeat.map_or("once".to_owned(), again)
+    )
+}
+
+fn drills(drills: &Drills) -> Option<String> {
+    let hours = &drills.hours;
+    let Some(schedule) = &drills.schedule else {
+        return (*hours != DrillHours::default()).then(|| format!("drills: only by an order, from {hours}"));
+    };
+    let fault = |kind: &DrillKind| match kind {
+        DrillKind::Host => "a host",
+        DrillKind::Link => "a link",
+        DrillKind::Workload => "a workload",
+    };
+    let faults: Vec<&str> = schedule.kinds.iter().map(fault).collect();
+    let announced = schedule
+        .announce
+        .map_or("not announced".to_owned(), |time| format!("announced {} before", length(time)));
+    Some(format!(
+        "drills: {} fails {}, from {hours}; {announced}",
+        faults.join(" or "),
+        Schedule::Every(schedule.every)
+    ))
+}
+
+fn reminders(reminders: &Reminders) -> Option<String> {
+    let ages = [("keys", reminders.keys), ("passwords", reminders.passwords)];
+    let told: Vec<String> = ages
+        .iter()
+        .filter_map(|(what, age)| Some(format!("{what} that are older than {}", length((*age)?))))
+        .collect();
+    (!told.is_empty()).then(|| format!("reminders: of {}", all_of(&told)))
+}
+
+/// `1 day`, `90 minutes`.
+fn length(time: Duration) -> String {
+    let words = interval(time);
+    if words.contains(' ') { words } else { format!("1 {words}") }
+}

@@ -1,0 +1,110 @@
+//! Checks what backups and notifications need on this host: their secrets, read as the jobs read them, and the administrator's own programs.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use palisade_agent::secret::{self, SecretError};
+use palisade_core::config::{Backup, BackupTool, Cluster, Host, Repository, ScrubBy, SecretRef, SentBy};
+use palisade_jobs::secrets::SecretFiles;
+use zeroize::Zeroizing;
+
+use super::misspelt;
+
+/// The secrets that only jobs use.
+#[derive(Clone, Copy)]
+pub(super) enum OfJob<'a> {
+    Password(&'a Repository),
+    Environment(&'a Repository),
+    Webhook,
+}
+
+impl<'a> OfJob<'a> {
+    /// The purpose of this entry of the configuration. One file can be named in several entries.
+    pub(super) fn of(cluster: &'a Cluster, secret: &SecretRef) -> Option<Self> {
+        let is_it = |other: Option<&SecretRef>| other.is_some_and(|other| std::ptr::eq(other, secret));
+        let mut repositories = cluster.backups.iter().flat_map(|backup| &backup.repositories);
+        let of_backup = repositories.find_map(|own| {
+            let password = is_it(own.password.as_ref()).then_some(Self::Password(own));
+            password.or(is_it(own.environment.as_ref()).then_some(Self::Environment(own)))
+        });
+        let is_webhook = |by: &SentBy| matches!(by, SentBy::SecretWebhook(own) if is_it(Some(own)));
+        of_backup.or(cluster.channels.iter().any(|channel| is_webhook(&channel.by)).then_some(Self::Webhook))
+    }
+
+    /// Reads the secret and forgets it again. Returns a note, or why a job would fail.
+    pub(super) fn check(self, secret: &SecretRef, files: SecretFiles) -> Result<Option<String>, Unusable> {
+        let Some(path) = files.path(secret) else {
+            return Ok(Some(format!(
+                "not checked, because the agent of this host does not have {secret} now. It needs a line LoadCredential= in `systemctl edit palisade`, and a restart"
+            )));
+        };
+        let bytes = match secret::load(&SecretRef::File(path)) {
+            Ok(loaded) => Zeroizing::new(loaded.into_bytes()),
+            // The jobs have limits of their own.
+            Err(SecretError::Length { .. }) if matches!(self, Self::Environment(_)) => Zeroizing::default(),
+            Err(error) if error.needs_root() => return Err(Unusable::NeedsRoot),
+            Err(error) => return Err(Unusable::Wrong(error.to_string())),
+        };
+        let note = match self {
+            Self::Password(repository) if repository.tool == "restic" => Ok(misspelt(&bytes)),
+            Self::Password(_) => {
+                files.text(secret).map(Zeroizing::new).map(|text| match text.contains('\n') {
+                    true => Some("the file has several lines, and only the first one counts as the password"),
+                    false => misspelt(&bytes),
+                })
+            }
+            Self::Environment(repository) => files.variables(repository).map(|_| None),
+            Self::Webhook => files.webhook(secret).map(|_| None),
+        };
+        note.map(|note| note.map(str::to_owned)).map_err(Unusable::Wrong)
+    }
+}
+
+/// Why a secret of a job cannot be used.
+pub(super) enum Unusable {
+    NeedsRoot,
+    Wrong(String),
+}
+
+/// The programs of backups and notifications that this host may have to run, and lacks.
+pub(super) fn missing_programs(cluster: &Cluster, me: &Host) -> Vec<String> {
+    let runs_here = |backup: &&Backup| {
+        backup
+            .workload
+            .and_then(|id| cluster.workload(id))
+            .is_none_or(|workload| workload.hosts.contains(&me.id))
+    };
+    let of_backups = cluster.backups.iter().filter(runs_here).flat_map(|backup| {
+        programs(backup).map(|(setting, words)| (format!("`{setting}` of backup `{}`", backup.name), words))
+    });
+    let of_channels = cluster.channels.iter().filter_map(|channel| {
+        let SentBy::Command(words) = &channel.by else { return None };
+        Some((format!("`command` of channel `{}`", channel.name), words))
+    });
+    let missing = |(whose, words): (String, &Vec<String>)| {
+        let program = words.first()?;
+        let why = match std::fs::metadata(program) {
+            Ok(file) if file.is_file() && file.permissions().mode() & 0o111 != 0 => return None,
+            Ok(_) => "is not an executable file",
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
+            Err(_) => "is missing",
+        };
+        Some(format!("{whose}: the program {program} {why} on this host. Install it, or correct its path"))
+    };
+    of_backups.chain(of_channels).filter_map(missing).collect()
+}
+
+fn programs(backup: &Backup) -> impl Iterator<Item = (&'static str, &Vec<String>)> {
+    let mut all = vec![
+        ("before", backup.before.as_ref()),
+        ("after", backup.after.as_ref()),
+        ("check", backup.prove.as_ref().and_then(|prove| prove.check.as_ref())),
+    ];
+    if let Some(ScrubBy::Program(words)) = backup.scrub.as_ref().map(|scrub| &scrub.by) {
+        all.push(("scrub", Some(words)));
+    }
+    if let BackupTool::Command(own) = &backup.tool {
+        all.extend([("save", Some(&own.save)), ("list", Some(&own.list)), ("restore", Some(&own.restore))]);
+        all.extend([("delete", own.delete.as_ref()), ("verify", own.verify.as_ref())]);
+    }
+    all.into_iter().filter_map(|(setting, words)| Some((setting, words?)))
+}
