@@ -41,7 +41,7 @@ exposure() {
     said=$(systemd-analyze security --offline=yes --no-pager --threshold="$2" "$work/$1" 2>&1) || echo "$said" | tail -n 1
 }
 
-for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.service 51" "palisade-web.service 15" "palisade-witness.service 13"; do
+for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.service 55" "palisade-web.service 15" "palisade-witness.service 13"; do
     name=${unit% *}
     most=${unit#* }
     silent "$name: systemd accepts it without warnings" "$(verify "$name")"

@@ -1,14 +1,17 @@
 #!/bin/sh
 # Starts a systemd of its own from this machine's files, and tries there, within the bounds of the units, what the agent, the programs
 # that it starts, and the witness have to do. Its network is a loopback; what it writes goes to memory.
-#   sh systemd/duties.sh [DIR]     where `palisade` and `palisade-witness` are (target/debug); ends with `N passed, N failed`
+#   sh systemd/duties.sh [DIR [SYSTEM]]    ends with `N passed, N failed`
+# DIR is where `palisade` and `palisade-witness` are (target/debug). SYSTEM is a directory with another release of Debian (/).
 set -u
 cd "$(dirname "$0")/.." || exit 1
 programs=${1:-${CARGO_TARGET_DIR:-target}/debug}
+system=${2:-/}
 name=palisade-duties-$$
 work=$(mktemp -d)
 root=$work/memory/root
 nspawn=
+disk=
 
 give_up() {
     echo "duties: $*" >&2
@@ -19,12 +22,14 @@ give_up() {
 for program in palisade palisade-witness; do
     [ -x "$programs/$program" ] || give_up "$programs/$program does not exist. Run cargo build -p $program"
 done
-command -v restic >/dev/null 2>&1 || give_up "restic is missing. Install the package restic"
+[ -x "$system/usr/bin/restic" ] || give_up "restic is missing. Install the package restic"
+[ -x "$system/usr/sbin/lvm" ] || [ -x "$system/sbin/lvm" ] || give_up "lvm is missing. Install the package lvm2"
 command -v systemd-nspawn >/dev/null 2>&1 || give_up "systemd-nspawn is missing. Install the package systemd-container"
 
 clean_up() {
     # SIGTERM has it kill all that runs inside.
     [ -n "$nspawn" ] && kill "$nspawn" 2>/dev/null && wait "$nspawn" 2>/dev/null
+    [ -n "$disk" ] && losetup --detach "$disk"
     ip netns delete "$name" 2>/dev/null
     umount "$root" 2>/dev/null
     umount "$work/memory" 2>/dev/null
@@ -35,7 +40,7 @@ trap 'exit 130' INT TERM
 
 mkdir "$work/memory" && mount -t tmpfs tmpfs "$work/memory" &&
     mkdir "$work/memory/written" "$work/memory/overlay" "$root" &&
-    mount -t overlay -o "lowerdir=/,upperdir=$work/memory/written,workdir=$work/memory/overlay" overlay "$root" ||
+    mount -t overlay -o "lowerdir=$system,upperdir=$work/memory/written,workdir=$work/memory/overlay" overlay "$root" ||
     give_up "cannot mount an overlay of this machine's files"
 
 # None of this machine's own services, mounts and names.
@@ -52,8 +57,11 @@ install -D -m 644 systemd/palisade.sysusers "$root/etc/sysusers.d/palisade.conf"
 install -D -m 644 systemd/palisade-witness.sysusers "$root/etc/sysusers.d/palisade-witness.conf"
 install -D -m 644 systemd/palisade-witness.tmpfiles "$root/etc/tmpfiles.d/palisade-witness.conf"
 # The same bounds around a list of single duties.
-sed -e 's,^ExecStart=.*,ExecStart=/bin/sh /etc/palisade/duties,' -e 's/^Type=.*/Type=oneshot/' \
+sed -e 's,^ExecStart=.*,ExecStart=/bin/sh /etc/palisade/duties of-agent,' -e 's/^Type=.*/Type=oneshot/' \
     -e '/^Restart=/d' -e '/^WatchdogSec=/d' -e '/^RuntimeDirectory/d' systemd/palisade.service >"$units/duties.service"
+sed -e 's,^ExecStart=.*,ExecStart=/bin/sh /etc/palisade/duties of-job,' -e 's/^Type=.*/Type=oneshot/' \
+    systemd/palisade-job@.service >"$units/duties-of-job.service"
+sed -e 's,^ExecStart=.*,ExecStart=/bin/sleep infinity,' -e '/^StopPropagatedFrom=/d' systemd/palisade-job@.service >"$units/long-job.service"
 
 machine=4c4c4544-0051-3510-8000-b4c04f4d3100
 mkdir -p "$root/etc/palisade" "$root/etc/credstore"
@@ -108,12 +116,54 @@ timeout = "1s"
 [[backup]]
 name = "hosts"
 cluster = true
-restic = { repository = "/mnt/backup", password = { file = "/etc/palisade/backup.pass" } }
+restic = { repository = "/mnt/backup", password = { credential = "backup.pass" }, environment = { credential = "backup.env" } }
+before = ["/etc/palisade/snapshot", "mount"]
+after = ["/etc/palisade/snapshot", "unmount"]
+prove = { check = ["/etc/palisade/snapshot", "check"] }
+
+[[notify]]
+name = "chat"
+webhook = { credential = "chat.url" }
 END
-install -m 600 /etc/hostname "$root/etc/palisade/backup.pass"
+# Credentials of each kind, which only the agent's unit names.
+install -m 600 /dev/null "$root/root/backup.pass"
+echo "$name" >"$root/root/backup.pass"
+mkdir "$units/palisade.service.d" "$root/etc/palisade/mounted"
+cat >"$units/palisade.service.d/credentials.conf" <<END
+[Service]
+LoadCredential=backup.pass:/root/backup.pass
+SetCredential=backup.env:RESTIC_CACHE_DIR=/srv/cache
+LoadCredentialEncrypted=chat.url:/root/chat.url
+END
+install -m 755 /dev/stdin "$root/etc/palisade/snapshot" <<'END'
+#!/bin/sh
+set -eu
+at=/etc/palisade/mounted
+case $1 in
+mount) mount -t tmpfs tmpfs $at && echo frozen >$at/file ;;
+unmount) umount $at && touch /srv/unmounted ;;
+check)
+    grep frozen "$PALISADE_FOLDER$at/file"
+    touch "$PALISADE_FOLDER/own"
+    if touch /srv/live || touch /mnt/backup/live || mount -o remount,rw /mnt || curl -s http://127.0.0.1:8080/ || pgrep -x systemd; then
+        echo "the check is not in a sandbox" >&2
+        exit 1
+    fi
+    ;;
+esac
+END
+cat >"$root/etc/palisade/chat.py" <<'END'
+from http.server import BaseHTTPRequestHandler, HTTPServer
+class Chat(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(200 if self.path == "/hook" else 404)
+        self.end_headers()
+HTTPServer(("127.0.0.1", 8080), Chat).serve_forever()
+END
 
 # A line is one duty: its name, and a command that a shell runs within the bounds. `!` before the name: it must not be possible.
-cat >"$root/etc/palisade/list" <<'END'
+cat >"$root/etc/palisade/of-agent" <<'END'
 write to the kernel's log|echo 'palisade: last words' >>/dev/kmsg
 change the firewall|nft add table inet palisade && nft delete table inet palisade
 run a fence agent (Python, with its own terminal)|python3 -c 'import pexpect; assert b"on" in pexpect.spawn("echo on").read()'
@@ -132,6 +182,12 @@ open a watchdog whose driver was loaded later|grep -q watchdog /proc/misc || { :
 !cannot mount a file system|mount -t tmpfs tmpfs /mnt
 !cannot create a device|mknod /tmp/disk b 8 0
 END
+cat >"$root/etc/palisade/of-job" <<'END'
+a job's program lets LVM note a change|vgcreate --devices /dev/spare --driverloaded n duties /dev/spare && test -s /etc/lvm/backup/duties
+a job's program locks its memory and raises its priority, as LVM does|nice -n -28 python3 -c 'import ctypes, os; a = bytes(32 << 20); assert os.nice(0) == -18 and ctypes.CDLL(None).mlockall(1) == 0'
+a job's program mounts a disk|mkfs.ext4 -qF /dev/spare && mount -o ro /dev/spare /media && umount /media
+!a job's program cannot change the configuration|touch /etc/palisade/cluster.toml
+END
 cat >"$root/etc/palisade/duties" <<'END'
 while IFS='|' read -r duty command; do
     sh -c "$command" </dev/null >/tmp/said 2>&1
@@ -139,7 +195,7 @@ while IFS='|' read -r duty command; do
     case $duty in !*) [ $status -ne 0 ] ;; *) [ $status -eq 0 ] ;; esac && echo "PASS ${duty#!}" && continue
     tail -n 3 /tmp/said
     echo "FAIL ${duty#!} (status $status)"
-done </etc/palisade/list >/srv/duties
+done <"/etc/palisade/$1" >>/srv/duties
 END
 
 ip netns add "$name" && ip -n "$name" link set lo up || give_up "cannot create a network namespace"
@@ -172,6 +228,10 @@ inside sh -c "mkdir -p /sys/class/dmi/id && echo $machine >/sys/class/dmi/id/pro
 # Without a driver behind it; where this machine has one nobody touches it.
 inside mknod /dev/late c 10 130
 inside systemctl start duties.service || inside journalctl --no-pager -o cat -n 20 -u duties.service
+truncate -s 16M "$work/memory/disk" && disk=$(losetup --find --show "$work/memory/disk") || give_up "cannot create a loop device"
+# shellcheck disable=SC2046 # its two numbers
+inside mknod /dev/spare b $(stat -c '%Hr %Lr' "$disk")
+inside systemctl start duties-of-job.service || inside journalctl --no-pager -o cat -n 20 -u duties-of-job.service
 cat "$root/srv/duties"
 passed=$(grep -c '^PASS' "$root/srv/duties")
 failed=$(grep -c '^FAIL' "$root/srv/duties")
@@ -180,7 +240,7 @@ failed=$(grep -c '^FAIL' "$root/srv/duties")
 check() {
     what=$1
     shift
-    for _ in $(seq 100); do
+    for _ in $(seq "${tries:-100}"); do
         if said=$("$@" 2>&1); then
             passed=$((passed + 1))
             echo "PASS $what"
@@ -192,6 +252,12 @@ check() {
     echo "$said" | tail -n 5
     echo "FAIL $what"
 }
+# The same for a command that waits for its own result.
+once() {
+    tries=1
+    check "$@"
+    tries=
+}
 journal_says() {
     cat "$root"/var/lib/palisade/journal/*.jsonl | grep -aqF "$1"
 }
@@ -202,11 +268,20 @@ knows() {
 }
 # A disk of its own for the backup.
 inside mount -t tmpfs tmpfs /mnt
-RESTIC_PASSWORD_FILE=/etc/palisade/backup.pass inside restic --quiet --repo /mnt/backup init
+RESTIC_PASSWORD_FILE=/root/backup.pass inside restic --quiet --no-cache --repo /mnt/backup init
+echo http://127.0.0.1:8080/hook | inside systemd-creds encrypt --with-key=host --name=chat.url - /root/chat.url 2>/dev/null
+inside systemd-run --quiet python3 /etc/palisade/chat.py
 check "the agent starts, with its key as a credential" inside systemctl start palisade
-check "a backup runs in a unit of its own" inside palisade backup run hosts
+check "a backup runs in a unit of its own, with the agent's credential as its password" inside palisade backup run hosts
 check "... and the agent knows its result" knows backup-hosts healthy
-check "a proof restores it in a unit of its own" inside palisade backup prove hosts
+check "... and with another credential as its environment" test -d "$root/srv/cache"
+check "... and its own programs mount and unmount a snapshot" test -e "$root/srv/unmounted"
+once "a proof restores it in a unit of its own, and runs its check in a sandbox" inside palisade backup prove hosts
+once "palisade restore reads the agent's credentials, whatever the shell has set for restic" \
+    inside env RESTIC_PASSWORD_COMMAND=false RESTIC_REPOSITORY_FILE=/etc/hostname \
+    palisade restore hosts --as /srv/copy --only /etc/palisade/mounted --yes
+once "a webhook reads its URL from an encrypted credential" inside palisade notify test chat
+once "palisade check config reads these credentials" inside sh -c 'palisade check config >/run/said && ! grep "backup.*not checked" /run/said'
 # A backup that hangs, with a child of its own.
 printf '#!/bin/sh\nsleep 54321 &\nsleep 54321\n' >"$root/usr/local/bin/restic"
 chmod 755 "$root/usr/local/bin/restic"
@@ -226,9 +301,13 @@ refuses_reload() {
 }
 check "... and a reload with an unsuitable configuration fails with the reason" refuses_reload
 sed -i '/^\[timing\]/,$d' "$root/etc/palisade/cluster.toml"
+inside systemctl start long-job
 check "systemctl restart palisade works" inside systemctl restart palisade
 check "... and the agent announces it to the cluster" journal_says '"kind":"away"'
 check "... and the agent resumes its previous state" journal_says '"resumed":true'
+check "... and a job that runs on keeps the credentials" inside sh -c \
+    'cmp /root/backup.pass "/proc/$(systemctl show -P MainPID long-job)/root/run/palisade/credentials/backup.pass"'
+inside systemctl stop long-job
 # Its file is gone for a while.
 inside mv /usr/bin/palisade /usr/bin/palisade.away
 inside systemctl restart --no-block palisade

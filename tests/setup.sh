@@ -56,6 +56,7 @@ find_missing() {
         need zstd zstd
         need nvme nvme-cli
         need restic restic
+        need lvm lvm2
         need rclone rclone
         need pgbackrest pgbackrest
         need virtnbdbackup virtnbdbackup
