@@ -100,7 +100,7 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         ("every = \"1h\"", "every = \"90days\"", "`90days` is not a valid time here"),
         ("every = \"1h\"", "at = \"2\"", "`2` is not a valid time of day"),
         ("every = \"1h\"", "at = \"24:00\"", "`24:00` is not a valid time of day"),
-        ("every = \"1h\"", "at = 02:00:00", "a time of day in quotes"),
+        ("every = \"1h\"", "at = 02:00:00", "write at = \"02:00:00\""),
         ("every = \"1h\"", "at = []", "`at` has 0 times"),
         ("every = \"1h\"", "days = [\"mon\"]", "`days` needs a time of day"),
         ("every = \"1h\"", "at = \"02:00\"\ndays = [\"Montag\"]", "`montag` is not a valid day"),
