@@ -80,6 +80,9 @@ fn the_command_line_is_sound() {
         "palisade restore shop",
         "palisade restore shop --replace --no-start",
         "palisade restore shop --at 2026-12-24T15:30+01:00 --only /srv/shop/a --as /srv/b --yes",
+        "palisade restore shop --at yesterday --proven --repository second --cluster paris --reason test",
+        "palisade backup accept shop --reason tidied --yes",
+        "palisade backup adopt shop --snapshot 4e1f0a2b --snapshot 9c3d77aa",
         "palisade web",
         "palisade web --listen [::]:443 --name ha.example.org --new-certificate",
         "palisade web --certificate /x --key /y --broker mqtts://b --broker-ca /z --broker-user u --broker-password-file /p",
@@ -130,7 +133,8 @@ fn the_command_line_is_sound() {
         "palisade check",
         "palisade web --key /y",
         "palisade web token anna --role root",
-        "palisade restore shop --at 2026-12-24T15:30",
+        "palisade restore shop --at 24.12.2026",
+        "palisade backup run shop --anew",
         "palisade restore shop --as /srv/b --replace",
     ] {
         assert_eq!(Line::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 2, "{line}");

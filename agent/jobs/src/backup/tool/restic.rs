@@ -30,9 +30,6 @@ const CACHE: &str = "/var/cache/palisade/restic";
 /// Begin the tags that name the origin of a backup.
 const CLUSTER: &str = "palisade-cluster=";
 const MACHINE: &str = "palisade-machine=";
-/// The variables of an operator's shell that would win over the configuration.
-const OVERRIDING: [&str; 4] =
-    ["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD", "RESTIC_PASSWORD_COMMAND", "RESTIC_KEY_HINT"];
 
 pub(super) struct Restic<'a> {
     pub(super) backup: &'a BackupHere,
@@ -68,9 +65,6 @@ impl Restic<'_> {
     fn command(&self, arguments: &[&str]) -> Result<Command, String> {
         let mut command = Command::new("restic");
         command.args(arguments);
-        for name in OVERRIDING {
-            command.env_remove(name);
-        }
         if std::env::var_os("RESTIC_CACHE_DIR").is_none() {
             command.env("RESTIC_CACHE_DIR", CACHE);
         }
