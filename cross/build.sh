@@ -35,22 +35,6 @@ for target; do
     esac
 done
 
-# command and Debian package, in pairs
-packages() {
-    missing=
-    while [ $# -gt 0 ]; do
-        command -v "$1" >/dev/null 2>&1 || missing="$missing $2"
-        shift 2
-    done
-    [ -n "$missing" ] || return 0
-    echo "cross: installing$missing"
-    [ "$(id -u)" = 0 ] || fail "only root can install packages. As root, run: apt-get install$missing"
-    apt-get update -qq
-    # shellcheck disable=SC2086 # a list of packages
-    DEBIAN_FRONTEND=noninteractive \
-        apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >/dev/null
-}
-
 # Flags for the compiler, which take the place of RUSTFLAGS and of every configuration file's: with those the bytes would differ
 # from machine to machine.
 [ -z "${RUSTFLAGS-}${CARGO_ENCODED_RUSTFLAGS-}" ] || echo "cross: ignoring RUSTFLAGS"
@@ -92,7 +76,7 @@ fi
 
 # The one puts the list of all libraries into each program, where `cargo audit bin` reads it; the other writes it beside.
 sh tests/tool.sh cargo-auditable ${sbom:+cargo-cyclonedx}
-packages jq jq readelf binutils
+sh tests/packages.sh cross jq=jq readelf=binutils
 
 wanted() {
     [ "${only:-$1}" = "$1" ]
@@ -144,7 +128,7 @@ for target; do
         aarch64)
             triple=aarch64-unknown-linux-musl
             machine=AArch64
-            packages aarch64-linux-gnu-gcc "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
+            sh tests/packages.sh cross aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/include/stdio.h=libc6-dev-arm64-cross
             export CC_aarch64_unknown_linux_musl=aarch64-linux-gnu-gcc
             export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER=rust-lld
             witness=$witness_max
@@ -153,7 +137,7 @@ for target; do
             # Rust has no ready-made musl for it: glibc, linked statically.
             triple=armv7-unknown-linux-gnueabihf
             machine=ARM
-            packages arm-linux-gnueabihf-gcc "gcc-arm-linux-gnueabihf libc6-dev-armhf-cross"
+            sh tests/packages.sh cross arm-linux-gnueabihf-gcc=gcc-arm-linux-gnueabihf /usr/arm-linux-gnueabihf/include/stdio.h=libc6-dev-armhf-cross
             export CC_armv7_unknown_linux_gnueabihf=arm-linux-gnueabihf-gcc
             export CARGO_TARGET_ARMV7_UNKNOWN_LINUX_GNUEABIHF_LINKER=arm-linux-gnueabihf-gcc
             witness=1200000
@@ -161,7 +145,7 @@ for target; do
         x86_64)
             triple=x86_64-unknown-linux-musl
             machine="Advanced Micro Devices X86-64"
-            packages cc gcc
+            sh tests/packages.sh cross cc=gcc
             export CC_x86_64_unknown_linux_musl=cc
             export CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER=rust-lld
             witness=$witness_max

@@ -13,11 +13,7 @@ fail() {
 }
 
 sh tests/tool.sh cargo-deb
-if ! command -v lintian >/dev/null 2>&1; then
-    echo "deb: installing lintian"
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends lintian >/dev/null
-fi
+sh tests/packages.sh deb lintian=lintian
 
 # The same sources make the same packages.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}

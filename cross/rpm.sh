@@ -12,11 +12,7 @@ for machine; do
     *) echo "rpm: $machine is not a valid target. Valid are x86_64 and aarch64" >&2; exit 1 ;;
     esac
 done
-if ! command -v rpmbuild >/dev/null 2>&1; then
-    echo "rpm: installing rpm"
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 rpm >/dev/null
-fi
+sh tests/packages.sh rpm rpmbuild=rpm
 
 sh cross/stage.sh "$@"
 # The same sources make the same packages.

@@ -41,10 +41,7 @@ check() {
 }
 
 need() {
-    command -v "$1" >/dev/null 2>&1 && return
-    echo "cross: installing $2"
-    DEBIAN_FRONTEND=noninteractive \
-        apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 "$2" >/dev/null
+    sh tests/packages.sh cross "$1=$2"
 }
 
 triple() {

@@ -1,12 +1,16 @@
 #!/bin/sh
-# Builds the agent of the version before this one (the commit in tests/previous) for the scenarios that upgrade a cluster from it.
-# It is kept in .lab/previous; without a new commit there it does nothing.
+# Builds the programs of the version before this one (the commit in tests/previous) for the scenarios that upgrade a cluster from it, or
+# read what it has stored. They are kept in .lab/previous; without a new commit there it does nothing.
 set -eu
 cd "$(dirname "$0")/.."
 commit=$(grep -v '^#' tests/previous)
 dir=$PWD/.lab/previous
-agent=$dir/$commit/palisade
-[ -x "$agent" ] && exit 0
+programs="palisade palisade-agent palisade-jobs palisade-web"
+missing=
+for program in $programs; do
+    [ -x "$dir/$commit/$program" ] || missing=yes
+done
+[ -n "$missing" ] || exit 0
 
 if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
     # A shallow clone has this version alone.
@@ -15,19 +19,25 @@ if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
         exit 1
     }
 fi
-echo "previous: building the agent of $(git log -1 --format='%h, %ad' --date=short "$commit") (takes minutes, once)"
+echo "previous: building the programs of $(git log -1 --format='%h, %ad' --date=short "$commit") (takes minutes, once)"
 rm -rf "$dir"
 mkdir -p "$dir/source" "$dir/$commit" "${CARGO_TARGET_DIR:-target}"
-git archive "$commit" | tar -x -C "$dir/source"
-# Beside the unit tests, with their settings: most libraries are there already. The program itself goes to a folder of its own, since this
-# version's has the same name. Unoptimised, which is quicker to build: it is tried for what it says.
+# With the time of now: cargo would take what it has built of an earlier release for newer than these files.
+git archive "$commit" | tar -x --touch -C "$dir/source"
+# Beside the unit tests, where the libraries are built already. The programs go to a folder of their own, since this version's have the same
+# names.
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
-set -- --config "build.build-dir='$target'" --config 'profile.dev.lto="off"' --config profile.dev.debug=false
-for crate in proto ladder core; do
-    set -- "$@" --config "profile.dev.package.palisade-$crate.opt-level=0"
+set -- --config "build.build-dir='$target'"
+# With a setting of its own, no crate of that release is taken for the one of the same name and version here.
+for crate in $(sed -n 's/^name = "\(palisade.*\)"$/\1/p' "$dir/source/Cargo.lock"); do
+    set -- "$@" --config "profile.dev.package.$crate.codegen-units=15"
 done
-# All of them depend on this one: with a setting of its own, no crate of theirs is taken for the one of the same name here.
-set -- "$@" --config profile.dev.package.palisade-proto.codegen-units=15
-(cd "$dir/source" && cargo build --quiet --locked -p palisade --target-dir "$dir/built" "$@")
-mv "$dir/built/debug/palisade" "$agent"
+for program in $programs; do
+    set -- "$@" --bin "$program"
+done
+# The whole workspace and a small example select the same features of the libraries as the tests do, so no library is built again.
+(cd "$dir/source" && CARGO_INCREMENTAL=0 cargo build --quiet --locked --example reservations --target-dir "$dir/built" "$@")
+for program in $programs; do
+    mv "$dir/built/debug/$program" "$dir/$commit"
+done
 rm -rf "$dir/source" "$dir/built"

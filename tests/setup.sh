@@ -20,97 +20,87 @@ if [ "$what" = all ] && command -v cargo >/dev/null 2>&1 && command -v cc >/dev/
     building=$!
 fi
 
-# command -> Debian package that brings it
+# A command or a file, and the Debian package that brings it.
+needs=
 need() {
-    command -v "$1" >/dev/null 2>&1 || [ -x "/usr/sbin/$1" ] || missing="$missing $2"
+    needs="$needs $1=$2"
 }
-find_missing() {
-    missing=
-    need cc gcc
-    need ip iproute2
-    need nft nftables
-    need unshare util-linux
-    need nsenter util-linux
-    need fsfreeze util-linux
-    need mkfs.ext4 e2fsprogs
-    need ipmi_sim openipmi
-    need mosquitto mosquitto
-    if [ "$what" = all ]; then
-        need c++ g++
-        need ipmitool ipmitool
-        need fence_ipmilan fence-agents
-        [ -e /usr/lib/ocf/resource.d/heartbeat/Dummy ] || missing="$missing resource-agents"
-        need python3 python3
-        need curl curl
-        need ping iputils-ping
-        need virsh libvirt-clients
-        need upsc nut-client
-        need upsd nut-server
-        need qemu-system-x86_64 qemu-system-x86
-        need libvirtd libvirt-daemon-system
-        need sshd openssh-server
-        need ssh openssh-client
-        need tgtd tgt
-        # The guests: their kernel comes by guests/build.sh.
-        need xz xz-utils
-        need zstd zstd
-        need nvme nvme-cli
-        need restic restic
-        need lvm lvm2
-        need rclone rclone
-        need pgbackrest pgbackrest
-        need virtnbdbackup virtnbdbackup
-        need qemu-img qemu-utils
-        need redis-server redis-server
-        need pg_createcluster postgresql
-        need iscsi-inq libiscsi-bin
-        need sg_persist sg3-utils
-        # A module of QEMU, which has no command.
-        [ -e "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" ] || missing="$missing qemu-block-extra"
-        need snmpd snmpd
-        need snmpset snmp
-        need haproxy haproxy
-        need nginx nginx
-        need knotd knot
-        need nsupdate bind9-dnsutils
-        need modprobe kmod
-        # The packages, and machines with a systemd that they are installed on.
-        need lintian lintian
-        need debootstrap debootstrap
-        need systemd-nspawn systemd-container
-        # The live view, on a real terminal.
-        need tmux tmux
-        need man man-db
-        need mosquitto_sub mosquitto-clients
-        need openssl openssl
-        # The library for hosts with a wrong clock has no command.
-        [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" ] || missing="$missing libfaketime"
-        need promtool prometheus
-        # The page, in a real browser.
-        need chromium chromium
-        need node nodejs
-        need npm npm
-        # Notifications, by a real mail program to a real server.
-        need msmtp msmtp
-        [ -d /usr/lib/python3/dist-packages/aiosmtpd ] || missing="$missing python3-aiosmtpd"
-    fi
-}
-# Twice, because apt may remove a package that conflicts with a new one, such as qemu-utils from the backports.
-for _ in 1 2; do
-    find_missing
-    [ -n "$missing" ] || break
-    echo "setup: installing$missing"
-    apt-get update -qq
-    # The programs are wanted, not their services.
-    policy=/usr/sbin/policy-rc.d
-    if [ ! -e "$policy" ]; then
-        trap 'rm -f "$policy"' EXIT
-        printf '#!/bin/sh\nexit 101\n' >"$policy"
-        chmod 755 "$policy"
-    fi
-    # shellcheck disable=SC2086 # a list of packages
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
-done
+need cc gcc
+need ip iproute2
+need nft nftables
+need unshare util-linux
+need nsenter util-linux
+need fsfreeze util-linux
+need mkfs.ext4 e2fsprogs
+need ipmi_sim openipmi
+need mosquitto mosquitto
+if [ "$what" = all ]; then
+    need c++ g++
+    need ipmitool ipmitool
+    need fence_ipmilan fence-agents
+    need /usr/lib/ocf/resource.d/heartbeat/Dummy resource-agents
+    need /usr/bin/python3 python3
+    need /usr/lib/python3.11/ensurepip python3-venv
+    need git git
+    need jq jq
+    need pgrep procps
+    need curl curl
+    need ping iputils-ping
+    need virsh libvirt-clients
+    need upsc nut-client
+    need upsd nut-server
+    need qemu-system-x86_64 qemu-system-x86
+    need /lib/systemd/system/libvirtd.service libvirt-daemon-system
+    need sshd openssh-server
+    need ssh openssh-client
+    need tgtd tgt
+    # The guests: their kernel comes by guests/build.sh.
+    need xz xz-utils
+    need zstd zstd
+    need nvme nvme-cli
+    need restic restic
+    need rclone rclone
+    need pgbackrest pgbackrest
+    need virtnbdbackup virtnbdbackup
+    need qemu-img qemu-utils
+    need lvm lvm2
+    need redis-server redis-server
+    # Not by pg_createcluster, which comes with pgbackrest too.
+    need /usr/lib/postgresql/15/bin/postgres postgresql
+    need iscsi-inq libiscsi-bin
+    need sg_persist sg3-utils
+    # A module of QEMU, which has no command.
+    need "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" qemu-block-extra
+    need snmpd snmpd
+    need snmpset snmp
+    need haproxy haproxy
+    need nginx nginx
+    need knotd knot
+    need nsupdate bind9-dnsutils
+    need modprobe kmod
+    # The packages, and machines with a systemd that they are installed on.
+    need lintian lintian
+    need debootstrap debootstrap
+    need systemd-analyze systemd
+    need systemd-nspawn systemd-container
+    # The live view, on a real terminal.
+    need tmux tmux
+    need man man-db
+    need mosquitto_sub mosquitto-clients
+    need openssl openssl
+    # The library for hosts with a wrong clock has no command.
+    need "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" libfaketime
+    need promtool prometheus
+    # The page, in a real browser.
+    need chromium chromium
+    need node nodejs
+    need npm npm
+    # Notifications, by a real mail program to a real server.
+    need msmtp msmtp
+    need /usr/lib/python3/dist-packages/aiosmtpd python3-aiosmtpd
+fi
+# shellcheck disable=SC2086 # a list of pairs
+sh "$here/packages.sh" setup $needs
 
 if ! command -v cargo >/dev/null 2>&1; then
     if [ -x "$HOME/.cargo/bin/cargo" ]; then

@@ -6,21 +6,8 @@ set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 venv=${1:-$here/../../.lab/venv}
 
-missing=
-command -v ipmi_sim >/dev/null || missing="$missing openipmi"
-command -v ipmitool >/dev/null || missing="$missing ipmitool"
-command -v fence_ipmilan >/dev/null || [ -x /usr/sbin/fence_ipmilan ] || missing="$missing fence-agents"
-command -v openssl >/dev/null || missing="$missing openssl"
-[ -x /usr/bin/python3 ] || missing="$missing python3"
-/usr/bin/python3 -c 'import venv, ensurepip' 2>/dev/null || missing="$missing python3-venv"
-if [ -n "$missing" ]; then
-    # shellcheck disable=SC2086 # a list of packages
-    DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing || {
-        apt-get update
-        # shellcheck disable=SC2086
-        DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends $missing
-    }
-fi
+sh "$here/../packages.sh" peers ipmi_sim=openipmi ipmitool=ipmitool fence_ipmilan=fence-agents openssl=openssl /usr/bin/python3=python3
+sh "$here/../packages.sh" peers "$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')/ensurepip=python3-venv"
 
 if ! "$venv/bin/python3" -c 'import pyghmi, sushy_tools' 2>/dev/null; then
     mkdir -p "$(dirname "$venv")"

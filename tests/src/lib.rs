@@ -10,6 +10,8 @@ pub mod guests;
 pub mod lab;
 pub mod machines;
 pub mod measure;
+#[cfg(test)]
+mod packages;
 pub mod scenario;
 pub mod side_by_side;
 

@@ -43,7 +43,7 @@ impl Binaries {
 }
 
 /// Puts the programs of an agent into a directory, as a package manager does: a new file takes the name, and a running process keeps the old
-/// one. Version 0.2 has one program for both.
+/// one.
 ///
 /// # Errors
 /// A file cannot be written.
@@ -59,7 +59,7 @@ pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The agent of the version before this one, as `tests/previous.sh` builds it.
+/// The command line of the version before this one, as `tests/previous.sh` builds it. Its other programs lie beside it.
 ///
 /// # Errors
 /// It has not been built.

@@ -243,8 +243,7 @@ impl Hardware {
 
     /// Gives an address to each workload that can have one, so that every scenario also shows that never two hosts have it.
     fn with_addresses(mut self) -> Self {
-        // The previous release knows no addresses.
-        let can = self.agent.is_empty() && self.systemd.is_none();
+        let can = self.systemd.is_none();
         for (position, workload) in self.workload.iter_mut().enumerate() {
             match workload.address.as_deref() {
                 Some(NO_ADDRESS) => workload.address = None,

@@ -13,6 +13,7 @@ use palisade_proto::{
     Drift, Duration, Founding, Heartbeat, HostId, Incarnation, Time, WorkloadId, WorkloadSet,
 };
 
+use crate::journal::{self, Journal};
 use crate::recording::{Options, Recorded, Recorder};
 
 const BEGIN_MS: u64 = 1_000_000;
@@ -44,6 +45,8 @@ pub struct Flight {
     pub(crate) engine: Recorded,
     /// Everything that it decided since the recording began.
     pub decided: Vec<Event>,
+    /// When it decided each, by its own clock.
+    decided_ms: Vec<u64>,
     /// Inputs since then.
     pub inputs: u64,
     now: u64,
@@ -78,6 +81,7 @@ impl Flight {
         let mut flight = Self {
             engine: Recorded::new(engine, written, recorder),
             decided: Vec::new(),
+            decided_ms: Vec::new(),
             inputs: 0,
             now: BEGIN_MS,
             seq: BEGIN_MS * 1000,
@@ -96,6 +100,7 @@ impl Flight {
             } else if let Action::Record { ticket, event } = action {
                 self.waiting.extend(ticket);
                 self.decided.push(*event);
+                self.decided_ms.push(self.now);
             }
         }
     }
@@ -170,6 +175,19 @@ impl Flight {
             neighbour: Default::default(),
             copies: Default::default(),
         }
+    }
+
+    /// Writes its decisions into a journal in `dir`, but for one. The records have the flight's clock, as the recording has, and never the
+    /// uptime of this machine.
+    pub fn write_journal(&self, dir: &Path, left_out: Option<usize>) {
+        let options = journal::Options::new(dir.to_owned(), "a", life(0).life.0);
+        let (mut journal, _durable) = Journal::open(options).unwrap();
+        for (at, (event, boot_ms)) in self.decided.iter().zip(&self.decided_ms).enumerate() {
+            if Some(at) != left_out {
+                journal.try_append_at(event, None, *boot_ms).unwrap();
+            }
+        }
+        crate::testing::run(async { journal.close().await.unwrap() });
     }
 
     /// Lands: what waits is written.

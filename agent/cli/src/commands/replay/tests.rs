@@ -1,11 +1,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use palisade_agent::journal::{self, Journal};
 use palisade_agent::recording::{self, DIR, tampered};
-use palisade_agent::testing::flight::{Flight, life};
-use palisade_agent::testing::{TempDir, run as finish};
-use palisade_core::record::Event;
+use palisade_agent::testing::TempDir;
+use palisade_agent::testing::flight::Flight;
 
 use super::*;
 
@@ -17,8 +15,7 @@ fn options(from: PathBuf, set: &[&str]) -> Options {
 fn journal(left_out: Option<usize>) -> TempDir {
     let dir = TempDir::new();
     let flight = flight(&dir);
-    let kept = flight.decided.iter().enumerate().filter(|(at, _)| Some(*at) != left_out);
-    write(&dir, kept.map(|(_, event)| event));
+    flight.write_journal(dir.path(), left_out);
     flight.land();
     dir
 }
@@ -28,13 +25,6 @@ fn flight(dir: &TempDir) -> Flight {
     flight.live(1_000, &[1, 2]);
     flight.live(1_500, &[1]);
     flight
-}
-
-fn write<'a>(dir: &TempDir, events: impl Iterator<Item = &'a Event>) {
-    let options = journal::Options::new(dir.path().to_owned(), "a", life(0).life.0);
-    let (mut journal, _durable) = Journal::open(options).unwrap();
-    events.for_each(|event| journal.try_append(event, None).unwrap());
-    finish(async { journal.close().await.unwrap() });
 }
 
 fn segment(dir: &TempDir) -> PathBuf {
@@ -63,7 +53,7 @@ fn a_segment_a_directory_and_a_journals_file_replay() {
 fn a_clock_that_was_set_back_hides_no_recording() {
     let (dir, other) = (TempDir::new(), TempDir::new());
     let before = flight(&other);
-    write(&dir, before.decided.iter());
+    before.write_journal(dir.path(), None);
     before.land();
     flight(&dir).land();
     let file = dir.path().join("journal-000000000001.jsonl");
