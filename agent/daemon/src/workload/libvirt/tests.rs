@@ -49,10 +49,15 @@ impl Libvirt {
         let uri = Self::uri_in(dir.path());
         let keeper = Command::new("virsh")
             .args(["-q", "-c", &uri])
+            .env("LC_ALL", "C")
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(Stdio::piped())
             .spawn();
-        let keeper = keeper.expect("no virsh; this test needs libvirt-clients");
+        let mut keeper = keeper.expect("no virsh; this test needs libvirt-clients");
+        // Until the keeper is connected, libvirt forgets a domain with the connection that has defined it.
+        std::io::Write::write_all(keeper.stdin.as_mut().unwrap(), b"domstate test\n").unwrap();
+        let mut said = std::io::BufRead::lines(std::io::BufReader::new(keeper.stdout.as_mut().unwrap()));
+        assert!(said.any(|line| line.unwrap().contains("running")), "virsh has ended");
         Self { dir, daemon, keeper }
     }
 
