@@ -462,6 +462,7 @@ components:
         name: { type: string }
         about: { type: string }
         steps: { type: array, items: { type: object, required: [words, command, done, undo] } }
+        asks_time: { type: boolean, description: Whether the plan asks to which time it restores }
         last_run:
           type: [object, "null"]
           required: [number, by, reason, began_ms, state, host, at, undoes, steps]
@@ -473,6 +474,8 @@ components:
                 is: { enum: [running, asks, halted, done, undone, stopped] }
                 why: { type: string, description: "The question, the reason, or the operator who has ended it" }
             at: { type: integer, description: "The place of the present step, from 0" }
+            restores: { type: string, description: "The data that an operator has chosen: a time in UTC, `snapshot ID` or `newest`" }
+            takes_time: { type: boolean, description: "Whether the plan waits for an answer that can have `at`. At a question, the answer must have it" }
             steps:
               type: array
               items:
@@ -504,6 +507,12 @@ components:
             site-away, site-back, drill-host, drill-link, drill-workload, drill-stop, plan-run, plan-next, plan-again, plan-undo, plan-stop]
         about: { type: string, maxLength: 64, description: "The host, the site, the workload or the plan. Not for `disarm`, `arm`, `acknowledge` and `drill-stop`" }
         length_ms: { type: integer, minimum: 0, description: Only for `maintenance-on` and `disarm` }
+        at:
+          type: string
+          maxLength: 200
+          description: >-
+            Only for `plan-run`, `plan-next` and `plan-again` of a plan that asks to which time it restores. A time that has passed, such as
+            `2026-12-24T15:30+01:00` or `10 min ago`, or `snapshot ID`, or `newest`. A time without an offset is in the server's time zone
         reason: { type: string, maxLength: 500, description: One line for the journal }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
@@ -515,6 +524,7 @@ components:
         order: { type: string }
         about: { type: string }
         length_ms: { type: integer }
+        at: { type: [string, "null"], description: "The data that the plan restores: a time in UTC, `snapshot ID` or `newest`" }
         reason: { type: string }
         by: { type: array, items: { type: string }, description: The names of the tokens }
         time: { type: string, format: date-time }

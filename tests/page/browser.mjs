@@ -204,6 +204,44 @@ const acts = {
     assert.ok(!fs.existsSync("/srv/tidy"));
   },
 
+  async "restores-to-a-time"() {
+    const plan = () => page.goto(`${address}plans/restore-db`);
+    const confirm = async (words) => {
+      await shows(page, "h1", words);
+      await enter(page, "#reason", "a DELETE");
+      await shows(page, "[role=status]", "accepted");
+      await plan();
+    };
+    await plan();
+    await enter(page, "a:text('Run the plan')");
+    await enter(page, "#at", "<b>noon</b>");
+    await shows(page, "[role=alert]", "<b>noon</b> is not a valid time");
+    await inspect(page);
+    await page.getByLabel("Time").clear();
+    await enter(page, "#at", "2023-01-01 12:00 UTC");
+    await confirm("Run plan restore-db with the data of 2023-01-01T12:00:00Z");
+    // No backup is so old.
+    await enter(page, "a:text('Choose another time')");
+    await enter(page, "#at", "2024-01-01 14:00+01");
+    await confirm("with the data of 2024-01-01T13:00:00Z");
+    await shows(page, ".steps .now", "the data that you expect");
+    await shows(page, ".steps", /anna .* has chosen the data of 2024-01-01T13:00:00Z/);
+    assert.equal(read("/srv/db/from"), "monday");
+    const api = (path, body) => {
+      const post = body ? `-H 'Content-Type: application/json' -d '${JSON.stringify({ about: "restore-db", reason: "test", ...body })}'` : "";
+      return JSON.parse(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/anna)" ${post} ${address}v1/${path}`));
+    };
+    assert.equal(api("plans/restore-db").last_run.restores, "2024-01-01T13:00:00Z");
+    assert.equal(api("orders", { order: "plan-stop" }).state, "accepted");
+    assert.match(api("orders", { order: "plan-run", at: "yes" }).detail, /not a valid time/);
+    assert.equal(api("orders", { order: "plan-run" }).state, "accepted");
+    await page.locator("a:text('Choose the time')").waitFor();
+    assert.match(api("orders", { order: "plan-next" }).detail, /names no time/);
+    await enter(page, "a:text('Choose the time')");
+    await shows(page, "h1", "To which time");
+    assert.equal(api("orders", { order: "plan-stop" }).state, "accepted");
+  },
+
   async "drills"() {
     fs.writeFileSync("/srv/carl", shell("palisade web token carl --role drill"));
     const tab = await loggedIn("carl");

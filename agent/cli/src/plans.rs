@@ -2,9 +2,11 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::{OrderBody, RestorePoint, SOCKET};
 use palisade_core::config::{Cluster, Plan, Verb};
 use palisade_jobs::plan;
 
@@ -12,12 +14,60 @@ use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
 use crate::{drills, orders, terminal};
 
+/// How often a terminal is asked for the time. Then the plan keeps waiting for `palisade plan answer`.
+const ATTEMPTS: usize = 5;
+
 // Flattened into the options of orders, whose help a comment with three slashes would replace.
 #[derive(Debug, Args)]
 pub(crate) struct Following {
     /// Return as soon as the order is accepted. The plan does not depend on this command.
     #[arg(long)]
     no_wait: bool,
+}
+
+// The same.
+#[derive(Debug, Default, Args)]
+pub(crate) struct Choice {
+    /// For a plan `restore-BACKUP`: restore the data of this time, such as "2026-12-24 15:30" or "10 min ago", or `newest`. A time without
+    /// an offset is in this machine's time zone.
+    #[arg(long, value_name = "TIME")]
+    at: Option<String>,
+    /// For a plan `restore-BACKUP`: restore the backup with this id.
+    #[arg(long, value_name = "ID", conflicts_with = "at")]
+    snapshot: Option<String>,
+}
+
+impl Choice {
+    /// The chosen data, by the present time and the time zone of this command.
+    pub(crate) fn point(&self) -> Result<Option<RestorePoint>, Failure> {
+        let snapshot = self.snapshot.as_ref().map(|id| format!("{} {id}", RestorePoint::SNAPSHOT));
+        let typed = snapshot.as_ref().or(self.at.as_ref());
+        typed.map(|text| plan::point::typed(text, SystemTime::now())).transpose().map_err(Failure::usage)
+    }
+}
+
+/// Gives an order about a plan, with the data that the plan restores.
+pub(crate) fn give(verb: Verb, name: &str, at: Option<RestorePoint>, reason: &str) -> Ended {
+    orders::send(Path::new(SOCKET), verb, &OrderBody { at, ..OrderBody::new(name, reason) })
+}
+
+/// Asks the terminal which data to restore. `None`: the operator has not decided.
+fn ask_time(question: &str) -> Result<Option<RestorePoint>, Failure> {
+    print(&format!("{question} The newest data also has the last mistake, such as a DELETE.\n"));
+    for _ in 0..ATTEMPTS {
+        let typed = terminal::answer("Type a time, `snapshot ID` or `newest`, or nothing to answer later: ")?;
+        if typed.is_empty() {
+            break;
+        }
+        match plan::point::typed(&typed, SystemTime::now()) {
+            Ok(point) if terminal::agrees(&format!("Type yes to restore {}: ", point.words()))? => {
+                return Ok(Some(point));
+            }
+            Ok(_) => {}
+            Err(why) => print(&format!("{why}\n")),
+        }
+    }
+    Ok(None)
 }
 
 /// The plan of this name in this host's configuration.
@@ -51,6 +101,10 @@ impl Following {
                 run.state != RunState::Running
             })?;
             match &run.state {
+                RunState::Asks(question) if run.asks_time() && terminal::is_interactive() => {
+                    let point = ask_time(question)?.ok_or_else(|| Failure::failed(run.summary()))?;
+                    give(Verb::PlanNext, name, Some(point), &run.reason)?;
+                }
                 RunState::Asks(question)
                     if terminal::is_interactive()
                         && terminal::agrees(&format!("{question} Type yes to continue: "))? =>

@@ -47,6 +47,12 @@ pub(crate) fn agrees(question: &str) -> Result<bool, Failure> {
     Ok(line()?.trim_ascii() == b"yes")
 }
 
+/// The line that the operator answers.
+pub(crate) fn answer(question: &str) -> Result<String, Failure> {
+    print(question);
+    Ok(String::from_utf8_lossy(&line()?).trim().to_owned())
+}
+
 /// Tells the operator what a command takes away, before it does. On a terminal the operator has to agree, unless `yes` was given. Scripts
 /// go on, since those of earlier releases were never asked.
 pub(crate) fn accept(losses: &[String], yes: bool) -> Result<(), Failure> {

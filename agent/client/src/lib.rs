@@ -10,6 +10,7 @@ pub mod notes;
 pub mod notices;
 pub mod plans;
 pub mod readiness;
+mod restore_point;
 pub mod verdict;
 mod words;
 
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use absent::{CONFIG, NO_CLUSTER, NO_UNIT, has_unit, is_example, is_set_up};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
+pub use restore_point::RestorePoint;
 pub use words::{all_of, command_line, seconds, span};
 
 /// The socket on which the agent listens.
@@ -46,6 +48,9 @@ pub struct OrderBody {
     /// For how long, where it lasts.
     #[serde(default)]
     pub length_ms: u64,
+    /// The data that a plan restores, if that is said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<RestorePoint>,
     /// Of a confirmation: the statement's text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statement: Option<String>,

@@ -5,6 +5,7 @@ use palisade_core::config::Verb;
 use palisade_core::record;
 use serde::{Deserialize, Serialize};
 
+use crate::RestorePoint;
 pub use crate::status::NoteHead;
 
 /// A GET lists the heads of all notes. With a slash and a name, a GET reads a [`Note`], and a POST of a [`NoteWrite`] stores one.
@@ -44,6 +45,9 @@ pub enum JobsRequest {
     News,
     /// An operator's order, which the agent has authorised. The answer is an [`Outcome`](crate::Outcome).
     Order(JobsOrder),
+    /// The same with the data that a plan restores. It is a request of its own, because release 0.3 would ignore another field of an order,
+    /// and restore the newest data.
+    OrderAt(JobsOrder, RestorePoint),
     /// An operator asks what the order would do. The answer is [`Losses`](crate::Losses).
     Preview(JobsOrder),
     /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`Losses`](crate::Losses).

@@ -6,6 +6,7 @@ use std::fmt;
 use palisade_core::config::{Plan, Step};
 use serde::{Deserialize, Serialize};
 
+use crate::RestorePoint;
 use crate::words::command_line;
 
 /// The route of the agent that lists each plan as a [`PlanText`].
@@ -20,6 +21,9 @@ pub struct PlanText {
     pub about: String,
     /// Its steps.
     pub steps: Vec<StepText>,
+    /// Whether it asks to which time it restores.
+    #[serde(default)]
+    pub asks_time: bool,
 }
 
 /// One step, with the commands that do it by hand.
@@ -50,6 +54,7 @@ impl From<&Plan> for PlanText {
             name: plan.name.clone(),
             about: plan.about.clone(),
             steps: plan.steps.iter().map(step).collect(),
+            asks_time: plan.asks_time(),
         }
     }
 }
@@ -137,6 +142,12 @@ pub struct PlanRun {
     pub ran_on: BTreeMap<String, String>,
     /// The life of each member when the hosts were told to shut down.
     pub lives: BTreeMap<String, String>,
+    /// The data that an operator has chosen for the restore. A host of release 0.3 drops it when it changes the run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<RestorePoint>,
+    /// Whether the answer that it waits for can choose that data: at the question for the time, and after the restore has halted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_time: bool,
 }
 
 impl PlanRun {
@@ -150,6 +161,12 @@ impl PlanRun {
     #[must_use]
     pub fn waits(&self) -> bool {
         matches!(self.state, RunState::Asks(_) | RunState::Halted(_))
+    }
+
+    /// Whether it waits at the question for the time, which a yes does not answer.
+    #[must_use]
+    pub fn asks_time(&self) -> bool {
+        self.takes_time && matches!(self.state, RunState::Asks(_))
     }
 
     /// The state in one word.
@@ -178,6 +195,12 @@ impl PlanRun {
         match &self.state {
             RunState::Running if self.undoes => format!("plan {plan} undoes {step} on {}", self.host),
             RunState::Running => format!("plan {plan} is at {step} on {}", self.host),
+            RunState::Asks(question) if self.takes_time => format!(
+                "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
+            ),
+            RunState::Halted(why) if self.takes_time => format!(
+                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan} again`, add `--at TIME` for another time, or answer no"
+            ),
             RunState::Asks(question) => {
                 format!(
                     "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan} yes`, or answer no or undo"

@@ -48,6 +48,14 @@ pub struct Plan {
     pub steps: Vec<Step>,
 }
 
+impl Plan {
+    /// Whether it asks to which time it restores.
+    #[must_use]
+    pub fn asks_time(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::AskTime(_)))
+    }
+}
+
 impl Cluster {
     /// The plans of the file, then the shipped ones that they do not replace.
     #[must_use]

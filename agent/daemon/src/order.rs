@@ -2,8 +2,9 @@
 //!
 //! Decides: whether an order is complete, and which request of the engine it is. Never: whether whoever gave it may.
 
-use palisade_core::config::Cluster;
+use palisade_client::RestorePoint;
 use palisade_core::config::order::{About, Given, Names, Request, Verb};
+use palisade_core::config::{Cluster, Orders};
 use palisade_proto::{Duration, Time};
 
 use crate::api::Outcome;
@@ -44,6 +45,11 @@ pub fn one_line(reason: &str) -> Result<String, String> {
     Ok(reason)
 }
 
+/// How many operators have to give an order. The choice of the data begins a plan's restore, so it also needs as many as `plan-run` does.
+pub(crate) fn operators_needed(orders: &Orders, verb: Verb, at: Option<&RestorePoint>) -> usize {
+    orders.signatures(verb).max(at.map_or(1, |_| orders.signatures(Verb::PlanRun)))
+}
+
 /// An order, not checked against the configuration yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
@@ -55,6 +61,8 @@ pub struct Wanted {
     pub to: String,
     /// For how long; zero where nothing lasts.
     pub length_ms: u64,
+    /// The data that a plan restores, if that is said.
+    pub at: Option<RestorePoint>,
     /// The reason in the operator's words: one line, never empty.
     pub reason: String,
 }
@@ -83,6 +91,12 @@ impl Wanted {
                 "`to` must be the name of a host, and is allowed only when a workload is moved or a copy is made anew".to_owned()
             );
         }
+        if self.at.is_some() && ![Verb::PlanRun, Verb::PlanNext, Verb::PlanAgain].contains(&self.verb) {
+            return Err(
+                "only `plan-run`, `plan-next` and `plan-again` accept a time to restore to (--at or `at`)"
+                    .to_owned(),
+            );
+        }
         match (self.verb.lasts, self.length_ms > 0) {
             (true, false) => {
                 return Err("this order needs a length of time (--for, or `length_ms` above 0)".to_owned());
@@ -96,12 +110,19 @@ impl Wanted {
         Ok(Self { reason, ..self })
     }
 
+    /// The order in words, such as `fence b`.
+    #[must_use]
+    pub fn words(&self) -> String {
+        let data = self.at.as_ref().map(|point| format!(" with {}", point.words()));
+        self.verb.words.replace("{}", &self.name) + &data.unwrap_or_default()
+    }
+
     /// The engine's request, as `by` makes it. A confirmation goes without a statement.
     ///
     /// # Errors
     /// There is nothing of that name.
     pub(crate) fn request(self, cluster: &Cluster, by: String) -> Result<Request, Outcome> {
-        let Self { verb, name, to, length_ms, reason } = self;
+        let Self { verb, name, to, length_ms, reason, at: _ } = self;
         let host = |name: &str| {
             let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
             let found = cluster.host_named(name).map(|host| host.id);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
-use palisade_client::{Losses, Outcome};
+use palisade_client::{Losses, Outcome, RestorePoint};
 use palisade_core::config::Verb;
 
 use crate::plan::answer::Answer;
@@ -45,15 +45,17 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
     let sentences = |losses: Result<Vec<String>, String>| {
         serde_json::to_vec(&Losses { losses: losses.unwrap_or_else(|why| vec![why]) })
     };
+    let outcome = |done: Result<String, String>| {
+        serde_json::to_vec(&done.map_or_else(Outcome::refused, |message| Outcome::Accepted { message }))
+    };
     let answer = match serde_json::from_slice(&request)? {
         JobsRequest::News => {
             // If the channel is full, the scheduler is about to look.
             let _ = news.try_send(());
             return Ok(());
         }
-        JobsRequest::Order(order) => serde_json::to_vec(
-            &carry_out(&order).map_or_else(Outcome::refused, |message| Outcome::Accepted { message }),
-        ),
+        JobsRequest::Order(order) => outcome(carry_out(&order, None)),
+        JobsRequest::OrderAt(order, point) => outcome(carry_out(&order, Some(&point))),
         JobsRequest::Preview(order) => sentences(preview(&order)),
         JobsRequest::Lacks(name) if name.is_empty() => sentences(Ok(drill::fault::lacks())),
         JobsRequest::Lacks(name) => {
@@ -79,15 +81,18 @@ fn fault(order: &JobsOrder) -> Option<Fault> {
     clippy::wildcard_enum_match_arm,
     reason = "the agent passes on only the orders that are for this program"
 )]
-fn carry_out(order: &JobsOrder) -> Result<String, String> {
+fn carry_out(order: &JobsOrder, point: Option<&RestorePoint>) -> Result<String, String> {
     let JobsOrder { verb, name, reason, by } = order;
     if let Some(fault) = fault(order) {
         return drill::order::begin(&configuration()?, fault, by, reason);
     }
+    if let (Verb::PlanNext | Verb::PlanAgain, Some(point)) = (verb, point) {
+        return plan::answer::give(name, Answer::Restore(point), by);
+    }
     match verb {
         Verb::Acknowledge => notify::acknowledge(by),
         Verb::DrillStop => drill::order::stop(by),
-        Verb::PlanRun => plan::begin(&configuration()?, name, by, reason),
+        Verb::PlanRun => plan::begin(&configuration()?, name, point, by, reason),
         Verb::PlanNext => plan::answer::give(name, Answer::Next, by),
         Verb::PlanAgain => plan::answer::give(name, Answer::Again, by),
         Verb::PlanUndo => plan::answer::give(name, Answer::Undo, by),

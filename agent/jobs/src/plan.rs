@@ -2,18 +2,21 @@
 //!
 //! `begin` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
 //! runs: `answer` changes the note, and the job starts again. `check` looks whether a plan could run.
+//! `point` reads the time to which a plan restores.
 
 pub(crate) mod answer;
 pub mod check;
+pub mod point;
 mod power_off;
 mod runner;
 mod step;
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
-use palisade_client::Status;
 use palisade_client::notes::NoteHead;
 use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, nearest};
 use palisade_core::record::AlarmCode;
 
@@ -62,6 +65,20 @@ pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
     })
 }
 
+/// Whether an operator may choose the data that this plan restores.
+///
+/// # Errors
+/// The plan would ignore the choice.
+pub fn takes_time(plan: &Plan) -> Result<(), String> {
+    if plan.asks_time() {
+        return Ok(());
+    }
+    Err(format!(
+        "plan {} does not ask for a time. Only the shipped plans `restore-BACKUP` do. A step `restore` of your own plan restores the newest data",
+        plan.name
+    ))
+}
+
 impl Content for PlanRun {
     fn head(&self) -> NoteHead {
         NoteHead {
@@ -75,8 +92,18 @@ impl Content for PlanRun {
 }
 
 /// The order `plan-run`.
-pub(crate) fn begin(cluster: &Cluster, name: &str, by: &str, reason: &str) -> Result<String, String> {
+pub(crate) fn begin(
+    cluster: &Cluster,
+    name: &str,
+    point: Option<&RestorePoint>,
+    by: &str,
+    reason: &str,
+) -> Result<String, String> {
     let plan = named(cluster, name)?;
+    if let Some(point) = point {
+        takes_time(&plan)?;
+        point.time().map_or(Ok(()), |time| point::has_passed(time, SystemTime::now()))?;
+    }
     // Any member may have to go on with it.
     let lacks = check::lacks_of_members(&agent::status()?, name);
     if !lacks.is_empty() {
@@ -111,6 +138,8 @@ pub(crate) fn begin(cluster: &Cluster, name: &str, by: &str, reason: &str) -> Re
                 .map(|workload| (workload.name.clone(), workload.runs_on().unwrap_or_default().to_owned()))
                 .collect(),
             lives: BTreeMap::new(),
+            restores: point.cloned(),
+            takes_time: false,
         };
         let text = format!("plan {name}: {by} begins run {} ({reason})", run.number);
         Ok(Change::told(run, text))

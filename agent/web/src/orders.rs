@@ -16,6 +16,7 @@ use palisade_client::notes::NoteHead;
 use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
 use palisade_core::config::Verb;
 use palisade_core::record::Event;
+use palisade_jobs::plan::point;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -38,6 +39,8 @@ pub(crate) struct NewOrder {
     pub(crate) order: String,
     pub(crate) about: String,
     pub(crate) length_ms: u64,
+    /// The data that a plan restores, as people type it.
+    pub(crate) at: Option<String>,
     pub(crate) reason: String,
     pub(crate) signed: String,
 }
@@ -148,7 +151,7 @@ impl Order {
 
     /// The order in words, such as `fence b`.
     pub(crate) fn words(&self) -> String {
-        self.wanted.verb.words.replace("{}", &self.wanted.name)
+        self.wanted.words()
     }
 
     /// The records of all hosts about its subject, since it was given.
@@ -207,8 +210,14 @@ pub(crate) async fn give(
             "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
-            let NewOrder { order, about, length_ms, reason, .. } = new;
-            let wanted = Wanted { verb: verb(&order)?, name: about, to: String::new(), length_ms, reason };
+            let NewOrder { order, about, length_ms, at, reason, .. } = new;
+            // Now, so that a second operator approves the same moment.
+            let at = at
+                .map(|at| point::typed(&at, SystemTime::now()))
+                .transpose()
+                .map_err(|why| not_valid(&why))?;
+            let wanted =
+                Wanted { verb: verb(&order)?, name: about, to: String::new(), length_ms, at, reason };
             let id = begin(app, visitor, None, wanted, key)?;
             send(app, socket, &id, vec![visitor.token.clone()]).await;
             Ok(id)
@@ -216,10 +225,13 @@ pub(crate) async fn give(
         Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
             "hosts accept only signed orders from the broker. Put the output of `palisade order make` into `signed`",
         )),
+        Source::Broker(_) if new.at.is_some() => Err(not_valid(
+            "the time must be signed too. Leave out `at`, and add --at to `palisade order make`",
+        )),
         Source::Broker(outbox) => {
             // Browsers send the lines of a form with CRLF.
             let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
-            let Written { cluster, verb, about, length_ms, reason, nonce, .. } =
+            let Written { cluster, verb, about, length_ms, at, reason, nonce, .. } =
                 Written::parse(split(&message).0).map_err(|line| {
                     not_valid(&format!(
                         "line {line} of the signed order is not valid. Make it with `palisade order make`"
@@ -231,7 +243,7 @@ pub(crate) async fn give(
             let place = outbox
                 .try_reserve()
                 .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
-            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, reason };
+            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, at, reason };
             let id = begin(app, visitor, Some(&cluster), wanted, Some(nonce))?;
             place.send(broker::Outgoing { cluster, message });
             Ok(id)
@@ -309,8 +321,12 @@ fn begin(
 
 fn body(wanted: &Wanted, tokens: &[Zeroizing<String>]) -> Zeroizing<Vec<u8>> {
     let tokens = tokens.iter().map(|token| token.as_str().to_owned()).collect();
-    let body =
-        OrderBody { length_ms: wanted.length_ms, tokens, ..OrderBody::new(&wanted.name, &wanted.reason) };
+    let body = OrderBody {
+        length_ms: wanted.length_ms,
+        at: wanted.at.clone(),
+        tokens,
+        ..OrderBody::new(&wanted.name, &wanted.reason)
+    };
     Zeroizing::new(serde_json::to_vec(&body).unwrap_or_default())
 }
 

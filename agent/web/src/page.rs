@@ -11,6 +11,7 @@ mod login;
 mod order;
 mod parts;
 pub(crate) mod plan;
+mod restore_point;
 mod tables;
 
 use std::sync::Arc;

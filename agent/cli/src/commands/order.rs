@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 
 use crate::command::{Ended, Failure, print, write_new};
 use crate::files::{CONFIG, configuration};
+use crate::plans::Choice;
 use crate::signature;
 use crate::time::{interval, milliseconds};
 
@@ -83,6 +84,8 @@ struct MakeOptions {
     /// How long `maintenance-on` or `disarm` lasts, such as 2h.
     #[arg(long = "for", value_name = "TIME")]
     length: Option<String>,
+    #[command(flatten)]
+    choice: Choice,
     /// How long the order is valid. At most 10min.
     #[arg(long, value_name = "TIME", default_value = "5min")]
     counts: String,
@@ -106,7 +109,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn make(options: &MakeOptions) -> Ended {
-    let MakeOptions { order: name, about, cluster, to, length, counts, reason, key, out } = options;
+    let MakeOptions { order: name, about, cluster, to, length, choice, counts, reason, key, out } = options;
     let verb = verb(name)?;
     let length_ms = length.as_deref().map_or(Ok(0), milliseconds)?;
     let counts = Duration::from_secs(milliseconds(counts)?.div_ceil(1000));
@@ -115,8 +118,15 @@ fn make(options: &MakeOptions) -> Ended {
         return Err(Failure::usage(format!("an order cannot be valid for longer than {most} min")));
     }
     let about = about.clone().unwrap_or_default();
-    let wanted = Wanted { verb, name: about, to: String::new(), length_ms, reason: reason.clone() };
-    let Wanted { name: about, reason, .. } = wanted.checked().map_err(Failure::usage)?;
+    let wanted = Wanted {
+        verb,
+        name: about,
+        to: String::new(),
+        length_ms,
+        at: choice.point()?,
+        reason: reason.clone(),
+    };
+    let Wanted { name: about, at, reason, .. } = wanted.checked().map_err(Failure::usage)?;
     let nonce = random()?;
     let made = whole_seconds(SystemTime::now());
     let written = Written {
@@ -125,6 +135,7 @@ fn make(options: &MakeOptions) -> Ended {
         verb,
         about,
         length_ms,
+        at,
         reason,
         nonce,
         made,
@@ -340,6 +351,7 @@ mod tests {
 
     fn options(dir: &TempDir, order: &str, about: Option<&str>, length: Option<&str>) -> MakeOptions {
         MakeOptions {
+            choice: Choice::default(),
             order: order.to_owned(),
             about: about.map(str::to_owned),
             cluster: "edge-7".to_owned(),

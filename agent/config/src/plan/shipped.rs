@@ -21,14 +21,16 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
         let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) else { continue };
         let (name, workload) = (&backup.name, &workload.name);
         // The restore itself stops the workload as late as it can, and brings the previous data back if the workload does not answer.
+        // Release 0.3 has other steps, so its hosts halt this run, and never restore the newest data in place of the chosen data.
         let steps = vec![
-            Step::Restore(name.clone()),
+            Step::AskTime(name.clone()),
+            Step::RestoreChosen(name.clone()),
             Step::Start(workload.clone()),
             Step::Ask(format!("Does {workload} have the data that you expect?")),
         ];
         plans.push(plan(
             format!("restore-{name}"),
-            format!("Restores {workload} from its newest backup, and verifies it"),
+            format!("Restores {workload} to the time that you choose, and verifies it"),
             steps,
         ));
     }

@@ -36,6 +36,10 @@ pub enum Step {
     Prove(String),
     /// Replace the live data by the newest backup.
     Restore(String),
+    /// Wait until an operator has chosen which data of a backup the next step restores. Only shipped plans have it.
+    AskTime(String),
+    /// Replace the live data by the chosen data. Only shipped plans have it.
+    RestoreChosen(String),
     /// Run a program.
     Run(Program),
     /// Wait for the answer to a question.
@@ -80,12 +84,13 @@ impl Step {
             Self::Undrain(name) => &["host", "undrain", name, "--reason", reason],
             Self::Backup(name) => &["backup", "run", name],
             Self::Prove(name) => &["backup", "prove", name],
-            Self::Restore(name) => &["restore", name, "--replace", "--yes"],
+            Self::Restore(name) => &["restore", name, "--replace", "--yes", "--reason", reason],
+            Self::RestoreChosen(name) => &["restore", name, "--replace", "--reason", reason, "--at", "TIME"],
             Self::RotateKeys => &["rotate-keys", "--reason", reason],
             Self::ReplaceHost(name) => &["host", "replace", name, "--yes"],
             Self::PowerOff => return Some(["systemctl", "poweroff"].map(str::to_owned).to_vec()),
             Self::Run(program) => return Some(program.run.clone()),
-            Self::Ask(_) | Self::Notify(_) => return None,
+            Self::Ask(_) | Self::AskTime(_) | Self::Notify(_) => return None,
         };
         Some(["palisade"].iter().chain(words).map(|word| (*word).to_owned()).collect())
     }
@@ -103,6 +108,10 @@ impl fmt::Display for Step {
             Self::Backup(name) => write!(f, "make the backup {name}"),
             Self::Prove(name) => write!(f, "prove the backup {name} in a scratch folder"),
             Self::Restore(name) => write!(f, "restore the backup {name} in place of the live data"),
+            Self::AskTime(name) => write!(f, "ask to which time the backup {name} is restored"),
+            Self::RestoreChosen(name) => {
+                write!(f, "restore the chosen data of the backup {name} in place of the live data")
+            }
             Self::Run(Program { run, on, beside, .. }) => {
                 write!(f, "run {}", run.first().map_or("", String::as_str))?;
                 on.iter().try_for_each(|host| write!(f, " on {host}"))?;

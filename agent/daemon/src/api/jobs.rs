@@ -29,12 +29,15 @@ pub(crate) async fn order(
     requests: &mpsc::Sender<ApiRequest>,
 ) -> Outcome {
     let Wanted { verb, name, reason, .. } = &wanted;
-    let asked = format!("{} ({reason})", verb.words.replace("{}", name));
+    let asked = format!("{} ({reason})", wanted.words());
     let named = |names| (verb.names() == names).then(|| name.clone());
     let about = Subject { host: named(Names::Host), workload: named(Names::Workload), ..Subject::default() };
     let order = Some(*verb);
-    let outcome: Outcome =
-        ask(&JobsRequest::Order(for_jobs(wanted, by.clone()))).await.unwrap_or_else(Outcome::refused);
+    let request = match wanted.at.clone() {
+        Some(point) => JobsRequest::OrderAt(for_jobs(wanted, by.clone()), point),
+        None => JobsRequest::Order(for_jobs(wanted, by.clone())),
+    };
+    let outcome: Outcome = ask(&request).await.unwrap_or_else(Outcome::refused);
     let (told, refused) = match &outcome {
         Outcome::Accepted { message } => (message.clone(), None),
         Outcome::Refused { .. } | Outcome::UnknownHost { .. } => {

@@ -3,17 +3,19 @@
 use std::time::SystemTime;
 
 use hyper::StatusCode;
-use palisade_client::{NEEDS_OPERATOR, all_of};
+use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
 use palisade_core::config::Verb;
 
 use super::Caller;
 use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
+use crate::order::operators_needed;
 use crate::tokens::Tokens;
 
 /// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
 pub(super) async fn by_tokens(
     secrets: Vec<String>,
     verb: Verb,
+    at: Option<&RestorePoint>,
     is_given: bool,
     caller: Caller,
     shared: &Shared,
@@ -21,8 +23,12 @@ pub(super) async fn by_tokens(
     let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
     let membership =
         shared.peers.membership().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
-    let needed =
-        membership.cluster.orders.as_ref().filter(|_| is_given).map_or(1, |orders| orders.signatures(verb));
+    let needed = membership
+        .cluster
+        .orders
+        .as_ref()
+        .filter(|_| is_given)
+        .map_or(1, |orders| operators_needed(orders, verb, at));
     let tokens = shared
         .on_disk(Disk::Settings, READ_TIMEOUT, || Tokens::read(crate::tokens::FILE.as_ref()))
         .await?

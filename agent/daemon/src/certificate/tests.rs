@@ -244,6 +244,7 @@ fn an_order_from_afar_is_held_against_its_signatures() {
         verb: Verb::Fence,
         about,
         length_ms: 0,
+        at: None,
         reason,
         nonce: "0".repeat(32),
         made,

@@ -10,7 +10,7 @@ use palisade_core::config::{Cluster, Operator, Verb};
 
 use super::written::{MESSAGE_MAX, PURPOSE, Written, split};
 use crate::counters::OrderRefused;
-use crate::order::Wanted;
+use crate::order::{Wanted, operators_needed};
 use crate::statement::{self, signer};
 
 /// The longest that an order counts.
@@ -229,7 +229,7 @@ fn allowed(
     by: &[&Operator],
     now: SystemTime,
 ) -> Result<Wanted, Refusal> {
-    let Written { verb, about, length_ms, reason, made, expires, .. } = written;
+    let Written { verb, about, length_ms, at, reason, made, expires, .. } = written;
     if written.cluster != cluster.name {
         return Err(Refusal::OtherCluster { says: written.cluster.clone() });
     }
@@ -240,7 +240,8 @@ fn allowed(
         () if *made > now + AHEAD_MAX => return Err(Refusal::Early { made: *made, now }),
         () => still_counts(written, now)?,
     }
-    let needed = cluster.orders.as_ref().map_or(usize::MAX, |orders| orders.signatures(*verb));
+    let needed =
+        cluster.orders.as_ref().map_or(usize::MAX, |orders| operators_needed(orders, *verb, at.as_ref()));
     if by.len() < needed {
         return Err(Refusal::TooFew { by: named(by), verb: *verb });
     }
@@ -249,6 +250,7 @@ fn allowed(
         name: about.clone(),
         to: String::new(),
         length_ms: *length_ms,
+        at: at.clone(),
         reason: reason.clone(),
     };
     wanted.checked().map_err(Refusal::Incomplete)

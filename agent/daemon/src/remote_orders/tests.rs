@@ -20,7 +20,7 @@ fn written() -> Written {
     let [cluster, to, about, reason, nonce] =
         ["edge-7", "h0", "h1", "its BMC burnt", "000102030405060708090a0b0c0d0e0f"].map(str::to_owned);
     let (made, expires) = (at("07:00:00"), at("07:05:00"));
-    Written { cluster, to, verb: Verb::Fence, about, length_ms: 0, reason, nonce, made, expires }
+    Written { cluster, to, verb: Verb::Fence, about, length_ms: 0, at: None, reason, nonce, made, expires }
 }
 
 /// Two operators, of whom a fence and a disarming take both.
@@ -89,6 +89,24 @@ fn the_text_is_written_and_read_letter_by_letter() {
 
 /// SAFE-7
 #[test]
+fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
+    const TEXT: &str = "palisade order, version 2\ncluster: edge-7\nto: h0\norder: plan-next\nabout: restore-shop\nlength: -\nreason: a DELETE\n\
+                        nonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\nat: 2026-11-01T06:30:00Z\n";
+    let (people, now) = (People::new("\"plan-run\""), "07:01:00");
+    let message = people.signed(TEXT, &["anna", "bert"]);
+    let Judged::Sound(Sound { wanted, .. }) = people.judge(&message, now) else { panic!("refused") };
+    assert_eq!(wanted.at.unwrap().time(), Some(at("06:30:00")));
+    assert!(matches!(people.refusal(&people.signed(TEXT, &["anna"]), now), Refusal::TooFew { .. }));
+    assert!(matches!(people.refusal(&message.replace("06:30", "06:59"), now), Refusal::Signature(_)));
+    let fence = people.signed(&TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
+    assert!(matches!(people.refusal(&fence, now), Refusal::Incomplete(_)));
+    for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
+        assert_eq!(Written::parse(&TEXT.replace(from, to)), Err(line));
+    }
+}
+
+/// SAFE-7
+#[test]
 fn what_an_operator_signed_just_now_for_this_host_is_taken() {
     let people = People::new("");
     let message = people.signed(TEXT, &["anna"]);
@@ -104,6 +122,7 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
                 name,
                 to: String::new(),
                 length_ms: 0,
+                at: None,
                 reason: "its BMC burnt".to_owned()
             }
         );

@@ -2,9 +2,12 @@
 //! `ssh-keygen -Y sign -n palisade-order` makes (OpenSSH, PROTOCOL.sshsig).
 //!
 //! It names the one host whose agent is to take it: that host alone has to remember that it has.
+//!
+//! Version 2 has an eleventh line, with the data that a plan restores. All other orders keep version 1, which earlier releases read.
 
 use std::time::{Duration, SystemTime};
 
+use palisade_client::RestorePoint;
 use palisade_core::config::Verb;
 
 use crate::statement::{BEGIN, fields};
@@ -14,6 +17,7 @@ pub const PURPOSE: &str = "palisade-order";
 /// The longest message.
 pub(crate) const MESSAGE_MAX: usize = 6 * 1024;
 const TITLE: &str = "palisade order, version 1";
+const TITLE_WITH_TIME: &str = "palisade order, version 2";
 /// Where there is nothing to say.
 const NONE: &str = "-";
 const NONCE_DIGITS: usize = 32;
@@ -31,6 +35,8 @@ pub struct Written {
     pub about: String,
     /// For how long, in ms; zero where nothing lasts.
     pub length_ms: u64,
+    /// The data that a plan restores, if that is said.
+    pub at: Option<RestorePoint>,
     /// Why, in the operator's words.
     pub reason: String,
     /// 32 hexadecimal digits that no other order has.
@@ -44,7 +50,9 @@ pub struct Written {
 impl Written {
     /// The text that is signed.
     pub fn text(&self) -> String {
-        let Self { cluster, to, verb, about, length_ms, reason, nonce, made, expires } = self;
+        let Self { cluster, to, verb, about, length_ms, at, reason, nonce, made, expires } = self;
+        let (title, at) =
+            at.as_ref().map_or((TITLE, String::new()), |at| (TITLE_WITH_TIME, format!("at: {at}\n")));
         let about = if about.is_empty() { NONE } else { about };
         let length = match length_ms {
             0 => NONE.to_owned(),
@@ -52,16 +60,18 @@ impl Written {
         };
         let [made, expires] = [made, expires].map(|time| humantime::format_rfc3339_seconds(*time));
         format!(
-            "{TITLE}\ncluster: {cluster}\nto: {to}\norder: {}\nabout: {about}\nlength: {length}\nreason: {reason}\nnonce: {nonce}\nmade: {made}\nexpires: {expires}\n",
+            "{title}\ncluster: {cluster}\nto: {to}\norder: {}\nabout: {about}\nlength: {length}\nreason: {reason}\nnonce: {nonce}\nmade: {made}\nexpires: {expires}\n{at}",
             verb.name
         )
     }
 
     /// Reads the text back, letter by letter: another text orders nothing. Which line is not as it should be.
     pub fn parse(text: &str) -> Result<Self, usize> {
-        if text.lines().next() != Some(TITLE) {
+        let at = text.lines().nth(10).and_then(|line| line.strip_prefix("at: "));
+        if text.lines().next() != Some(if at.is_some() { TITLE_WITH_TIME } else { TITLE }) {
             return Err(1);
         }
+        let at = at.map(str::parse).transpose().map_err(|_| 11_usize)?;
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
         let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
         let (_, verb) = Verb::from_afar().into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
@@ -76,7 +86,7 @@ impl Written {
         let made = humantime::parse_rfc3339(&made).map_err(|_| 9_usize)?;
         let expires = humantime::parse_rfc3339(&expires).map_err(|_| 10_usize)?;
         let hex = |digit: u8| digit.is_ascii_digit() || (b'a'..=b'f').contains(&digit);
-        let written = Self { cluster, to, verb, about, length_ms, reason, nonce, made, expires };
+        let written = Self { cluster, to, verb, about, length_ms, at, reason, nonce, made, expires };
         match () {
             () if written.nonce.len() != NONCE_DIGITS || !written.nonce.bytes().all(hex) => Err(8),
             () if written.text() != text => Err(11),
@@ -86,13 +96,14 @@ impl Written {
 
     /// The order in a few words, for the record.
     pub(crate) fn words(&self) -> String {
-        let Self { verb, about, length_ms, reason, .. } = self;
+        let Self { verb, about, length_ms, at, reason, .. } = self;
+        let data = at.as_ref().map(|point| format!(" with {}", point.words())).unwrap_or_default();
         let about = if about.is_empty() { String::new() } else { format!(" {about}") };
         let length = match length_ms {
             0 => String::new(),
             ms => format!(" for {}", humantime::format_duration(Duration::from_millis(*ms))),
         };
-        format!("{}{about}{length} ({reason})", verb.name)
+        format!("{}{about}{length}{data} ({reason})", verb.name)
     }
 }
 

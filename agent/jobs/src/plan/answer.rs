@@ -1,15 +1,20 @@
 //! The answers of operators to a plan that waits, and the order that ends a plan.
 
+use std::time::SystemTime;
+
+use palisade_client::RestorePoint;
 use palisade_client::plans::{PlanRun, RunState, StepState};
 
-use super::{go_on, mark, note};
+use super::{go_on, mark, note, point};
 use crate::notes::{self, Change, Needs};
 use crate::one_line;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Answer<'a> {
     /// Yes to a question, or skip a step that has halted.
     Next,
+    /// Restore this data: at the question for the time, or after the restore has halted.
+    Restore(&'a RestorePoint),
     /// Repeat a step that has halted.
     Again,
     /// Take the steps back, the last one first.
@@ -18,12 +23,13 @@ pub(crate) enum Answer {
     Stop,
 }
 
-pub(crate) fn give(name: &str, answer: Answer, by: &str) -> Result<String, String> {
+pub(crate) fn give(name: &str, answer: Answer<'_>, by: &str) -> Result<String, String> {
     let by = one_line(by, 200);
     let run = notes::change(&note(name), Needs::Quorum, |run: Option<PlanRun>, status| {
         let mut run = run.ok_or_else(|| format!("plan {name} has never run"))?;
         let step = run.step();
         let done = apply(&mut run, answer, &by)?;
+        run.takes_time = false;
         run.host.clone_from(&status.host);
         Ok(Change::told(run, format!("plan {name}: {by} {done} at {step}")))
     })?;
@@ -31,15 +37,34 @@ pub(crate) fn give(name: &str, answer: Answer, by: &str) -> Result<String, Strin
 }
 
 /// Returns what the operator has done, for the journal.
-fn apply(run: &mut PlanRun, answer: Answer, by: &str) -> Result<&'static str, String> {
+fn apply(run: &mut PlanRun, answer: Answer<'_>, by: &str) -> Result<String, String> {
     let asks = matches!(run.state, RunState::Asks(_));
-    Ok(match answer {
+    let done = match answer {
         _ if run.is_over() => return Err(run.summary()),
         Answer::Stop => {
             run.state = RunState::Stopped(by.to_owned());
             "ends the plan"
         }
         _ if !run.waits() => return Err(format!("{}, and waits for no answer", run.summary())),
+        Answer::Restore(_) if !run.takes_time => {
+            return Err(format!("the plan does not ask for a time now: {}", run.summary()));
+        }
+        Answer::Restore(point) => {
+            point.time().map_or(Ok(()), |time| point::has_passed(time, SystemTime::now()))?;
+            let chosen = format!("{by} has chosen {}", point.words());
+            (run.restores, run.state) = (Some(point.clone()), RunState::Running);
+            if !asks {
+                // The question is the step before the restore, and its result is where people read the choice.
+                mark(run, StepState::Open, "");
+                run.at = run.at.saturating_sub(1);
+            }
+            mark(run, StepState::Done, &chosen);
+            go_on(run);
+            return Ok(format!("chooses {}", point.words()));
+        }
+        Answer::Next if run.asks_time() => {
+            return Err(format!("nothing was restored, because the answer names no time: {}", run.summary()));
+        }
         Answer::Next if asks => {
             mark(run, StepState::Done, &format!("{by} has answered yes"));
             go_on(run);
@@ -65,5 +90,6 @@ fn apply(run: &mut PlanRun, answer: Answer, by: &str) -> Result<&'static str, St
             (run.state, run.undoes) = (RunState::Running, true);
             "undoes the plan"
         }
-    })
+    };
+    Ok(done.to_owned())
 }

@@ -64,8 +64,11 @@ pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<
         Err(last)
     };
     let me = cluster.host_named(&status.host).map(|host| host.id);
-    let restored =
-        cluster.backups.iter().filter(|backup| plan.steps.contains(&Step::Restore(backup.name.clone())));
+    let restored = cluster.backups.iter().filter(|backup| {
+        [Step::Restore, Step::RestoreChosen]
+            .iter()
+            .any(|step| plan.steps.contains(&step(backup.name.clone())))
+    });
     let restored = restored.filter(|backup| {
         backup
             .workload

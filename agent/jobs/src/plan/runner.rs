@@ -87,7 +87,8 @@ impl Runner {
         let Some((step, state)) =
             steps.get(plan.at).zip(plan.steps.get(plan.at).map(|step| step.state)).filter(|_| is_same)
         else {
-            return Err(format!("cluster.toml on {} has other steps than this run", plan.host).into());
+            let host = &plan.host;
+            return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
         };
         let work = Steps { cluster: &self.cluster, plan, run };
         let has_effect =
@@ -105,6 +106,14 @@ impl Runner {
                 );
             }
         };
+        if matches!(step, Step::RestoreChosen(_)) && plan.restores.is_none() {
+            // A host of release 0.3 has answered the question with yes, or has dropped the answer.
+            let back = |plan: &mut PlanRun, _: &Status| {
+                plan.at = plan.at.saturating_sub(1);
+                mark(plan, StepState::Open, "");
+            };
+            return self.write(plan, run, back, Some("has no time to restore to, so the plan asks again"));
+        }
         let status = self.status(run)?;
         match work.host(step, &status) {
             Some(host) if host == plan.host => {}
@@ -138,6 +147,16 @@ impl Runner {
                 |plan, _| plan.state = RunState::Asks(question.clone()),
                 Some("waits for an answer"),
             );
+        }
+        if let Step::AskTime(name) = step {
+            let ask = |plan: &mut PlanRun, _: &Status| {
+                plan.state = RunState::Asks(format!("To which time should the backup {name} be restored?"));
+                plan.takes_time = true;
+            };
+            return match &plan.restores {
+                Some(point) => end(plan, done, &format!("{} has chosen {}", plan.by, point.words())),
+                None => self.write(plan, run, ask, Some("waits for an answer")),
+            };
         }
         if let (Step::PowerOff, StepState::Begun) = (step, state) {
             // The hosts must not be told a second time.
@@ -178,11 +197,17 @@ impl Runner {
 
     fn halt(&self, plan: &PlanRun, why: &str, run: &Run<'_>) -> Result<PlanRun, Stopped> {
         let why = one_line(why, super::RESULT_MAX);
+        let is_restore = |step: &Step| {
+            matches!(step, Step::RestoreChosen(_))
+                && plan.steps.get(plan.at).is_some_and(|its| its.words == step.to_string())
+        };
+        let takes_time = !plan.undoes
+            && named(&self.cluster, &plan.plan).is_ok_and(|its| its.steps.iter().any(is_restore));
         let halt = |plan: &mut PlanRun, _: &Status| {
             // A step that has not begun has nothing to be undone.
             let state = plan.steps.get(plan.at).map_or(StepState::Open, |step| step.state);
             mark(plan, if state == StepState::Begun { StepState::Failed } else { state }, &why);
-            plan.state = RunState::Halted(why.clone());
+            (plan.state, plan.takes_time) = (RunState::Halted(why.clone()), takes_time);
         };
         self.write(plan, run, halt, Some(&format!("has halted: {why}")))
     }

@@ -9,12 +9,14 @@ use palisade_core::config::{Cluster, Program, Step};
 
 use crate::job::Stopped;
 use crate::run::Run;
-use crate::{agent, notes, notify, program};
+use crate::{agent, notes, notify, one_line, program};
 
 /// The commands of Palisade end by themselves. A first backup may take days.
 const COMMAND: Duration = Duration::from_secs(31 * 24 * 3600);
 /// How long a workload may take to answer its check, and the hosts to shut down.
 const SETTLES: Duration = Duration::from_secs(600);
+/// The longest reason that a command takes.
+const REASON_MAX: usize = 500;
 
 /// The steps of one run.
 #[derive(Clone, Copy)]
@@ -41,6 +43,8 @@ impl Steps<'_> {
             | Step::Backup(_)
             | Step::Prove(_)
             | Step::Restore(_)
+            | Step::AskTime(_)
+            | Step::RestoreChosen(_)
             | Step::Ask(_)
             | Step::Notify(_)
             | Step::PowerOff
@@ -96,7 +100,10 @@ impl Steps<'_> {
 
     /// The workload of the backup that the step is about.
     fn saved_workload(&self, step: &Step) -> Option<&str> {
-        let (Step::Backup(name) | Step::Prove(name) | Step::Restore(name)) = step else { return None };
+        let (Step::Backup(name) | Step::Prove(name) | Step::Restore(name) | Step::RestoreChosen(name)) = step
+        else {
+            return None;
+        };
         let backup = self.cluster.backups.iter().find(|backup| backup.name == *name)?;
         Some(&self.cluster.workload(backup.workload?)?.name)
     }
@@ -146,6 +153,8 @@ impl Steps<'_> {
             Step::Backup(_)
             | Step::Prove(_)
             | Step::Restore(_)
+            | Step::AskTime(_)
+            | Step::RestoreChosen(_)
             | Step::Run(_)
             | Step::Ask(_)
             | Step::Notify(_)
@@ -155,7 +164,7 @@ impl Steps<'_> {
 
     /// Returns the last line of the program.
     pub(super) fn carry_out(&self, step: &Step) -> Result<Option<String>, Stopped> {
-        let PlanRun { plan, number, at, by, .. } = self.plan;
+        let PlanRun { plan, number, at, by, reason, restores, .. } = self.plan;
         if let Step::Notify(text) = step {
             notify::post(
                 self.cluster,
@@ -164,7 +173,15 @@ impl Steps<'_> {
                 &format!("plan {plan}: {text}"),
             )?;
         }
-        let words = step.command(&format!("step {} of plan {plan}, begun by {by}", at + 1));
+        let reason =
+            one_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
+        let words = if let Step::RestoreChosen(name) = step {
+            let point = restores.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
+            let newest = Step::Restore(name.clone()).command(&reason);
+            newest.map(|words| words.into_iter().chain(point.option()).collect())
+        } else {
+            step.command(&reason)
+        };
         // The job `power-off` of each host does it.
         let Some(mut words) = words.filter(|_| *step != Step::PowerOff) else {
             return self.wait_until_done(step).map(|()| None);
@@ -184,7 +201,9 @@ impl Steps<'_> {
                 status.workload_named(name).is_some_and(|state| state.desired == "stopped")
             })
         };
-        if matches!(step, Step::Restore(_)) && self.saved_workload(step).is_some_and(is_stopped) {
+        if matches!(step, Step::Restore(_) | Step::RestoreChosen(_))
+            && self.saved_workload(step).is_some_and(is_stopped)
+        {
             words.push("--no-start".to_owned());
         }
         let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");

@@ -1,18 +1,20 @@
 //! Orders: their list, the page on which an operator reads what one does, and its progress.
 
+use std::time::Instant;
+
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_agent::order::{REASON_MAX, Wanted};
-use palisade_client::Status;
 use palisade_client::notes::NoteHead;
 use palisade_client::verdict::could_start_on;
+use palisade_client::{Status, command_line};
 use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, duration};
 use serde::Deserialize;
 
 use super::parts::{date, label, names, prose, table, text};
-use super::{Tab, Visit, live};
+use super::{Tab, Visit, live, restore_point};
 use crate::locked;
 use crate::orders::{self, NewOrder, Order, Stage};
 use crate::refusal::{Reason, Refusal};
@@ -22,6 +24,8 @@ use crate::view::{State, View};
 #[derive(Deserialize)]
 pub(super) struct Chosen {
     order: String,
+    /// The data that a plan restores. If it is empty, the page asks for it.
+    at: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -31,6 +35,7 @@ pub(super) struct Filled {
     order: String,
     about: String,
     length: String,
+    at: Option<String>,
     reason: String,
     signed: String,
 }
@@ -94,18 +99,31 @@ pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Re
     let (verb, about) = chosen.order.split_once(' ').unwrap_or((&chosen.order, ""));
     let verb = orders::verb(verb)?;
     visit.visitor.may_give(verb)?;
+    let is_asked = locked(&visit.app.clusters)
+        .view(visit.cluster.as_deref(), Instant::now())
+        .is_ok_and(|view| restore_point::is_asked(&view, verb, about));
+    let typed = chosen.at.as_deref().or(is_asked.then_some(""));
+    let at = match typed.map(restore_point::read).transpose() {
+        Ok(at) => at,
+        Err(fault) => {
+            let question =
+                restore_point::question(&visit, &chosen.order, about, typed.unwrap_or_default(), &fault);
+            return Ok(visit.still(&visit.page(Tab::Orders, |_, _| Ok(question))?));
+        }
+    };
     // The agent tells the losses only of a complete order.
     let (length_ms, reason) = (if verb.lasts { 3_600_000 } else { 0 }, "a question".to_owned());
-    let wanted = Wanted { verb, name: about.to_owned(), to: String::new(), length_ms, reason };
+    let wanted = Wanted { verb, name: about.to_owned(), to: String::new(), length_ms, at, reason };
     let wanted = wanted.checked().map_err(|why| Reason::NotValid.because(why))?;
     let losses = orders::losses(&visit.app, &visit.visitor, &wanted).await;
     let form = locked(&visit.app.access).open_form(&visit.visitor)?;
     let page = visit.page(Tab::Orders, |view, _| {
-        let words = capital(&verb.words.replace("{}", about));
+        let words = capital(&wanted.words());
         let main = html! {
             section.verdict {
                 h1 { (words) " in " (view.name) "?" }
                 @if let Some(warning) = verb.warning { p { (prose(&warning.replace("{}", about))) } }
+                @if wanted.at.is_some() { p { "This stops the workload, and replaces its live data. The present data is renamed, and stays on the disk." } }
                 @if view.state == State::Unknown { p { (label(State::Unknown, "unknown")) " " (prose(&view.last_word())) } }
             }
             div.grid {
@@ -148,6 +166,7 @@ fn own_fields(wanted: &Wanted) -> Markup {
     html! {
         input type="hidden" name="order" value=(wanted.verb.name);
         input type="hidden" name="about" value=(wanted.name);
+        @if let Some(at) = &wanted.at { input type="hidden" name="at" value=(at); }
         @if wanted.verb.lasts { label for="length" { "For how long" } input #length name="length" value="1h" required autocomplete="off"; }
         label for="reason" { "Reason" }
         p.hint #hint { "The journal keeps it, with your name and the time." }
@@ -160,12 +179,14 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
     // A host does not fence itself.
     let to = hosts.into_iter().find(|host| **host != wanted.name).map_or("HOST", String::as_str);
     let lasts = if wanted.verb.lasts { " --for 1h" } else { "" };
+    let at = wanted.at.as_ref().map(|at| command_line(&["--at".to_owned(), at.to_string()]));
+    let at = at.map(|at| format!(" {at}")).unwrap_or_default();
     let what = format!("{} {}", wanted.verb.name, wanted.name);
     html! {
         label for="signed" { "Signed order" }
         p.hint #hint {
             "Hosts accept only signed orders from the broker. Run this command where your key is, and paste its output: "
-            code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) " --reason TEXT --key FILE" }
+            code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) " --reason TEXT --key FILE" }
         }
         textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" {}
     }
@@ -173,16 +194,20 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
 
 pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Response, Refusal> {
     visit.visitor.may_order()?;
-    let Filled { form, order, about, length, reason, signed } = filled;
+    let Filled { form, order, about, length, at, reason, signed } = filled;
     let not_valid = || {
         Reason::NotValid
             .because(format!("`{length}` is not a valid length of time. Write it like 30min or 2h"))
     };
     let length_ms = if length.is_empty() { 0 } else { duration(length.trim()).ok_or_else(not_valid)?.0 };
     locked(&visit.app.access).close_form(&visit.visitor, &form)?;
-    let id =
-        orders::give(&visit.app, &visit.visitor, NewOrder { order, about, length_ms, reason, signed }, None)
-            .await?;
+    let id = orders::give(
+        &visit.app,
+        &visit.visitor,
+        NewOrder { order, about, length_ms, at, reason, signed },
+        None,
+    )
+    .await?;
     progress(visit, &id)
 }
 

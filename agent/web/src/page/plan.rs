@@ -46,6 +46,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
             let (plan, run) = (view.plan(&name)?, view.cluster.notes.runs.get(&name));
             let orders: &[(Verb, &str)] = match run.map(|run| &run.state) {
                 Some(RunState::Running) => &[(Verb::PlanStop, "End the plan")],
+                Some(RunState::Asks(_)) if run.is_some_and(PlanRun::asks_time) => &[(Verb::PlanNext, "Choose the time"), (Verb::PlanStop, "End the plan")],
                 Some(RunState::Asks(_)) => &[(Verb::PlanNext, "Yes"), (Verb::PlanStop, "No, end the plan"), (Verb::PlanUndo, "Undo the plan")],
                 Some(RunState::Halted(_)) => {
                     &[(Verb::PlanAgain, "Try again"), (Verb::PlanNext, "Skip the step"), (Verb::PlanUndo, "Undo the plan"), (Verb::PlanStop, "End the plan")]
@@ -57,9 +58,13 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                     dl.facts {
                         dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.summary())) } }
                         dt { "Run " (run.number) } dd { "by " (run.by) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
+                        @if let Some(point) = &run.restores { dt { "Restores" } dd { (point.words()) } }
                     }
                 }
-                p.act { @for (verb, words) in orders { (visit.order_link(*verb, &name, words)) } }
+                p.act {
+                    @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{name}&at="), "Choose another time")) }
+                    @for (verb, words) in orders { (visit.order_link(*verb, &name, words)) }
+                }
             };
             Ok((format!("Plan {name}"), steps(plan, view.name, run, &now)))
         })

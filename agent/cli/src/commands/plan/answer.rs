@@ -8,17 +8,18 @@ use palisade_core::config::Verb;
 use palisade_jobs::{notes, plan};
 
 use crate::command::{Ended, Failure};
-use crate::orders;
-use crate::plans::Following;
+use crate::plans::{self, Choice, Following};
 
 /// Answer a plan that waits: at a question, or after a step that has failed or was interrupted.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.
     name: String,
-    /// The answer.
-    #[arg(value_enum, ignore_case = true)]
-    answer: Answer,
+    /// The answer. It may be left out with --at or --snapshot.
+    #[arg(value_enum, ignore_case = true, required_unless_present_any = ["at", "snapshot"])]
+    answer: Option<Answer>,
+    #[command(flatten)]
+    choice: Choice,
     /// The reason for this command, which is written to Palisade's journal.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
@@ -40,10 +41,16 @@ enum Answer {
     Undo,
 }
 
-pub(crate) fn run(Options { name, answer, reason, following }: &Options) -> Ended {
-    // A `yes` that was meant for a question must not skip a step that has failed since.
+pub(crate) fn run(Options { name, answer, choice, reason, following }: &Options) -> Ended {
+    let point = choice.point()?;
+    if point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
+        return Err(Failure::usage("only the answers yes and again accept --at and --snapshot"));
+    }
     let run = notes::read::<PlanRun>(&plan::note(name)).map_err(Failure::failed)?;
-    if let Some(run) = run.filter(|run| *answer == Answer::Yes && !matches!(run.state, RunState::Asks(_))) {
+    let asks = run.as_ref().is_some_and(|run| matches!(run.state, RunState::Asks(_)));
+    let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });
+    // A `yes` that was meant for a question must not skip a step that has failed since.
+    if let Some(run) = run.filter(|_| answer == Answer::Yes && !asks) {
         return Err(Failure::failed(format!("the plan asks no question: {}", run.summary())));
     }
     let (verb, words) = match answer {
@@ -53,6 +60,6 @@ pub(crate) fn run(Options { name, answer, reason, following }: &Options) -> Ende
         Answer::Skip => (Verb::PlanNext, "skip"),
         Answer::Undo => (Verb::PlanUndo, "undo"),
     };
-    orders::give(verb, name, reason.as_deref().unwrap_or(words), true)?;
-    if *answer == Answer::No { Ok(ExitCode::SUCCESS) } else { following.follow(name) }
+    plans::give(verb, name, point, reason.as_deref().unwrap_or(words))?;
+    if answer == Answer::No { Ok(ExitCode::SUCCESS) } else { following.follow(name) }
 }

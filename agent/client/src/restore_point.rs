@@ -1,0 +1,106 @@
+//! The data that an operator has chosen for the restore of a plan. Its text means the same on every host and at any later time.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+/// The longest id of a backup (SAFE-12). One of restic has 64 characters.
+const ID_MAX: usize = 128;
+
+/// The data to restore. As text, it is `newest`, `snapshot ID`, or a time in UTC by RFC 3339.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct RestorePoint(Point);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Point {
+    Newest,
+    Snapshot(String),
+    Time(SystemTime),
+}
+
+impl RestorePoint {
+    /// The text for the newest data.
+    pub const NEWEST: &str = "newest";
+    /// The word before the id of a backup.
+    pub const SNAPSHOT: &str = "snapshot";
+
+    /// Its time, if it is given by one.
+    #[must_use]
+    pub fn time(&self) -> Option<SystemTime> {
+        if let Point::Time(time) = self.0 { Some(time) } else { None }
+    }
+
+    /// The option of `palisade restore`. The newest data needs none.
+    #[must_use]
+    pub fn option(&self) -> Option<String> {
+        match &self.0 {
+            Point::Newest => None,
+            Point::Snapshot(id) => Some(format!("--snapshot={id}")),
+            Point::Time(_) => Some(format!("--at={self}")),
+        }
+    }
+
+    /// For a sentence, such as `the data of 2026-12-24T14:30:00Z`.
+    #[must_use]
+    pub fn words(&self) -> String {
+        match self.0 {
+            Point::Newest => "the newest data".to_owned(),
+            Point::Snapshot(_) | Point::Time(_) => format!("the data of {self}"),
+        }
+    }
+}
+
+impl fmt::Display for RestorePoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Point::Newest => f.write_str(Self::NEWEST),
+            Point::Snapshot(id) => write!(f, "{} {id}", Self::SNAPSHOT),
+            Point::Time(time) => {
+                let text = humantime::format_rfc3339_nanos(*time).to_string();
+                write!(f, "{}Z", text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.'))
+            }
+        }
+    }
+}
+
+impl FromStr for RestorePoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_id =
+            |id: &str| (1..=ID_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic());
+        Ok(Self(match text.split_once(' ').unwrap_or((text, "")) {
+            (Self::NEWEST, "") => Point::Newest,
+            (Self::SNAPSHOT, id) if is_id(id) => Point::Snapshot(id.to_owned()),
+            (Self::SNAPSHOT, _) => {
+                return Err(format!(
+                    "the id of a snapshot must be one word of 1 to {ID_MAX} ASCII characters"
+                ));
+            }
+            _ => {
+                // A leap second at the end of the year 9999 could not be written again.
+                let time = humantime::parse_rfc3339(text).ok().filter(|_| !text.starts_with("9999"));
+                Point::Time(time.ok_or(
+                    "`at` must be `newest`, `snapshot ID`, or a time in UTC such as 2026-12-24T14:30:00Z",
+                )?)
+            }
+        }))
+    }
+}
+
+impl TryFrom<String> for RestorePoint {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<RestorePoint> for String {
+    fn from(point: RestorePoint) -> Self {
+        point.to_string()
+    }
+}

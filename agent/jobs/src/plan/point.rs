@@ -1,0 +1,84 @@
+//! The answer to a plan's question for the time, as people type it. It is read where and when it is given, so `10 min ago` and a time without
+//! an offset mean the same moment on the host that restores.
+
+use std::time::{Duration, SystemTime};
+
+use palisade_client::RestorePoint;
+
+use crate::time;
+
+/// The longest answer, in bytes (SAFE-12).
+pub const TYPED_MAX: usize = 200;
+
+/// Reads `newest`, `snapshot ID`, or a time that has passed.
+///
+/// # Errors
+/// Why the text is not valid, and how to write it.
+pub fn typed(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
+    let text = text.trim();
+    if !(1..=TYPED_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
+        return Err("write a time such as `2026-12-24 15:30`, or `snapshot ID`, or `newest`".to_owned());
+    }
+    let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
+    let word = word.to_lowercase();
+    if [RestorePoint::NEWEST, RestorePoint::SNAPSHOT].contains(&word.as_str()) {
+        return format!("{word} {}", rest.trim()).parse();
+    }
+    // `10 min ago` has no fraction of a second.
+    let time = time::typed(text, SystemTime::UNIX_EPOCH + Duration::from_secs(time::seconds(now)))
+        .map_err(|why| format!("{why}. You can also write `snapshot ID` or `newest`"))?;
+    has_passed(time, now)?;
+    humantime::format_rfc3339_nanos(time.max(SystemTime::UNIX_EPOCH)).to_string().parse()
+}
+
+/// A time in the future would restore the newest data. A wrong time zone is the usual cause.
+pub(super) fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
+    if time <= now {
+        return Ok(());
+    }
+    let shown = |time| time::shown_ms(time::seconds(time).saturating_mul(1000));
+    Err(format!(
+        "{} is in the future, since it is {} now. Check the time zone. For the newest data, write `newest`",
+        shown(time),
+        shown(now)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_means_the_same_later_and_elsewhere() {
+        let now = humantime::parse_rfc3339("2026-12-24T15:00:00.75Z").unwrap();
+        for (text, kept, option) in [
+            ("10 min ago", "2026-12-24T14:50:00Z", Some("--at=2026-12-24T14:50:00Z")),
+            (
+                "2026-12-24 15:30:00.000120+01",
+                "2026-12-24T14:30:00.00012Z",
+                Some("--at=2026-12-24T14:30:00.00012Z"),
+            ),
+            (" Newest ", "newest", None),
+            ("Snapshot  --Yes", "snapshot --Yes", Some("--snapshot=--Yes")),
+        ] {
+            let point = typed(text, now).unwrap();
+            assert_eq!((point.to_string().as_str(), point.option().as_deref()), (kept, option));
+            // The page reads the time again when the operator confirms it.
+            assert_eq!(typed(kept, now + Duration::from_secs(600)).as_ref(), Ok(&point));
+            assert_eq!(kept.parse(), Ok(point));
+        }
+        let long = format!("snapshot {}", "a".repeat(129));
+        for text in [
+            "",
+            "yes",
+            "newest but one",
+            "snapshot",
+            "snapshot a b",
+            &long,
+            "a\u{1b}[2J",
+            "2026-12-24T15:00:01Z",
+        ] {
+            assert!(typed(text, now).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The question to which time a plan restores. It comes before the page that confirms the order, which shows the time as it was understood.
+
+use std::time::SystemTime;
+
+use maud::{Markup, html};
+use palisade_client::RestorePoint;
+use palisade_client::plans::PlanRun;
+use palisade_core::config::Verb;
+use palisade_jobs::plan::point;
+
+use super::Visit;
+use super::parts::{label, prose};
+use crate::view::{State, View};
+
+/// Whether this order about a plan should say which data to restore.
+pub(super) fn is_asked(view: &View<'_>, verb: Verb, plan: &str) -> bool {
+    (verb == Verb::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_time))
+        || (verb == Verb::PlanNext && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_time))
+}
+
+/// The operator's answer. The error is empty if there is no answer yet.
+pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
+    if typed.is_empty() { Err(String::new()) } else { point::typed(typed, SystemTime::now()) }
+}
+
+/// The title and the form. `order` is the order with its plan, and `fault` says why `typed` is not valid.
+pub(super) fn question(visit: &Visit, order: &str, plan: &str, typed: &str, fault: &str) -> (String, Markup) {
+    let title = format!("To which time should plan {plan} restore the data?");
+    let main = html! {
+        section.verdict {
+            h1 { (title) }
+            p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE." }
+        }
+        div.grid {
+            form method="get" action="/orders/new" {
+                @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
+                input type="hidden" name="order" value=(order);
+                label for="at" { "Time" }
+                p.hint #hint {
+                    (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. A time without a zone is in the zone of this page's server. "))
+                    (prose("For one backup, write `snapshot ID`. For the newest data, write `newest`. The next page shows your choice, and asks you."))
+                }
+                @if !fault.is_empty() { p #fault role="alert" { (label(State::Down, "rejected")) " " (prose(fault)) } }
+                input #at name="at" value=(typed) required autofocus maxlength=(point::TYPED_MAX) autocomplete="off"
+                    aria-invalid=[(!fault.is_empty()).then_some("true")] aria-describedby={ "hint" @if !fault.is_empty() { " fault" } };
+                div.act { button { "Continue" } " " a href=(visit.link("/")) { "Do nothing" } }
+            }
+        }
+    };
+    (title, main)
+}
