@@ -2,6 +2,7 @@
 
 mod adopt;
 mod archive;
+mod attributes;
 mod choice;
 mod database;
 mod expire;
@@ -11,6 +12,7 @@ mod job;
 mod keep;
 mod ledger;
 mod owner;
+mod places;
 mod prove;
 mod ready;
 mod repository;

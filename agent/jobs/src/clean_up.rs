@@ -53,7 +53,7 @@ impl Job for CleanUp {
             }
         }
         if !failures.is_empty() {
-            return Err(failures.join(". ").into());
+            return Err([failures, notes].concat().join(". ").into());
         }
         let result = match jobs.as_slice() {
             [] => "nothing was left".to_owned(),

@@ -1,13 +1,14 @@
 //! The disks on which files lie, by what the kernel says in /sys (sysfs-block). One broken disk must not take data and backup,
 //! and a restore must not fill a disk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::libc::{major, minor};
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
 
 use crate::backup::size;
@@ -17,6 +18,9 @@ const LAYERS_MAX: usize = 16;
 
 /// So much stays free, or a twentieth of a small disk: the agent's journal and the live data may be on the same disk.
 const RESERVE: u64 = 1 << 30;
+
+/// These file systems may compress, so the size of a backup does not tell the room that it takes. The second one is ZFS.
+const COMPRESSING: [FsType; 2] = [BTRFS_SUPER_MAGIC, FsType(0x2fc1_2fc1)];
 
 /// A folder into which a backup is restored.
 pub(crate) struct Room {
@@ -36,6 +40,18 @@ impl Room {
         Ok(room)
     }
 
+    /// Checks that the folder has room for so many further bytes.
+    pub(crate) fn expect(&mut self, bytes: u64) -> Result<(), String> {
+        self.needed = self.needed.saturating_add(bytes);
+        let compresses = statfs(&self.folder).is_ok_and(|disk| COMPRESSING.contains(&disk.filesystem_type()));
+        if compresses { Ok(()) } else { self.allows(self.needed, bytes >= usable(&self.folder)) }
+    }
+
+    /// Whether it has.
+    pub(crate) fn takes(&self, bytes: u64) -> bool {
+        self.needed.saturating_add(bytes) <= self.limit && bytes < usable(&self.folder)
+    }
+
     /// Checks it again during the restore. Returns about how many bytes it has written.
     pub(crate) fn check(&self) -> Result<u64, String> {
         let free = usable(&self.folder);
@@ -48,22 +64,38 @@ impl Room {
     }
 
     fn allows(&self, bytes: u64, is_full: bool) -> Result<(), String> {
-        let (needs, folder) =
-            (size(bytes.max(self.needed)), self.folder.parent().unwrap_or(&self.folder).display());
         if bytes > self.limit {
-            let limit = size(self.limit);
+            let (needs, limit) = (size(bytes.max(self.needed)), size(self.limit));
             return Err(format!(
                 "no room: the restored copy needs at least {needs}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
             ));
         }
         if is_full {
-            let free = size(self.free_at_first);
-            return Err(format!(
-                "no room: the restored copy needs at least {needs}, and {folder} can spare only {free}. Free some space, or choose a folder on another disk"
-            ));
+            let folder = self.folder.parent().unwrap_or(&self.folder).display().to_string();
+            return Err(no_room(bytes.max(self.needed), &folder, self.free_at_first));
         }
         Ok(())
     }
+}
+
+/// Checks beforehand that the disks of these folders have room for a backup, of which only the whole size is known.
+pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), String> {
+    let disks: BTreeMap<u64, &Path> =
+        folders.iter().filter_map(|folder| Some((fs::metadata(folder).ok()?.dev(), *folder))).collect();
+    let free = disks.values().fold(0, |free: u64, folder| free.saturating_add(usable(folder)));
+    if bytes < free || disks.is_empty() {
+        return Ok(());
+    }
+    let folders: Vec<String> = disks.values().map(|folder| folder.display().to_string()).collect();
+    Err(no_room(bytes, &folders.join(" and "), free))
+}
+
+fn no_room(needed: u64, folder: &str, free: u64) -> String {
+    format!(
+        "no room: the restored copy needs at least {}, and {folder} can spare only {}. Free some space, or choose a folder on another disk",
+        size(needed),
+        size(free)
+    )
 }
 
 /// The free bytes of a folder's disk beyond the reserve.
@@ -77,11 +109,13 @@ fn usable(folder: &Path) -> u64 {
 
 /// The bytes that everything in a folder takes on its disk.
 pub(crate) fn bytes_in(folder: &Path) -> u64 {
-    let (mut bytes, mut folders) = (0, vec![folder.to_owned()]);
+    let (mut bytes, mut folders, mut linked) = (0, vec![folder.to_owned()], BTreeSet::new());
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let Ok(found) = entry.metadata() else { continue };
-            bytes += found.blocks() * 512;
+            if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
+                bytes += found.blocks() * 512;
+            }
             folders.extend(found.is_dir().then(|| entry.path()));
         }
     }

@@ -9,13 +9,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::at;
 use crate::backup::guest;
 use crate::backup::hooks::After;
 use crate::backup::swap::Swap;
+use crate::layout::{Layout, exists, is_directory, resolved};
+use crate::{any_path, at, time};
 
 /// The variable that all processes of a run have.
 pub(crate) const MARK: &str = "PALISADE_JOB";
+/// A host waits so long for the file system of a stage. The workload may have taken it to another host.
+const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
 const STATE: &str = "/var/lib/palisade";
 
 /// The value of [`MARK`]. It also names this installation: a host sees the processes of its containers, which may have their own.
@@ -28,7 +31,7 @@ pub(crate) fn mark(run: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Leftover {
     /// A file, or a folder with all its content.
-    Path(PathBuf),
+    Path(#[serde(with = "any_path")] PathBuf),
     /// The virtual machine of a proof.
     Guest(String),
     /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration.
@@ -41,6 +44,14 @@ pub(crate) enum Leftover {
     DrillRules,
     /// The program `after` of a backup, which undoes what `before` has done.
     After(After),
+    /// The folder into which a restore writes, on a file system that may be unmounted meanwhile.
+    Stage {
+        #[serde(with = "any_path")]
+        path: PathBuf,
+        #[serde(with = "any_path")]
+        mount: PathBuf,
+        since_ms: u64,
+    },
 }
 
 impl Leftover {
@@ -52,7 +63,22 @@ impl Leftover {
             Self::GuestBackup(name) => guest::end_backup(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
             Self::After(after) => return Ok(after.run("interrupted")),
-            Self::Swap(swap) => swap.undo()?,
+            Self::Swap(swap) => return swap.undo(),
+            Self::Stage { path, mount, since_ms } => {
+                if exists(path) || Layout::read()?.point_of(path) == *mount {
+                    return remove(path).map(|()| None);
+                }
+                let said = format!(
+                    "a restore has left {} on the file system {}, which is not mounted as it was. Mount it again, or delete the folder on the host that has mounted it",
+                    path.display(),
+                    mount.display()
+                );
+                return if time::now_ms().abs_diff(*since_ms) < STAGE_WAIT_MS {
+                    Err(said)
+                } else {
+                    Ok(Some(said))
+                };
+            }
             Self::Stopped(name) => {
                 return Ok(Some(format!(
                     "a restore was interrupted after it had stopped workload {name}. If the workload is still stopped, run `palisade restore` again, or `palisade workload start {name} --reason TEXT`"
@@ -63,8 +89,16 @@ impl Leftover {
     }
 }
 
-/// Removes a file or a whole folder, if it is there.
+/// Removes a file or a whole folder, if it is there. It never removes the files of another file system.
 pub(crate) fn remove(path: &Path) -> Result<(), String> {
+    if is_directory(path)
+        && let Some(point) = Layout::read()?.any_within(&resolved(path))
+    {
+        let (path, point) = (path.display(), point.display());
+        return Err(format!(
+            "{path} was not removed, because a file system is mounted at {point}. Unmount it"
+        ));
+    }
     let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
         true => fs::remove_dir_all(path),
         false => fs::remove_file(path),

@@ -3,6 +3,7 @@
 //! leaves (`palisade_client::jobs`), and by the heads of the notes.
 
 mod agent;
+mod any_path;
 pub mod backup;
 mod cause;
 mod clean_up;
@@ -10,6 +11,7 @@ mod disks;
 pub mod drill;
 mod due;
 mod job;
+mod layout;
 mod leftovers;
 mod mounts;
 pub mod notes;

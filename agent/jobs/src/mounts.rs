@@ -14,6 +14,10 @@ pub(crate) const MOUNTINFO: &str = "/proc/self/mountinfo";
 pub(crate) struct Mount {
     /// The kernel's number for it.
     pub(crate) id: u64,
+    /// Such as `8:1`. It is the same for all mounts of a file system.
+    pub(crate) device: String,
+    /// The part of the file system that it shows.
+    pub(crate) root: PathBuf,
     /// Where it is mounted.
     pub(crate) point: PathBuf,
     /// Such as `ext4` or `autofs`.
@@ -27,16 +31,22 @@ pub(crate) fn all() -> Result<Vec<Mount>, String> {
 
 /// A file system that /etc/fstab wants at or above this path, and that is not mounted.
 pub(crate) fn unmounted_above(path: &Path) -> Option<PathBuf> {
-    let (table, mounted) = (fs::read("/etc/fstab").ok()?, all().ok()?);
-    let lines =
-        table.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.starts_with(b"#"));
-    let points =
-        lines.filter_map(|line| line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()).nth(1));
+    let mounted = all().ok()?;
     let is_mounted = |point: &PathBuf| {
         let point = point.canonicalize().unwrap_or_else(|_| point.clone());
         point.parent().is_none() || mounted.iter().any(|mount| mount.point == point)
     };
-    points.map(unescaped).find(|point| path.starts_with(point) && !is_mounted(point))
+    wanted().into_iter().find(|point| path.starts_with(point) && !is_mounted(point))
+}
+
+/// The mount points of /etc/fstab (fstab(5)).
+pub(crate) fn wanted() -> Vec<PathBuf> {
+    let point = |line: &[u8]| {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        fields.next().filter(|source| !source.starts_with(b"#"))?;
+        fields.next().filter(|point| point.starts_with(b"/")).map(unescaped)
+    };
+    fs::read("/etc/fstab").unwrap_or_default().split(|byte| *byte == b'\n').filter_map(point).collect()
 }
 
 /// `36 35 98:0 /part /mnt/a\040b rw,noatime master:1 - ext4 /dev/root rw`
@@ -44,9 +54,10 @@ pub(crate) fn parse(text: &[u8]) -> Vec<Mount> {
     let mount = |line: &[u8]| {
         let mut fields = line.split(|byte| *byte == b' ');
         let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
-        let point = unescaped(fields.nth(3)?);
+        let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
+        let (root, point) = (unescaped(fields.next()?), unescaped(fields.next()?));
         let kind = String::from_utf8_lossy(fields.skip_while(|field| *field != b"-").nth(1)?).into_owned();
-        Some(Mount { id, point, kind })
+        Some(Mount { id, device, root, point, kind })
     };
     text.split(|byte| *byte == b'\n').filter_map(mount).collect()
 }
@@ -73,6 +84,15 @@ mod tests {
         let mounts = parse(
             b"36 35 98:0 /part /mnt/a\\040b\\134c rw master:1 shared:2 - ext4 /dev/root rw\nnonsense\n",
         );
-        assert_eq!(mounts, [Mount { id: 36, point: "/mnt/a b\\c".into(), kind: "ext4".to_owned() }]);
+        assert_eq!(
+            mounts,
+            [Mount {
+                id: 36,
+                device: "98:0".to_owned(),
+                root: "/part".into(),
+                point: "/mnt/a b\\c".into(),
+                kind: "ext4".to_owned()
+            }]
+        );
     }
 }

@@ -36,6 +36,8 @@ pub struct Run<'a> {
     pub(crate) memory: RefCell<JobMemory>,
     /// The disk that the run fills at present.
     pub(crate) room: RefCell<Option<Room>>,
+    /// What an earlier run has left and this one could not remove. It is left to the job `clean-up`.
+    inherited: RefCell<Vec<Leftover>>,
     job: Option<&'a dyn Job>,
     /// How long the answer to a question may take.
     patience: Duration,
@@ -76,6 +78,7 @@ impl<'a> Run<'a> {
             is_asked: false,
             memory: RefCell::default(),
             room: RefCell::default(),
+            inherited: RefCell::default(),
             job: None,
             patience: QUESTION,
             begun: now,
@@ -230,18 +233,45 @@ impl<'a> Run<'a> {
     /// Something could not be removed. The job `clean-up` tries again.
     pub fn clean_up(&self) -> Result<Vec<String>, String> {
         self.room.take();
-        let all: Vec<Leftover> = self.files.leftovers().map_err(|error| error.to_string())?;
+        let (notes, failures) = self.remove_leftovers()?;
+        if failures.is_empty() { Ok(notes) } else { Err([failures, notes].concat().join(". ")) }
+    }
+
+    /// The same at the begin of a run that goes on in any case. What cannot be removed is among the returned sentences.
+    ///
+    /// # Errors
+    /// The list of the leftovers cannot be read or written.
+    pub fn clean_up_earlier(&self) -> Result<Vec<String>, String> {
+        let (notes, failures) = self.remove_leftovers()?;
+        self.inherited.replace(self.files.leftovers().map_err(|error| error.to_string())?);
+        Ok([failures, notes].concat())
+    }
+
+    /// Returns what an operator has to know of the removed things, and why the others are still there.
+    fn remove_leftovers(&self) -> Result<(Vec<String>, Vec<String>), String> {
+        let mut all: Vec<Leftover> = self.files.leftovers().map_err(|error| error.to_string())?;
+        all.retain(|leftover| !self.inherited.borrow().contains(leftover));
         if !all.is_empty() {
             self.step("cleaning up");
             leftovers::kill_marked(self.files.0);
         }
-        let mut notes = Vec::new();
+        let (mut notes, mut failures) = (Vec::new(), Vec::new());
         // The last one first: a folder is removed after the guest that uses it.
         for leftover in all.iter().rev() {
-            notes.extend(leftover.remove()?);
-            self.leave(leftover)?;
+            match leftover.remove() {
+                Ok(note) => {
+                    notes.extend(note);
+                    self.leave(leftover)?;
+                }
+                Err(why) => {
+                    failures.push(why);
+                    if matches!(leftover, Leftover::Guest(_)) {
+                        break;
+                    }
+                }
+            }
         }
-        Ok(notes)
+        Ok((notes, failures))
     }
 
     fn may_go_on(&self) -> Result<(), Stopped> {

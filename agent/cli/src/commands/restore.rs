@@ -1,6 +1,7 @@
 //! `palisade restore`.
 
 mod live;
+mod unmounts;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -118,7 +119,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let live = if options.other.is_none() { LiveWorkload::of(&backups, &backup)? } else { None };
     let run = Run::begin(RESTORE).map_err(Failure::failed)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
-    run.clean_up().map_err(Failure::failed)?;
+    run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), &run);
     match run.clean_up() {
         Ok(_) => ended,
@@ -219,7 +220,7 @@ fn agree(
             ),
         }));
     }
-    live.map_or(Ok(()), |live| live.check_mounts(restore))?;
+    live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
     let log = match wanted.at {
         _ if !backup.settings.archives() => String::new(),
         Some(at) => format!(", with the writes until {}", time::shown(at)),
@@ -237,7 +238,7 @@ fn agree(
         "This backup is not proven. For the newest proven one, add --proven\n"
     });
     restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
-    live.iter().for_each(|live| print(&live.in_words(!options.no_start)));
+    live.iter().for_each(|live| print(&live.in_words(restore, !options.no_start)));
     if !options.yes && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was restored, because you did not answer yes"));
     }

@@ -4,6 +4,47 @@ use serde_json::json;
 
 use crate::backup_host::{Host, backup};
 
+/// A host without a running workload, on which `tar` saves these paths. That is much quicker than restic.
+fn with_tar(paths: &[&str]) -> Host {
+    let programs =
+        ["save", "list", "restore"].map(|verb| format!("{verb} = [\"/bin/sh\", \"/run/tar\", \"{verb}\"]"));
+    let host = Host::start(&format!(
+        "[[backup]]\nname = \"shop\"\nworkload = \"db\"\ncommand = {{ repository = \"DIR\", paths = {paths:?}, {} }}\n",
+        programs.join(", ")
+    ));
+    let script = format!(
+        r#"cd "$PALISADE_REPOSITORY"
+        case $1 in
+        save) tar -cf "$(date -u +%FT%T.%NZ).tar" -P {} ;;
+        list) find . -name '*.tar' -printf '%f %f %s\n' | sed 's/\.tar / /2' ;;
+        restore) tar -xf "./$PALISADE_SNAPSHOT" -C "$PALISADE_FOLDER" "$PALISADE_PATH" ;;
+        esac"#,
+        paths.join(" ")
+    );
+    std::fs::write(host.path("/run/tar"), script).unwrap();
+    host
+}
+
+/// The output of shell commands, all of which must succeed. They have the program `palisade`, and `by_hand` for restic.
+#[track_caller]
+fn shell(host: &Host, script: &str) -> String {
+    let (palisade, repository) = (env!("CARGO_BIN_EXE_palisade"), host.dir.path().join("shop"));
+    let functions = format!(
+        "palisade() {{ '{palisade}' \"$@\"; }}; by_hand() {{ restic -q -r '{}' -p /etc/palisade/b.pass \"$@\"; }}; cd /run",
+        repository.display()
+    );
+    let output = host.command("sh", "-exc").arg(format!("{functions}\n{script}")).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    said
+}
+
+#[track_caller]
+fn is_refused(host: &Host, options: &str, why: &str) {
+    let said = host.refused(&format!("restore shop --yes {options}"));
+    assert!(said.contains(why), "{options}: {said}");
+}
+
 #[test]
 fn a_restore_overwrites_nothing() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
@@ -47,4 +88,184 @@ fn a_restore_overwrites_nothing() {
     assert_eq!([read("/run/shop/orders"), read(&format!("{kept}/orders"))], ["first\n", "third"]);
     let left = std::fs::read_dir(host.path("/run/shop")).unwrap().count();
     assert_eq!(left, 3, "orders, empty, and what was there before");
+}
+
+/// A share below the path, and a directory that a bind mount shows elsewhere. Both get their files where they are.
+fn mounts_stay(host: &Host) {
+    shell(
+        host,
+        "mkdir -p share ftp shop/web/uploads shop/public shop/later && mount --bind share shop/web/uploads && mount --bind shop/public ftp
+        echo saved | tee share/photo shop/web/index ftp/offer && chown 12:34 share && chmod 750 shop/web",
+    );
+    host.palisade("backup run shop --init");
+    host.agent.says("workloads", json!([]));
+    shell(
+        host,
+        "echo spoiled | tee share/photo share/new shop/web/index ftp/offer && chown 0:0 share && chmod 777 shop/web
+        mount -t tmpfs tmpfs shop/later && echo later >shop/later/file
+        palisade restore shop --replace --yes 2>said
+        grep 'no files of the file system /run/shop/later' said
+        test $(cat share/photo shop/web/uploads/photo shop/web/index ftp/offer | grep -c saved) = 4
+        test $(stat -c %u:%g share),$(stat -c %a shop/web) = 12:34,750
+        grep spoiled share/before-restore-of-*/new
+        grep spoiled shop.before-restore-of-*/web/index
+        rm -r shop.before-restore-of-*
+        test ! -e share/new -a -e share/photo -a -e ftp/offer -a -e shop/later/file
+        test -z \"$(find . -name '.palisade-restore-*')\"",
+    );
+}
+
+#[test]
+fn a_mount_below_the_path_stays_and_what_is_set_aside_in_it_is_not_saved() {
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    mounts_stay(&host);
+    host.runs_workload("a");
+    let saved = shell(&host, "palisade backup run shop >/dev/null; by_hand ls latest");
+    assert!(saved.contains("uploads/photo") && !saved.contains("before-restore"), "{saved}");
+}
+
+#[test]
+fn own_programs_restore_around_mounts_and_harmful_places_are_rejected() {
+    let host = with_tar(&["/run/shop"]);
+    mounts_stay(&host);
+    shell(&host, "mount --bind said shop/orders");
+    is_refused(&host, "--replace", "/run/shop/orders is a mounted file");
+    shell(&host, "umount shop/orders && mount -o remount,ro shop/later");
+    is_refused(&host, "--replace", "/run/shop/later is on a read-only file system");
+    shell(&host, "umount shop/later && mount --bind share shop/later");
+    is_refused(&host, "--replace", "shows the same files as");
+    shell(
+        &host,
+        "umount shop/later && echo 'nas:/web /run/shop/web nfs noauto' >fstab && mount --bind fstab /etc/fstab",
+    );
+    is_refused(
+        &host,
+        "--replace --only /run/shop/web/index",
+        "/run/shop/web is in /etc/fstab, but is not mounted",
+    );
+    is_refused(&host, "--replace", "/run/shop/web is in /etc/fstab, but is not mounted");
+    shell(&host, "umount /etc/fstab && ln -s shop/empty link && ln -s /run/etc shop/out");
+    is_refused(&host, "--replace --only /run/shop/out/b.pass", "outside of /run/shop");
+    for folder in ["/run/shop/copy", "/run/link", "/run/new/../shop/copy", "/run/ftp", "/run/share/copy"] {
+        is_refused(&host, &format!("--as {folder}"), "belongs to the live data /run/shop");
+    }
+    shell(&host, "rm shop/orders");
+    is_refused(&host, "--as / --only /run/shop/orders", "belongs to the live data /run/shop");
+}
+
+#[test]
+fn a_missing_folder_comes_back_with_its_way_while_the_workload_runs() {
+    let host = with_tar(&["/run/shop"]);
+    // The fake agent rejects every order.
+    shell(
+        &host,
+        r#"odd=$(printf 'm\344il') && mkdir -p "shop/anna/$odd" && echo letter | tee "shop/anna/$odd/1" shop/anna/other
+        chown -R 12:34 shop/anna && chmod 700 shop/anna
+        palisade backup run shop && rm -r shop/anna
+        palisade restore shop --only "/run/shop/anna/$odd" --yes | grep 'keeps running'
+        test $(stat -c %u:%g:%a shop/anna) = 12:34:700 -a -s "shop/anna/$odd/1" -a ! -e shop/anna/other"#,
+    );
+}
+
+#[test]
+fn the_room_of_several_disks_is_checked_beforehand() {
+    let host = with_tar(&["/run/one", "/run/two"]);
+    shell(
+        &host,
+        "for disk in one two; do mkdir $disk; mount -t tmpfs -o size=2M tmpfs $disk; head -c 1500K /dev/urandom >$disk/data; done",
+    );
+    host.palisade("backup run shop");
+    host.agent.says("workloads", json!([]));
+    is_refused(&host, "--replace", "no room: the restored copy needs at least 2.9 MiB");
+}
+
+#[test]
+fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
+    let host = with_tar(&["/run/shop"]);
+    host.palisade("backup run shop");
+    // As version 0.3 has left it after a restore of one path inside another.
+    let (outer, inner) = ("/run/copy/.palisade-restore-web", "/run/copy/web/.palisade-restore-uploads");
+    let moves = json!([
+        ["/run/copy/web", format!("{outer}/.palisade-restore-")],
+        [format!("{outer}/web"), "/run/copy/web"],
+        [format!("{inner}/web/uploads"), "/run/copy/web/uploads"]
+    ]);
+    let swap = json!({ "Swap": { "moves": moves, "made": [], "workload": null, "database": null } });
+    let left = json!([{ "Path": outer }, { "Path": inner }, { "Path": "/run/scratch" }, swap]);
+    shell(
+        &host,
+        &format!(
+            "mkdir -p {outer}/.palisade-restore- copy/web/uploads scratch/mounted && echo since >copy/web/uploads/photo
+            mount --bind shop scratch/mounted && echo '{left}' >var/jobs/restore.left
+            palisade restore shop --as /run/other --yes 2>said
+            grep 'a restore to /run/copy/web was interrupted' said
+            grep 'a file system is mounted at /run/scratch/mounted' said
+            test -s copy/web/uploads/photo -a ! -e {outer} -a -s shop/orders -a -s other/run/shop/orders
+            {0} run clean-up 2>&1 | grep 'the leftovers of restore cannot be removed'
+            umount scratch/mounted
+            {0} run clean-up
+            test ! -e var/jobs/restore.left -a ! -e scratch",
+            env!("CARGO_BIN_EXE_palisade-jobs")
+        ),
+    );
+}
+
+#[test]
+fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    host.agent.says("workloads", json!([]));
+    shell(
+        &host,
+        "mkdir shop/uploads settings && echo saved | tee shop/uploads/photo settings/file
+        by_hand init && by_hand backup --host shop /run/shop /run/shop/uploads /run/settings
+        echo live | tee shop/uploads/photo settings/file
+        palisade restore shop --replace --yes | grep 'does not name /run/settings'
+        grep saved shop/uploads/photo
+        grep live settings/file",
+    );
+    is_refused(&host, "--replace --only /run/settings", "does not name /run/settings for backup shop");
+}
+
+#[test]
+fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are() {
+    let settings = backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], ");
+    let host = Host::start(&settings.replace("every = \"never\"", "folder = \"/run/small/scratch\""));
+    shell(
+        &host,
+        r#"mkdir small && truncate -s 24M disk && mkfs.ext4 -q disk && mount disk small
+        truncate -s 24M live && mkfs.ext4 -q live && mount live shop && rmdir shop/lost+found && mkdir shop/images
+        image="images/$(printf '[d\344\nsk]')" && cd shop
+        echo boot >"$image" && truncate -s 40M "$image" && echo end >>"$image" && ln "$image" link
+        chown 12:34 link && chmod 4750 link && touch -d 2020-01-02T03:04:05.6Z link images
+        python3 -c 'import os; os.setxattr("link", "user.note", b"kept")'
+        echo head >short && truncate -s 3M short && chmod 2755 short
+        about() { cd "$1" && shift && stat -c '%n %u:%g %a %h %s %y' "$@" && sha256sum "$@" 2>/dev/null | cat; }
+        palisade backup run shop --init
+        palisade backup prove shop
+        palisade restore shop --as /run/small/all --yes
+        test "$(about /run/shop images "$image" link short)" = "$(about /run/small/all/run/shop images "$image" link short)"
+        python3 -c 'import os; assert os.getxattr("/run/small/all/run/shop/link", "user.note") == b"kept"'
+        palisade restore shop --as /run/small/one --only "/run/shop/$image" --yes
+        cmp link "/run/small/one/run/shop/$image"
+        palisade restore shop --as /run/small/one --only /run/shop/short --yes
+        test "$(about /run/shop short)" = "$(about /run/small/one/run/shop short)"
+        test $(du -sk /run/small | cut -f1) -lt 4000"#,
+    );
+}
+
+#[test]
+fn a_success_of_restic_counts_only_if_the_files_are_as_they_were_saved() {
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    // As on a file system that ignores a mode, and after an error that restic ignores.
+    shell(
+        &host,
+        r##"mkfifo shop/queue && palisade backup run shop --init && mkdir bin
+        echo "#!/bin/sh
+        $(command -v restic) \"\$@\" || exit
+        [ \$1 != restore ] || \$AFTERWARDS /run/.palisade-restore-*/run/shop/queue" >bin/restic
+        chmod +x bin/restic && PATH=/run/bin:$PATH
+        AFTERWARDS=rm palisade restore shop --as /run/copy --yes 2>&1 | grep 'has not restored /run/shop/queue completely'
+        test ! -e copy
+        AFTERWARDS='chmod 777' palisade restore shop --as /run/copy --yes 2>&1 | grep 'queue has the mode 0777 instead of'"##,
+    );
 }

@@ -56,7 +56,7 @@ fn prove(
     let now = SystemTime::now();
     repository::open(backup, tool, ledger, run)?;
     let snapshot = choice::for_proof(backup, tool, ledger, run)?;
-    let bytes = tool.bytes(&snapshot, run).unwrap_or(0);
+    let bytes = tool.room(&snapshot, run).unwrap_or(0);
     let scratch = settings.folder.join(run.files.0);
     if !settings.folder.exists() {
         fs::create_dir_all(&settings.folder).map_err(at(&settings.folder))?;
@@ -68,13 +68,14 @@ fn prove(
     let begun = Instant::now();
     run.step(restore::RESTORING);
     let mut reached = now;
-    for path in &snapshot.paths {
+    for path in &super::places::outermost(&snapshot.paths) {
         let fetched = restore::fetch(
             tool,
             &Fetch {
                 snapshot: &snapshot,
                 at: None,
                 path,
+                without: &[],
                 stage: &scratch,
                 destination: &below(&scratch, path),
             },

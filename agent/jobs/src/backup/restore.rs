@@ -3,17 +3,22 @@
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::SystemTime;
 
+use palisade_core::config::BackupTool;
+
 use super::choice::{self, Chosen, Which};
-use super::swap::{Swap, is_mount, is_there, kept_beside};
-use super::tool::{self, Fetch, Fetched, Snapshot, Tool, below};
-use super::{BackupHere, archive};
-use crate::at;
-use crate::disks::Room;
+pub use super::places::RestoredPath;
+use super::swap::{Exchange, Swap};
+use super::tool::{self, Fetch, Fetched, Snapshot, Tool};
+use super::{BackupHere, archive, attributes, places};
+use crate::disks::{self, Room};
 use crate::job::Stopped;
+use crate::layout::{Layout, exists, is_directory, resolved_way};
 use crate::leftovers::{self, Leftover};
 use crate::run::Run;
+use crate::{at, time};
 
 /// The name of the run of `palisade restore`. One at a time: two would rename each other's files.
 pub const RESTORE: &str = "restore";
@@ -43,24 +48,31 @@ pub struct Restore<'a> {
     pub snapshot: Snapshot,
     /// What the operator has to know about it, and about newer ones.
     pub remarks: Vec<String>,
-    /// Each file or directory, in the order of the backup.
+    /// Each file or directory, and each file system that is mounted in one.
     pub paths: Vec<RestoredPath>,
-}
-
-/// A file or directory that is restored.
-#[derive(Debug, PartialEq, Eq)]
-pub struct RestoredPath {
-    /// Its path in the backup.
-    pub saved: PathBuf,
-    /// Where it comes to lie.
-    pub target: PathBuf,
-    /// Where the present content of the target is kept. `None`: there is none.
-    pub kept: Option<PathBuf>,
+    /// All of the backup is restored.
+    is_whole: bool,
 }
 
 /// Restored data that is in its place, and can still be taken back.
 #[must_use]
 pub struct InPlace(Swap);
+
+/// Why restored data is not in its place.
+#[derive(Debug)]
+pub enum NotInPlace {
+    /// All previous data is there.
+    AsBefore(String),
+    /// The previous data could not be brought back, so the workload must not start.
+    HalfDone(String),
+}
+
+impl From<NotInPlace> for String {
+    fn from(failure: NotInPlace) -> Self {
+        let (NotInPlace::AsBefore(why) | NotInPlace::HalfDone(why)) = failure;
+        why
+    }
+}
 
 impl<'a> Restore<'a> {
     /// A restore from each repository in turn, or why that repository cannot give what is wanted. A repository is asked when its turn comes.
@@ -82,36 +94,42 @@ impl<'a> Restore<'a> {
         wanted: Wanted<'a>,
         run: &Run<'_>,
     ) -> Result<Self, Stopped> {
-        let Chosen { snapshot, remarks } =
+        let Chosen { snapshot, mut remarks } =
             choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, run)?;
-        let has_files = !backup.paths.is_empty();
-        let is_part = |only: &Path, path: &PathBuf| only == path || has_files && only.starts_with(path);
-        let saved = match wanted.only {
-            None => snapshot.paths.clone(),
-            Some(only)
-                if snapshot.paths.iter().any(|path| is_part(only, path))
-                    && !only.iter().any(|name| name == "..") =>
-            {
-                vec![only.components().collect()]
-            }
-            Some(only) => {
-                let paths: Vec<_> = snapshot.paths.iter().map(|path| path.display().to_string()).collect();
-                return Err(format!(
-                    "{} is not a part of the backup, which has {}",
-                    only.display(),
-                    paths.join(", ")
-                )
-                .into());
-            }
-        };
         let time = wanted.at.filter(|_| backup.settings.archives()).unwrap_or(snapshot.time);
-        let place = |saved: PathBuf| {
-            let target = wanted.below.map_or_else(|| saved.clone(), |folder| below(folder, &saved));
-            let kept = is_there(&target).then(|| kept_beside(&target, time));
-            RestoredPath { saved, target, kept }
-        };
-        let paths = saved.into_iter().map(place).collect();
-        Ok(Self { backup, tool, wanted, snapshot, remarks, paths })
+        let (paths, left_out) = places::of(backup, &snapshot, &wanted, time)?;
+        remarks.extend(left_out.iter().map(|path| {
+            format!(
+                "Warning: cluster.toml does not name {}. To restore all of it, use --as DIR",
+                path.display()
+            )
+        }));
+        let is_whole = wanted.only.is_none() && left_out.is_empty();
+        Ok(Self { backup, tool, wanted, snapshot, remarks, paths, is_whole })
+    }
+
+    /// Whether it only brings back one missing file or directory, which needs no stop of the workload.
+    #[must_use]
+    pub fn only_adds(&self) -> bool {
+        let has_files = !self.backup.paths.is_empty();
+        has_files && self.wanted.only.is_some() && self.paths.iter().all(|place| place.was_missing)
+    }
+
+    /// The mount points of the file systems that it writes to.
+    #[must_use]
+    pub fn mount_points(&self) -> Vec<&Path> {
+        self.paths.iter().map(|place| place.mount.as_path()).collect()
+    }
+
+    /// The size of the wanted data, if the tool tells it beforehand.
+    fn bytes(&self, run: &Run<'_>) -> Option<u64> {
+        self.is_whole.then(|| self.tool.room(&self.snapshot, run)).flatten()
+    }
+
+    /// Checks the room as far as that is possible beforehand.
+    pub(crate) fn check_room(&self, run: &Run<'_>) -> Result<(), String> {
+        let folders: Vec<&Path> = self.paths.iter().filter_map(|place| place.stage.parent()).collect();
+        self.bytes(run).map_or(Ok(()), |bytes| disks::have_room(&folders, bytes))
     }
 
     /// Restores all data beside its place, while the workload goes on.
@@ -121,26 +139,76 @@ impl<'a> Restore<'a> {
     pub fn fetch(&self, run: &Run<'_>) -> Result<Fetched, Stopped> {
         archive::catch_up(self.backup, run);
         run.step(RESTORING);
-        // Several paths may lie on several disks.
-        let bytes = self.snapshot.bytes.filter(|_| self.wanted.only.is_none() && self.paths.len() == 1);
-        let (mut reached, mut gap, mut advice) = (SystemTime::now(), None, None);
+        self.check_room(run)?;
+        let bytes = self.bytes(run).filter(|_| self.paths.len() == 1);
+        let (mut reached, mut gaps, mut advice) = (SystemTime::now(), Vec::new(), None);
         for place in &self.paths {
-            let stage = place.stage();
-            make_stage(&stage, run)?;
-            run.room.replace(Some(Room::new(&stage, bytes.unwrap_or(0), u64::MAX)?));
-            let wanted = Fetch {
-                snapshot: &self.snapshot,
-                at: self.wanted.at,
-                path: &place.saved,
-                stage: &stage,
-                destination: &place.target,
-            };
-            let fetched = fetch(self.tool.as_ref(), &wanted, run)?;
-            (reached, gap, advice) =
-                (reached.min(fetched.reached), gap.or(fetched.gap), advice.or(fetched.advice));
+            let (path, mount) = (place.stage.clone(), place.mount.clone());
+            run.will_remove(Leftover::Stage { path, mount, since_ms: time::now_ms() })?;
+            make_empty(&place.stage)?;
+            run.room.replace(Some(Room::new(&place.stage, bytes.unwrap_or(0), u64::MAX)?));
+            if let Some(fetched) = self.fetch_one(place, run)? {
+                (reached, advice) = (reached.min(fetched.reached), advice.or(fetched.advice));
+                gaps.extend(fetched.gap);
+            }
+            if place.kept.is_some() && !place.has_files() {
+                let target = place.target.display();
+                gaps.push(format!(
+                    "the backup has no files of the file system {target}, so its present files stay"
+                ));
+            }
         }
         run.room.take();
-        Ok(Fetched { reached, gap, advice })
+        // Before the workload is stopped for nothing.
+        self.exchanges()?;
+        Ok(Fetched { reached, gap: (!gaps.is_empty()).then(|| gaps.join(". ")), advice })
+    }
+
+    fn fetch_one(&self, place: &RestoredPath, run: &Run<'_>) -> Result<Option<Fetched>, Stopped> {
+        let (staged, is_restic) =
+            (place.staged(), matches!(self.backup.settings.tool, BackupTool::Restic { .. }));
+        // A link in the backup could lead out of the stage.
+        let is_inside = |path: &Path| resolved_way(path) == path;
+        match &place.staged_around {
+            Some(around) if !is_directory(around) || !is_inside(around) => return Ok(None),
+            // Other tools have restored it with the place around it.
+            Some(around) if !is_restic => {
+                let folder = staged.parent().unwrap_or(&staged);
+                fs::create_dir_all(folder).map_err(at(folder))?;
+                let mut copy = Command::new("cp");
+                return run
+                    .does(copy.args(["--archive", "--no-target-directory", "--"]).args([around, &staged]))
+                    .map(|()| None);
+            }
+            Some(_) | None => {}
+        }
+        // restic restores the directories on the way by itself. A program of the administrator does that only for the path that it is given.
+        let asks_for_way = !is_restic && self.wanted.below.is_none();
+        let is_lost =
+            |saved: &&Path| self.backup.paths.iter().any(|own| saved.starts_with(own)) && !exists(saved);
+        let lost = place.saved.ancestors().skip(1).take_while(is_lost).last().filter(|_| asks_for_way);
+        let without: Vec<PathBuf> = place.inner.iter().map(|point| place.saved_as(point)).collect();
+        let wanted = Fetch {
+            snapshot: &self.snapshot,
+            at: self.wanted.at,
+            path: lost.unwrap_or(&place.saved),
+            without: &without,
+            stage: &place.stage,
+            destination: &place.target,
+        };
+        let fetched = fetch(self.tool.as_ref(), &wanted, run)?;
+        if !exists(&staged) || !is_inside(&staged) {
+            return Err(format!("the backup has no {}", place.saved.display()).into());
+        }
+        Ok(Some(fetched))
+    }
+
+    /// The renamings that would put the fetched data into its place now.
+    fn exchanges(&self) -> Result<Vec<Exchange>, String> {
+        let layout = Layout::read()?;
+        self.paths.iter().try_for_each(|place| place.is_as_before(&layout))?;
+        let places = self.paths.iter().filter(|place| place.has_files());
+        places.map(|place| Exchange::plan(place, !self.backup.paths.is_empty(), &layout)).collect()
     }
 
     /// Notes that the workload is about to be stopped, or that it was started again. If the run is killed in between, an alarm says so.
@@ -156,74 +224,105 @@ impl<'a> Restore<'a> {
     /// called before a standby of PostgreSQL may start on the data.
     ///
     /// # Errors
-    /// Why it stopped. [`Run::clean_up`] then brings back what was there.
+    /// Why it stopped, and whether the previous data is in its place.
     pub fn put_in_place(
         &self,
         run: &Run<'_>,
         then: impl FnOnce() -> Result<(), String>,
-    ) -> Result<InPlace, String> {
+    ) -> Result<InPlace, NotInPlace> {
         let is_live = self.wanted.below.is_none();
         let database = self.backup.database().filter(|_| is_live);
-        let _held = database.as_ref().map(|database| database.hold()).transpose()?;
-        let mut swap = Swap::default();
-        for place in &self.paths {
-            let stage = place.stage();
-            let staged = below(&stage, &place.saved);
-            if place.kept.is_none() && is_there(&place.target) {
-                return Err(format!(
-                    "{} has got content during the restore, and was not changed. Run the command again",
-                    place.target.display()
-                ));
+        let _held =
+            database.as_ref().map(|database| database.hold()).transpose().map_err(NotInPlace::AsBefore)?;
+        let plan = || {
+            self.exchanges()?;
+            for (database, place) in database.iter().zip(&self.paths) {
+                database.take_over(&place.staged(), run)?;
             }
-            if let Some(database) = &database {
-                database.take_over(&staged, run)?;
-            }
-            // An empty directory goes with the stage.
-            let kept = place.kept.clone().unwrap_or_else(|| stage.join(STAGE));
-            swap.add(&stage, &staged, &place.target, &kept)?;
+            let exchanges = self.exchanges()?.into_iter().map(Exchange::with_states).collect();
+            let swap =
+                Swap::new(exchanges, self.backup.workload.clone().filter(|_| is_live), database.clone());
+            run.will_remove(Leftover::Swap(swap.clone())).map(|()| swap)
+        };
+        let swap = plan().map_err(NotInPlace::AsBefore)?;
+        // The swap is noted on the disk.
+        let done =
+            swap.carry_out().and_then(|()| then()).and_then(|()| run.leave(&Leftover::Swap(swap.clone())));
+        match done {
+            Ok(()) => Ok(InPlace(swap)),
+            Err(why) => Err(match undo(swap, run) {
+                Ok(()) => NotInPlace::AsBefore(why),
+                Err(stays) => NotInPlace::HalfDone(format!(
+                    "{why}. The previous data is not back in its place: {stays}"
+                )),
+            }),
         }
-        (swap.workload, swap.database) = (self.backup.workload.clone().filter(|_| is_live), database);
-        let noted = Leftover::Swap(swap.clone());
-        run.will_remove(noted.clone())?;
-        swap.carry_out()?;
-        then()?;
-        run.leave(&noted)?;
-        Ok(InPlace(swap))
+    }
+
+    /// Puts the data of a restore that [only adds](Self::only_adds) into its place while the workload runs. That is one renaming, so there is
+    /// nothing to take back.
+    ///
+    /// # Errors
+    /// Why it stopped. No present file has changed then.
+    pub fn add(&self) -> Result<(), String> {
+        if let Some(place) = self.paths.iter().find(|place| exists(&place.target)) {
+            let target = place.target.display();
+            return Err(format!(
+                "{target} was created during the restore, and was not changed. Run the command again"
+            ));
+        }
+        Swap::new(self.exchanges()?, None, None).carry_out()
+    }
+
+    /// Whether the started workload sees the restored files.
+    ///
+    /// # Errors
+    /// It has mounted a file system over them.
+    pub fn is_visible(&self) -> Result<(), String> {
+        let layout = Layout::read()?;
+        self.paths.iter().find_map(|place| place.hidden_by(&layout)).map_or(Ok(()), |point| {
+            let point = point.display();
+            Err(format!("the workload has mounted {point} over the restored files. {}", places::COPY_BY_HAND))
+        })
     }
 }
 
 impl InPlace {
-    /// Brings back what was there before. The workload must be stopped.
+    /// Brings back what was there before. The workload must be stopped. Returns where the files are kept that it has written meanwhile.
     ///
     /// # Errors
     /// Why it stopped. The job `clean-up` tries again.
-    pub fn take_back(self, run: &Run<'_>) -> Result<(), String> {
-        let noted = Leftover::Swap(self.0);
-        run.will_remove(noted.clone())?;
-        noted.remove()?;
-        run.leave(&noted)
+    pub fn take_back(mut self, run: &Run<'_>) -> Result<Vec<PathBuf>, String> {
+        let _held = self.0.hold()?;
+        let used = self.0.exchanges.drain(..).map(|exchange| exchange.after_use(SystemTime::now()));
+        let (exchanges, written): (Vec<_>, Vec<_>) = used.collect::<Result<_, _>>()?;
+        self.0.exchanges = exchanges;
+        run.will_remove(Leftover::Swap(self.0.clone()))?;
+        undo(self.0, run)?;
+        Ok(written.into_iter().flatten().collect())
     }
 }
 
-impl RestoredPath {
-    /// Where the data is restored at first: on the same file system as the target, so that the restored files can be renamed.
-    #[must_use]
-    pub fn stage(&self) -> PathBuf {
-        let name = self.target.file_name().unwrap_or_default().to_string_lossy();
-        let folder =
-            if is_mount(&self.target) { &self.target } else { self.target.parent().unwrap_or(&self.target) };
-        folder.join(format!("{STAGE}{name}"))
-    }
+/// Takes back a swap that is noted as a leftover, before the workload is started again.
+fn undo(swap: Swap, run: &Run<'_>) -> Result<(), String> {
+    let stays = swap.undo_unless(false)?;
+    run.leave(&Leftover::Swap(swap))?;
+    stays.map_or(Ok(()), Err)
 }
 
 /// Makes an empty folder that only root can enter, and that is removed at the end of the run.
 pub(super) fn make_stage(stage: &Path, run: &Run<'_>) -> Result<(), String> {
     run.will_remove(Leftover::Path(stage.to_owned()))?;
+    make_empty(stage)
+}
+
+fn make_empty(stage: &Path) -> Result<(), String> {
     // Another host may have been lost while it restored to a shared disk.
     leftovers::remove(stage)?;
     let folder = stage.parent().unwrap_or(stage);
     fs::create_dir_all(folder).map_err(at(folder))?;
-    fs::DirBuilder::new().mode(0o700).create(stage).map_err(at(stage))
+    fs::DirBuilder::new().mode(0o700).create(stage).map_err(at(stage))?;
+    attributes::inherit_nothing(stage)
 }
 
 /// Restores one path. Tools end with status 0 if the backup does not have it.

@@ -1,23 +1,46 @@
-//! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken back.
+//! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken back. It is never taken back once
+//! the workload may have written to the restored files.
 
-use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+mod earlier;
+mod exchange;
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
 use super::database::Database;
-use crate::{at, time};
+use super::places::listed;
+use super::restore::STAGE;
+use crate::layout::{Layout, exists};
+use crate::time;
+pub(super) use exchange::Exchange;
+
+/// The names of data that a restore has set aside, as patterns of restic. A backup leaves them out.
+pub(super) const SET_ASIDE: [&str; 2] = [
+    "*before-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
+    "*failed-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
+];
+/// In the name of the previous data.
+const BEFORE: &str = "before-restore-of-";
+/// In the name of restored data that the workload has changed, and that was taken back.
+const FAILED: &str = "failed-restore-of-";
+/// So many bytes of a name are kept in front of these words. A name has at most 255.
+const NAME_MAX: usize = 200;
 
 /// All renamings of one restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Swap {
-    moves: Vec<(PathBuf, PathBuf)>,
-    /// The folders within mount points that were made for the present content.
-    made: Vec<PathBuf>,
+    #[serde(default)]
+    pub(super) exchanges: Vec<Exchange>,
+    /// What version 0.3 has noted instead.
+    #[serde(flatten)]
+    earlier: earlier::Moves,
     /// The workload whose files these are.
     pub(super) workload: Option<String>,
     /// The PostgreSQL cluster whose standby must not run meanwhile.
@@ -25,145 +48,115 @@ pub(crate) struct Swap {
 }
 
 impl Swap {
-    /// Plans that `staged` takes the place of `target`, whose present content becomes `kept`.
-    pub(super) fn add(
-        &mut self,
-        stage: &Path,
-        staged: &Path,
-        target: &Path,
-        kept: &Path,
-    ) -> Result<(), String> {
-        if !is_mount(target) {
-            self.moves.extend(exists(target).then(|| (target.to_owned(), kept.to_owned())));
-            self.moves.push((staged.to_owned(), target.to_owned()));
-            return Ok(());
-        }
-        // A mount point cannot be renamed, but everything in it can.
-        let present = entries(target).map_err(at(target))?.filter(|(path, _)| path != stage);
-        self.moves.extend(present.map(|(path, name)| (path, kept.join(name))));
-        self.moves.extend(entries(staged).map_err(at(staged))?.map(|(path, name)| (path, target.join(name))));
-        self.made.push(kept.to_owned());
-        let saved = fs::metadata(staged).map_err(at(staged))?;
-        chown(target, Some(saved.uid()), Some(saved.gid())).map_err(at(target))?;
-        fs::set_permissions(target, saved.permissions()).map_err(at(target))
+    pub(super) fn new(
+        exchanges: Vec<Exchange>,
+        workload: Option<String>,
+        database: Option<Database>,
+    ) -> Self {
+        Self { exchanges, earlier: earlier::Moves::default(), workload, database }
     }
 
     /// Renames everything. The caller has noted this swap as a leftover, so a half-done one is taken back.
     pub(super) fn carry_out(&self) -> Result<(), String> {
-        for folder in &self.made {
-            fs::DirBuilder::new().mode(0o700).create(folder).map_err(at(folder))?;
-        }
         // The restored data must be on the disk before it has its name, and the names before the workload starts.
-        self.sync()?;
-        self.moves.iter().try_for_each(|(from, to)| fs::rename(from, to).map_err(at(from)))?;
-        self.sync()
+        self.exchanges.iter().try_for_each(Exchange::sync)?;
+        self.exchanges.iter().try_for_each(Exchange::carry_out)?;
+        self.exchanges.iter().try_for_each(Exchange::sync)
     }
 
-    /// Takes back what was renamed, however far that had got.
-    pub(crate) fn undo(&self) -> Result<(), String> {
-        if let Some(name) = &self.workload {
-            let workloads = crate::agent::status().map(|status| status.workloads).unwrap_or_default();
-            if workloads.iter().any(|workload| workload.name == *name && !workload.on.is_empty()) {
-                return Err(format!(
-                    "a restore was interrupted while it exchanged the files of workload {name}, which runs again. To get the previous files back, and lose all writes since the restore, run `palisade workload stop {name} --reason TEXT`"
-                ));
-            }
-        }
-        let _held = self.database.as_ref().map(Database::hold).transpose()?;
-        for (from, to) in self.moves.iter().rev() {
-            if exists(to) && !exists(from) {
-                fs::rename(to, from).map_err(at(to))?;
-            }
-        }
-        // Only an empty folder can be removed this way.
-        self.made.iter().for_each(|folder| drop(fs::remove_dir(folder)));
-        self.sync()
+    /// Takes back what was renamed, however far that had got. Returns why all files stay as they are instead.
+    ///
+    /// # Errors
+    /// The workload is left with a part of the previous files. The caller tries again later.
+    pub(crate) fn undo(&self) -> Result<Option<String>, String> {
+        let status = self.workload.as_ref().and_then(|_| crate::agent::status().ok());
+        let workload =
+            status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
+        let is_running = workload.is_some_and(|workload| !workload.on.is_empty());
+        // A standby is not stopped for files that stay.
+        let _held = if is_running || self.may_be_used(false) { None } else { self.hold()? };
+        self.undo_unless(is_running)
     }
 
-    fn sync(&self) -> Result<(), String> {
-        let folders: std::collections::BTreeSet<&Path> =
-            self.moves.iter().filter_map(|(_, to)| to.parent()).collect();
-        for folder in folders.into_iter().filter(|folder| folder.exists()) {
-            File::open(folder).and_then(|open| Ok(nix::unistd::syncfs(open)?)).map_err(at(folder))?;
+    /// Keeps the standby from running, and so from writing, until the file is closed.
+    pub(super) fn hold(&self) -> Result<Option<File>, String> {
+        self.database.as_ref().map(Database::hold).transpose()
+    }
+
+    /// As [`Self::undo`], for a caller that [holds](Self::hold) the standby.
+    pub(super) fn undo_unless(&self, is_running: bool) -> Result<Option<String>, String> {
+        let layout = Layout::read()?;
+        self.exchanges.iter().try_for_each(|exchange| exchange.is_in_reach(&layout))?;
+        if self.may_be_used(is_running) {
+            return self.left_as_it_is();
         }
-        Ok(())
+        self.earlier.undo()?;
+        self.exchanges.iter().rev().try_for_each(Exchange::undo)?;
+        Ok(None)
+    }
+
+    fn may_be_used(&self, is_running: bool) -> bool {
+        let mut begun = self.exchanges.iter().filter(|exchange| exchange.has_begun());
+        self.earlier.has_placed()
+            || is_running && self.earlier.has_begun()
+            || begun.any(|exchange| is_running || exchange.is_changed())
+    }
+
+    fn left_as_it_is(&self) -> Result<Option<String>, String> {
+        let (mut targets, mut kept) = (self.earlier.targets(), self.earlier.kept());
+        targets.extend(self.exchanges.iter().map(|exchange| exchange.target.clone()));
+        kept.extend(self.exchanges.iter().filter_map(Exchange::kept));
+        let (targets, is_empty, kept) = (listed(&targets), kept.is_empty(), listed(&kept));
+        let said = format!(
+            "a restore to {targets} was interrupted. It was not taken back, because the files may have been used since"
+        );
+        match self.earlier.is_complete() && self.exchanges.iter().all(Exchange::is_complete) {
+            _ if is_empty => Ok(Some(format!("{said}. Check that they are complete"))),
+            true => Ok(Some(format!(
+                "{said}. All restored files are in their place. The previous files are in {kept}"
+            ))),
+            false => Err(format!(
+                "{said}. They can be a mix of restored and previous files. Stop the workload, and move the previous files back from {kept}, or run `palisade restore` again. This message ends when you have moved or deleted {kept}"
+            )),
+        }
     }
 }
 
-fn exists(path: &Path) -> bool {
-    path.symlink_metadata().is_ok()
+/// A free name for the present content, which tells what has taken its place. A mount point keeps it inside.
+pub(super) fn kept_name(target: &Path, is_mount: bool, time: SystemTime) -> PathBuf {
+    free_name(target, is_mount, BEFORE, time)
 }
 
-/// The content of a directory, apart from what the file system itself keeps there.
-fn entries(dir: &Path) -> io::Result<impl Iterator<Item = (PathBuf, OsString)>> {
-    let entries: Vec<fs::DirEntry> = fs::read_dir(dir)?.collect::<Result<_, _>>()?;
-    let entries = entries.into_iter().map(|entry| (entry.path(), entry.file_name()));
-    Ok(entries.filter(|(_, name)| name != "lost+found"))
-}
-
-/// Whether a restore would replace something. An empty directory is where a file system was mounted, or a workload was prepared.
-pub(super) fn is_there(target: &Path) -> bool {
-    match entries(target) {
-        Ok(mut entries) => {
-            entries.any(|(_, name)| !name.to_string_lossy().starts_with(super::restore::STAGE))
-        }
-        Err(_) => target.symlink_metadata().is_ok_and(|file| !file.is_dir()),
-    }
-}
-
-pub(super) fn is_mount(target: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
-    target.parent().is_some_and(|parent| device(target).is_some() && device(target) != device(parent))
-}
-
-/// A free name for the present content, which tells what has taken its place.
-pub(super) fn kept_beside(target: &Path, time: SystemTime) -> PathBuf {
+fn free_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> PathBuf {
     let time = time::shown(time);
-    let (folder, name) = if is_mount(target) {
+    let (folder, name) = if is_mount {
         (target, String::new())
     } else {
-        let name = target.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        (target.parent().unwrap_or(target), format!("{name}."))
+        let name = target.file_name().unwrap_or_default().to_string_lossy();
+        let begin = name.get(..name.floor_char_boundary(NAME_MAX)).unwrap_or_default();
+        (target.parent().unwrap_or(target), format!("{begin}."))
     };
     let named = |number: u32| {
         let number = if number == 1 { String::new() } else { format!("-{number}") };
-        folder.join(format!("{name}before-restore-of-{time}{number}"))
+        folder.join(format!("{name}{words}{time}{number}"))
     };
     (1..u32::MAX).map(named).find(|path| !exists(path)).unwrap_or_else(|| named(1))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Whether an entry of a mount point is not a part of the data: the file system keeps it there, or a restore has made it.
+pub(super) fn is_left_alone(name: &OsStr) -> bool {
+    let is_set_aside = |words: &&str| {
+        let time = name.to_str().and_then(|name| name.split_once(words)?.1.split_inclusive('Z').next());
+        time.and_then(time::parse).is_some()
+    };
+    name == "lost+found"
+        || name.as_bytes().starts_with(STAGE.as_bytes())
+        || [BEFORE, FAILED].iter().any(is_set_aside)
+}
 
-    #[test]
-    fn a_swap_is_taken_back_from_every_step_and_twice() {
-        for done in 0..=4 {
-            let folder = tempfile::tempdir().unwrap();
-            let path = |name: String| folder.path().join(name);
-            let mut swap = Swap::default();
-            for name in ["one", "two"] {
-                fs::write(path(name.to_owned()), "live").unwrap();
-                fs::write(path(format!("{name}.new")), "restored").unwrap();
-                swap.add(
-                    folder.path(),
-                    &path(format!("{name}.new")),
-                    &path(name.to_owned()),
-                    &path(format!("{name}.kept")),
-                )
-                .unwrap();
-            }
-            Swap { moves: swap.moves[..done].to_vec(), ..Swap::default() }.carry_out().unwrap();
-            let read = |name: &str| fs::read_to_string(path(name.to_owned())).unwrap_or_default();
-            assert_eq!(read("two") == "restored", done == 4);
-            for _ in 0..2 {
-                swap.undo().unwrap();
-                assert_eq!(
-                    ["one", "two", "one.kept", "two.new"].map(read),
-                    ["live", "live", "", "restored"],
-                    "after {done} steps"
-                );
-            }
-        }
-    }
+/// FNV-1a. Its results are stored, so they must be the same in every release.
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

@@ -122,6 +122,8 @@ pub(super) struct Fetch<'a> {
     /// A tool with a log goes on from the backup to this moment. `None`: to the end of the log.
     pub(super) at: Option<SystemTime>,
     pub(super) path: &'a Path,
+    /// The content of these directories below the path is not needed.
+    pub(super) without: &'a [PathBuf],
     /// The path comes to lie below this folder, which exists.
     pub(super) stage: &'a Path,
     /// Where the path lies in the end.
@@ -198,6 +200,11 @@ pub(super) trait Tool {
     /// The size of a backup's data, if the tool can find it out.
     fn bytes(&self, snapshot: &Snapshot, _: &Run<'_>) -> Option<u64> {
         snapshot.bytes
+    }
+
+    /// The bytes that a restore of a backup takes on a disk, if they are known beforehand.
+    fn room(&self, snapshot: &Snapshot, run: &Run<'_>) -> Option<u64> {
+        self.bytes(snapshot, run)
     }
 
     /// Makes a backup that names its [`Maker`]. `earlier` are the backups of this cluster in the repository, the oldest first.

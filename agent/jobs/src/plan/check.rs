@@ -8,7 +8,6 @@ use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step};
 use super::named;
 use crate::backup::BackupHere;
 use crate::backup::restore::{Restore, Wanted};
-use crate::disks::Room;
 use crate::job::{Job, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
 use crate::{agent, program};
@@ -54,12 +53,7 @@ pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<
         let mut last = String::new();
         for restore in Restore::of_each(backup, Wanted::default(), run) {
             let Ok(restore) = restore.map_err(|why| last = why.to_string()) else { continue };
-            // As in a restore: several paths may lie on several disks.
-            let ([place], Some(bytes)) = (restore.paths.as_slice(), restore.snapshot.bytes) else {
-                return Ok(());
-            };
-            let folder = place.target.ancestors().skip(1).find(|folder| folder.exists());
-            return folder.map_or(Ok(()), |folder| Room::new(folder, bytes, u64::MAX).map(drop));
+            return restore.check_room(run);
         }
         Err(last)
     };

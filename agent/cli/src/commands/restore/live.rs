@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use palisade_client::jobs::JobFiles;
 use palisade_client::status::{RestoredData, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
-use palisade_core::config::{BackupTask, PartKind, Verb, Workload};
+use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::BackupHere;
-use palisade_jobs::backup::restore::Restore;
+use palisade_jobs::backup::restore::{NotInPlace, Restore};
 
+use super::unmounts;
 use crate::backups::Backups;
 use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
@@ -56,17 +57,23 @@ impl<'a> LiveWorkload<'a> {
         Ok(Some(Self { backups, backup, workload, was_running: state.desired == "running", is_origin }))
     }
 
+    fn goes_on(&self, restore: &Restore<'_>, starts: bool) -> bool {
+        self.was_running && starts && restore.only_adds()
+    }
+
     /// Data on a file system that the stop unmounts cannot be exchanged afterwards.
-    pub(super) fn check_mounts(&self, restore: &Restore<'_>) -> Result<(), Failure> {
-        let mounts = self.workload.parts.iter().filter_map(|part| {
-            let PartKind::Ocf(agent) = &part.kind else { return None };
-            agent.options.get("directory").filter(|_| agent.agent.ends_with("Filesystem"))
-        });
-        for mount in mounts {
-            if let Some(place) = restore.paths.iter().find(|place| place.target.starts_with(mount)) {
+    pub(super) fn check_mounts(&self, restore: &Restore<'_>, starts: bool) -> Result<(), Failure> {
+        let in_use = restore.mount_points();
+        for mount in unmounts::of(self.workload, &in_use) {
+            let stays = self.goes_on(restore, starts) && in_use.iter().all(|point| point.starts_with(&mount));
+            let overlaps = |target: &&Path| target.starts_with(&mount) || mount.starts_with(target);
+            if let Some(target) =
+                restore.paths.iter().map(|place| place.target.as_path()).find(overlaps).filter(|_| !stays)
+            {
                 return Err(Failure::failed(format!(
-                    "{} is on the file system {mount}, which is mounted only while workload {} runs. Restore with --as {mount}/restored, and move the files that you need",
-                    place.target.display(),
+                    "{} needs the file system {}, which is mounted only while workload {} runs. Restore with --as DIR to a directory outside of the saved paths, and copy the files that you need",
+                    target.display(),
+                    mount.display(),
                     self.workload.name
                 )));
             }
@@ -74,8 +81,11 @@ impl<'a> LiveWorkload<'a> {
         Ok(())
     }
 
-    pub(super) fn in_words(&self, starts: bool) -> String {
+    pub(super) fn in_words(&self, restore: &Restore<'_>, starts: bool) -> String {
         let name = &self.workload.name;
+        if self.goes_on(restore, starts) {
+            return format!("Workload {name} keeps running, because no file is replaced.\n");
+        }
         let stop = if self.was_running {
             format!("Workload {name} is stopped when the data is ready. ")
         } else {
@@ -99,12 +109,20 @@ impl<'a> LiveWorkload<'a> {
                 "the copies of the database have changed during the restore. Run the command again",
             ));
         }
+        if self.goes_on(restore, starts) {
+            return restore.add().map_err(Failure::failed);
+        }
         restore.note_stopped(true, run).map_err(Failure::failed)?;
-        let replaced = self
-            .stop()
-            .and_then(|()| restore.put_in_place(run, || self.declare_origin()).map_err(Failure::failed));
+        let replaced = match self.stop().map(|()| restore.put_in_place(run, || self.declare_origin())) {
+            Ok(Ok(in_place)) => Ok(in_place),
+            Ok(Err(NotInPlace::AsBefore(why))) => Err(Failure::failed(why)),
+            Ok(Err(NotInPlace::HalfDone(why))) => return Err(self.stays_stopped(&why)),
+            Err(failure) => Err(failure),
+        };
         let answered = match &replaced {
-            Ok(_) if starts => self.start_and_ask(),
+            Ok(_) if starts => {
+                self.start_and_ask().and_then(|()| restore.is_visible().map_err(Failure::failed))
+            }
             Ok(_) | Err(_) => Ok(()),
         };
         let failure = match (replaced, answered) {
@@ -115,12 +133,18 @@ impl<'a> LiveWorkload<'a> {
             (Ok(in_place), Err(failure)) => {
                 eprintln!("{}. Bringing the previous data back", failure.message);
                 self.stop()?;
-                in_place.take_back(run).map_err(Failure::failed)?;
+                for written in in_place.take_back(run).map_err(|why| self.stays_stopped(&why))? {
+                    eprintln!(
+                        "The restored files that the workload has changed are kept as {}",
+                        written.display()
+                    );
+                }
                 failure
             }
             (Err(failure), _) => failure,
         };
-        run.clean_up().map_err(Failure::failed)?;
+        // The start may mount the file system of a stage again. The caller cleans up once more, and tells what is left.
+        drop(run.clean_up());
         if self.was_running {
             self.order(Verb::Start)?;
             if !self.is_origin {
@@ -131,6 +155,10 @@ impl<'a> LiveWorkload<'a> {
             "nothing was restored, and the previous data is in its place: {}",
             failure.message
         )))
+    }
+
+    fn stays_stopped(&self, why: &str) -> Failure {
+        Failure::failed(format!("{why}. Workload {} stays stopped", self.workload.name))
     }
 
     fn state(&self) -> Result<WorkloadStatus, Failure> {

@@ -219,6 +219,11 @@ impl Tool for Restic<'_> {
         Some(stats.total_size)
     }
 
+    /// A restore finds it out by itself, without holes and with each hard link once.
+    fn room(&self, _: &Snapshot, _: &Run<'_>) -> Option<u64> {
+        None
+    }
+
     fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
         self.back_up(earlier, run)
     }

@@ -1,21 +1,98 @@
-//! How restic restores a path.
+//! How restic restores a path. The list of its files is read first: it tells the room that they need, and the restored files are compared with it.
+
+mod listing;
+mod sparse;
+mod zeros;
+
+use std::ffi::OsString;
+use std::io::{self, BufReader, PipeReader};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use nix::errno::Errno;
 
 use super::{Fetch, Fetched, Restic};
+use crate::backup::attributes;
 use crate::job::Stopped;
 use crate::run::Run;
+use listing::Listing;
+use sparse::Sparse;
 
 impl Restic<'_> {
     pub(super) fn restore(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
+        let listing = Listing::read(self, fetch, run)?;
+        let sparse = Sparse::plan(self, fetch, &listing, run)?;
+        run.room.borrow_mut().iter_mut().try_for_each(|room| room.expect(sparse.needed))?;
+
         let mut restore = self.command(&["restore", "--no-lock", "--verify", &fetch.snapshot.id])?;
-        restore.arg("--target").arg(fetch.stage).args(["--include", &literal(&fetch.path.to_string_lossy())]);
+        restore.arg("--target").arg(fetch.stage).args(sparse.is_by_restic.then_some("--sparse"));
+        let mut patterns =
+            match fetch.path.parent().filter(|_| sparse.dumped().any(|file| file == fetch.path)) {
+                // Only the directories on the way to the file.
+                Some(folder) => vec![pattern("", folder, ""), pattern("!", folder, "/*")],
+                None => vec![pattern("", fetch.path, "")],
+            };
+        patterns.extend(fetch.without.iter().map(|folder| pattern("!", folder, "/*")));
+        patterns.extend(sparse.dumped().map(|file| pattern("!", file, "")));
+        restore.args(patterns.iter().flat_map(|pattern| ["--include".as_ref(), pattern.as_os_str()]));
         self.succeeded(&run.program(&mut restore, &mut |_| {})?)?;
-        Ok(fetch.done())
+        sparse.dump(self, fetch, run)?;
+
+        let gap = listing.compare(self, fetch, run, &mut |file, bytes| sparse.make_holes(file, bytes))?;
+        // Both versions end with status 0 in this case.
+        let advice = (!attributes::are_stored_in(fetch.stage)).then(|| {
+            format!(
+                "The file system of {} does not store extended attributes. If the saved files have any, they were not restored",
+                fetch.destination.display()
+            )
+        });
+        Ok(Fetched { gap, advice, ..fetch.done() })
+    }
+
+    /// Runs restic, and lets `read` take its standard output as bytes.
+    fn output<T: Send>(
+        &self,
+        mut command: Command,
+        run: &Run<'_>,
+        read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
+    ) -> Result<T, Stopped> {
+        let (reader, writer) =
+            io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
+        let output = writer.as_raw_fd();
+        // SAFETY: `dup2` is a single system call, which may be made between `fork` and `exec`. `writer` is open until the program has ended.
+        unsafe { command.pre_exec(move || Ok(Errno::result(nix::libc::dup2(output, 1)).map(drop)?)) };
+        let (ended, read) = std::thread::scope(|scope| {
+            let reading = scope.spawn(|| read(BufReader::new(reader)));
+            let ended = run.program(&mut command, &mut |_| {});
+            drop(writer);
+            (ended, reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        let ended = ended?;
+        // A reader that gives up ends restic by SIGPIPE.
+        if read.is_ok() || ended.status.code().is_some() {
+            self.succeeded(&ended)?;
+        }
+        Ok(read?)
     }
 }
 
-/// A path as a pattern of restic (`filepath.Match` of Go) that matches it alone.
-fn literal(path: &str) -> String {
-    path.chars()
-        .flat_map(|letter| "*?[\\".contains(letter).then_some('\\').into_iter().chain([letter]))
-        .collect()
+/// A pattern of restic (`filepath.Match` of Go) in which the path matches only itself.
+fn pattern(before: &str, path: &Path, after: &str) -> OsString {
+    let bytes = path.as_os_str().as_bytes().iter();
+    let literal = bytes.flat_map(|byte| b"*?[\\".contains(byte).then_some(b'\\').into_iter().chain([*byte]));
+    OsString::from_vec(before.bytes().chain(literal).chain(after.bytes()).collect())
+}
+
+/// The permissions of a file mode of Go (`fs.FileMode`), which has its own bits for setuid, setgid and sticky.
+fn permissions(mode: u32) -> u32 {
+    let bit = |of_go: u32, of_unix: u32| if mode & (1 << of_go) == 0 { 0 } else { of_unix };
+    mode & 0o777 | bit(23, 0o4000) | bit(22, 0o2000) | bit(20, 0o1000)
+}
+
+/// A time of restic, in ns since 1970. `None`: it is not between the years 1678 and 2262.
+fn nanoseconds(time: &str) -> Option<i64> {
+    time.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok()
 }

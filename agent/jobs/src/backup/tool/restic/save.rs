@@ -13,6 +13,7 @@ use crate::backup::ledger::Ledger;
 use crate::backup::restore::STAGE;
 use crate::backup::save::SAVING;
 use crate::backup::sources;
+use crate::backup::swap::SET_ASIDE;
 use crate::job::Stopped;
 use crate::run::Run;
 
@@ -76,9 +77,16 @@ impl Restic<'_> {
         command.args(
             earlier.iter().rfind(|one| one.age().is_some()).map(|last| format!("--parent={}", last.id)),
         );
-        let own = [RECORDING.to_owned(), format!("{STAGE}*")];
+        let stages = format!("{STAGE}*");
+        let own = [RECORDING, &stages].into_iter().chain(SET_ASIDE);
         command.args(
-            self.backup.settings.exclude.iter().chain(&own).map(|pattern| format!("--exclude={pattern}")),
+            self.backup
+                .settings
+                .exclude
+                .iter()
+                .map(String::as_str)
+                .chain(own)
+                .map(|pattern| format!("--exclude={pattern}")),
         );
         command.arg("--").args(paths);
 

@@ -1,0 +1,323 @@
+//! The renamings on one file system. A directory is renamed as a whole, unless a mount would go with it. Such a directory stays, and the
+//! entries in it are renamed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{CString, OsString};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use nix::errno::Errno;
+use nix::libc;
+use serde::{Deserialize, Serialize};
+
+use super::{FAILED, checksum, free_name, is_left_alone};
+use crate::backup::attributes::Attributes;
+use crate::backup::places::{COPY_BY_HAND, RestoredPath};
+use crate::backup::restore::STAGE;
+use crate::layout::{Layout, exists, is_directory};
+use crate::{any_path, at, leftovers};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::backup) struct Exchange {
+    #[serde(with = "any_path")]
+    pub(super) target: PathBuf,
+    #[serde(with = "any_path")]
+    mount: PathBuf,
+    #[serde(with = "any_path")]
+    stage: PathBuf,
+    #[serde(with = "any_path")]
+    kept: PathBuf,
+    /// The missing directories on the way to the target, the outermost first.
+    way: Vec<Folder>,
+    /// The directories that stay, and the mount points in them.
+    staying: Vec<Folder>,
+    pub(super) previous: Vec<Entry>,
+    pub(super) restored: Vec<Entry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Folder {
+    #[serde(with = "any_path")]
+    path: PathBuf,
+    /// `None`: it is missing, or belongs to another file system.
+    before: Option<Attributes>,
+    /// `None`: the backup does not tell.
+    saved: Option<Attributes>,
+}
+
+/// A file or directory that is renamed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    #[serde(with = "any_path")]
+    pub(super) live: PathBuf,
+    /// Where it is while it is not in use.
+    #[serde(with = "any_path")]
+    pub(super) aside: PathBuf,
+    inode: Option<u64>,
+    /// Of a restored one, by [`state`].
+    state: u64,
+}
+
+impl Exchange {
+    /// Plans that the staged files take the place of the present ones. `saves_way`: the backup has the directories on the way to them.
+    pub(in crate::backup) fn plan(
+        place: &RestoredPath,
+        saves_way: bool,
+        layout: &Layout,
+    ) -> Result<Self, String> {
+        let (target, stage, staged) = (place.target.clone(), place.stage.clone(), place.staged());
+        // An empty directory goes with the stage.
+        let kept = place.kept.clone().unwrap_or_else(|| stage.join(STAGE));
+        let mut plan = Self { target, mount: place.mount.clone(), stage, kept, ..Self::default() };
+        let mut in_stage = staged.ancestors().skip(1).take_while(|folder| *folder != place.stage);
+        for path in place.target.ancestors().skip(1).take_while(|folder| !exists(folder)) {
+            let saved = in_stage.next().filter(|_| saves_way).map(Attributes::of).transpose()?;
+            plan.way.insert(0, Folder { path: path.to_owned(), before: None, saved });
+        }
+        let inner: Vec<PathBuf> = layout.below(&place.target).into_iter().map(|inner| inner.point).collect();
+        let mut fixed = [inner.clone(), layout.shown_elsewhere(&place.target)].concat();
+        fixed.extend(layout.begins_at(&place.target).then(|| place.target.clone()));
+        let mut open = vec![(place.target.clone(), staged, plan.kept.clone())];
+        while let Some((live, staged, kept)) = open.pop() {
+            if inner.contains(&live) {
+                plan.staying.push(Folder { path: live, before: None, saved: None });
+            } else if !fixed.iter().any(|fixed| fixed.starts_with(&live)) {
+                plan.previous.extend(inode(&live).map(|inode| Entry {
+                    live: live.clone(),
+                    aside: kept,
+                    inode: Some(inode),
+                    state: 0,
+                }));
+                plan.restored.extend(exists(&staged).then(|| Entry {
+                    live,
+                    inode: inode(&staged),
+                    state: 0,
+                    aside: staged,
+                }));
+            } else if exists(&staged) && !is_directory(&staged) {
+                return Err(format!(
+                    "{} is a file in the backup, but a mount needs it as a directory. {COPY_BY_HAND}",
+                    live.display()
+                ));
+            } else {
+                let names = &names(&live)? | &names(&staged)?;
+                open.extend(names.iter().map(|name| (live.join(name), staged.join(name), kept.join(name))));
+                let saved = exists(&staged).then(|| Attributes::of(&staged)).transpose()?;
+                plan.staying.push(Folder { before: Some(Attributes::of(&live)?), saved, path: live });
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Notes how the restored files are, so that a later write can be seen. It reads the attributes of all of them.
+    pub(in crate::backup) fn with_states(mut self) -> Self {
+        self.restored.iter_mut().for_each(|entry| entry.state = state(&entry.aside));
+        self
+    }
+
+    pub(super) fn carry_out(&self) -> Result<(), String> {
+        // Another path of the restore may have made it.
+        for folder in self.way.iter().filter(|folder| !exists(&folder.path)) {
+            fs::create_dir(&folder.path).map_err(at(&folder.path))?;
+            folder.saved.iter().try_for_each(|saved| saved.give_to(&folder.path))?;
+        }
+        self.previous.iter().try_for_each(Entry::set_aside)?;
+        self.restored.iter().try_for_each(|entry| rename(&entry.aside, &entry.live))?;
+        self.staying
+            .iter()
+            .try_for_each(|folder| folder.saved.iter().try_for_each(|saved| saved.give_to(&folder.path)))
+    }
+
+    pub(super) fn undo(&self) -> Result<(), String> {
+        if self.has_begun() {
+            // They come first: an undo that is interrupted after the last renaming is not repeated.
+            for folder in &self.staying {
+                folder.before.iter().try_for_each(|before| before.give_to(&folder.path))?;
+            }
+            self.restored.iter().filter(|entry| entry.is_live()).try_for_each(Entry::set_aside)?;
+            let aside = self.previous.iter().filter(|entry| exists(&entry.aside));
+            aside.into_iter().try_for_each(|entry| rename(&entry.aside, &entry.live))?;
+        }
+        let made = self.previous.iter().flat_map(|entry| entry.aside.ancestors().skip(1));
+        let made = made.filter(|folder| folder.starts_with(&self.kept));
+        let made: BTreeSet<&Path> = made.chain(self.way.iter().map(|folder| folder.path.as_path())).collect();
+        // Only an empty folder can be removed this way.
+        made.iter().rev().for_each(|folder| drop(fs::remove_dir(folder)));
+        self.sync()?;
+        // If an earlier attempt has failed, the stage was removed then, and has been made anew.
+        leftovers::remove(&self.stage)
+    }
+
+    /// The same exchange, to be taken back although the workload has run. Files that it has written are kept in the returned place.
+    pub(in crate::backup) fn after_use(
+        mut self,
+        time: SystemTime,
+    ) -> Result<(Self, Option<PathBuf>), String> {
+        if !exists(&self.stage) {
+            return Err(self.out_of_reach());
+        }
+        let failed = free_name(&self.target, self.kept.starts_with(&self.target), FAILED, time);
+        let (unchanged, changed): (Vec<_>, Vec<_>) = self
+            .restored
+            .iter()
+            .cloned()
+            .partition(|entry| entry.is_live() && entry.state == state(&entry.live));
+        let anew = self.previous.iter().filter(|entry| !entry.is_live()).map(|entry| entry.live.clone());
+        let mut written: BTreeSet<PathBuf> =
+            anew.chain(changed.into_iter().map(|entry| entry.live)).chain(self.strangers()).collect();
+        for entry in &unchanged {
+            written.remove(&entry.live);
+        }
+        written.retain(|live| exists(live));
+        let kept = (!written.is_empty()).then(|| failed.clone());
+        self.restored = unchanged;
+        for live in written {
+            let aside = failed.join(live.strip_prefix(&self.target).unwrap_or(&live)).components().collect();
+            self.restored.push(Entry { inode: inode(&live), state: state(&live), live, aside });
+        }
+        Ok((self, kept))
+    }
+
+    /// On a file system that is not mounted, nothing seems to have happened.
+    pub(super) fn is_in_reach(&self, layout: &Layout) -> Result<(), String> {
+        let is_in_reach =
+            exists(&self.stage) || layout.point_of(&self.target) == self.mount || !exists(&self.mount);
+        if is_in_reach { Ok(()) } else { Err(self.out_of_reach()) }
+    }
+
+    fn out_of_reach(&self) -> String {
+        format!(
+            "a restore to {} cannot be taken back, because {1} is not mounted as it was. Mount it again. If the file system is lost, remove the directory {1}",
+            self.target.display(),
+            self.mount.display()
+        )
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.previous.iter().any(|entry| exists(&entry.aside)) || self.restored.iter().any(Entry::is_live)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.restored.iter().all(Entry::is_live) && !self.previous.iter().any(Entry::is_live)
+    }
+
+    /// Whether anything but the renamings has happened to the files that an undo would move, or beside them.
+    pub(super) fn is_changed(&self) -> bool {
+        let mut known: BTreeMap<&Path, bool> = BTreeMap::new();
+        for entry in &self.previous {
+            if !entry.is_live() && !exists(&entry.aside) && !entry.aside.starts_with(&self.stage) {
+                return true;
+            }
+            known.insert(&entry.live, entry.is_live() && !exists(&entry.aside));
+        }
+        for entry in &self.restored {
+            *known.entry(&entry.live).or_default() |= entry.is_live() && entry.state == state(&entry.live);
+        }
+        known.iter().any(|(live, is_known)| !is_known && exists(live)) || !self.strangers().is_empty()
+    }
+
+    /// New entries of the directories that stay.
+    fn strangers(&self) -> Vec<PathBuf> {
+        let entries = self.previous.iter().chain(&self.restored).map(|entry| &entry.live);
+        let known: BTreeSet<&PathBuf> =
+            entries.chain(self.staying.iter().map(|folder| &folder.path)).collect();
+        let folders = self.staying.iter().filter(|folder| folder.before.is_some()).map(|folder| &folder.path);
+        let found =
+            folders.flat_map(|path| names(path).unwrap_or_default().into_iter().map(|name| path.join(name)));
+        found.filter(|path| !known.contains(path)).collect()
+    }
+
+    /// Where previous files are.
+    pub(super) fn kept(&self) -> Option<PathBuf> {
+        let has_any =
+            !self.kept.starts_with(&self.stage) && self.previous.iter().any(|entry| exists(&entry.aside));
+        has_any.then(|| self.kept.clone())
+    }
+
+    pub(super) fn sync(&self) -> Result<(), String> {
+        sync(&self.stage)
+    }
+}
+
+impl Entry {
+    fn is_live(&self) -> bool {
+        self.inode.is_some() && inode(&self.live) == self.inode
+    }
+
+    pub(super) fn set_aside(&self) -> Result<(), String> {
+        let folder = self.aside.parent().unwrap_or(&self.aside);
+        DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
+        rename(&self.live, &self.aside)
+    }
+}
+
+/// The number of a device can change at a reboot, so it is left out.
+fn inode(path: &Path) -> Option<u64> {
+    path.symlink_metadata().map(|found| found.ino()).ok()
+}
+
+/// A checksum of the names, sizes, times and owners at and below a path. It stays the same if the path is renamed.
+fn state(path: &Path) -> u64 {
+    let (mut sum, mut open) = (0_u64, vec![path.to_owned()]);
+    while let Some(next) = open.pop() {
+        let Ok(found) = next.symlink_metadata() else { continue };
+        let content =
+            (!found.is_dir()).then(|| (found.len(), found.mtime(), found.mtime_nsec())).unwrap_or_default();
+        let about = format!(
+            "{} {} {} {} {} {} ",
+            content.0,
+            content.1,
+            content.2,
+            found.mode(),
+            found.uid(),
+            found.gid()
+        );
+        let name = next.strip_prefix(path).unwrap_or(&next).as_os_str().as_bytes();
+        sum = sum.wrapping_add(checksum(&[about.as_bytes(), name].concat()));
+        if found.is_dir() {
+            open.extend(fs::read_dir(&next).into_iter().flatten().flatten().map(|entry| entry.path()));
+        }
+    }
+    sum
+}
+
+/// The entries of a directory that are a part of the data.
+fn names(folder: &Path) -> Result<BTreeSet<OsString>, String> {
+    if !exists(folder) {
+        return Ok(BTreeSet::new());
+    }
+    let names = fs::read_dir(folder).map_err(at(folder))?.map(|entry| entry.map(|entry| entry.file_name()));
+    names
+        .filter(|name| !name.as_ref().is_ok_and(|name| is_left_alone(name)))
+        .collect::<Result<_, _>>()
+        .map_err(at(folder))
+}
+
+/// Renames to a free name. It never replaces a file.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), String> {
+    let rename = || -> io::Result<()> {
+        let (old, new) =
+            (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
+        let here = libc::AT_FDCWD;
+        // SAFETY: both names end with a zero. musl has no function for this system call.
+        let done = unsafe {
+            libc::syscall(libc::SYS_renameat2, here, old.as_ptr(), here, new.as_ptr(), libc::RENAME_NOREPLACE)
+        };
+        match Errno::result(done) {
+            // NFS does not know the flag.
+            Err(Errno::EINVAL) if !exists(to) => fs::rename(from, to),
+            done => Ok(done.map(drop)?),
+        }
+    };
+    rename().map_err(|error| format!("{} cannot be renamed to {}: {error}", from.display(), to.display()))
+}
+
+/// Writes the file system of a path to its disk.
+pub(super) fn sync(path: &Path) -> Result<(), String> {
+    let folder = path.ancestors().find(|folder| is_directory(folder)).unwrap_or(path);
+    File::open(folder).and_then(|open| Ok(nix::unistd::syncfs(open)?)).map_err(at(folder))
+}

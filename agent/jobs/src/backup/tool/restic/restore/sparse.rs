@@ -1,0 +1,255 @@
+//! Sparse files stay sparse. restic stores a hole as pieces of zeros, and has `restore --sparse` since version 0.15. Version 0.14 allocates
+//! every byte. So a file with large holes is read by `restic dump` instead, and any other file gets its holes afterwards.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsString;
+use std::fs;
+use std::io::{BufRead, Read};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
+
+use super::listing::{Listing, as_listed};
+use super::zeros::{punch, write};
+use super::{Fetch, Restic, nanoseconds, permissions};
+use crate::at;
+use crate::backup::attributes::Attributes;
+use crate::backup::tool::below;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// restic cuts zeros into pieces of this size (`chunker.MinSize`), and names a piece by its SHA-256.
+const PIECE: u64 = 512 << 10;
+const ZEROS: &str = "07854d2fef297a06ba81685e660c332de36d5d18d546927d30daad6d7fda1541";
+/// A smaller file gets no holes.
+pub(super) const LARGE: u64 = 2 * PIECE;
+/// Up to so many bytes, it is quicker to read the restored files than to ask restic for their holes.
+const READ_MAX: u64 = 256 << 20;
+/// Smaller holes are written more quickly than restic starts, if the disk has the room.
+const DUMPED_MIN: u64 = 64 << 20;
+/// The most files that are dumped. Each is an argument of restic.
+const DUMPED_MAX: usize = 400;
+/// The most files whose holes are counted.
+const FILES_MAX: usize = 100_000;
+/// The most bytes of a path in the answer of `restic find`, and of the description of a directory.
+const PATH_MAX: u64 = 64 << 10;
+const TREE_MAX: u64 = 1 << 30;
+/// How the files of one restore get their holes.
+pub(super) struct Sparse {
+    /// The room that the restore takes.
+    pub(super) needed: u64,
+    pub(super) is_by_restic: bool,
+    /// By the id of their directory.
+    dumped: BTreeMap<String, Vec<PathBuf>>,
+    /// The restored files that get their holes afterwards. `None`: any large one may have some.
+    later: Option<HashSet<PathBuf>>,
+}
+
+/// The holes of a file.
+struct Holes {
+    bytes: u64,
+    /// The id of its directory.
+    tree: String,
+}
+
+/// A directory, by `restic cat blob` ("Trees and Data" in restic's design document).
+#[derive(Deserialize)]
+struct Tree {
+    nodes: Vec<Node>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Node {
+    /// By `strconv.Quote` of Go, without the quotes.
+    name: String,
+    mode: u32,
+    mtime: String,
+    atime: String,
+    uid: u32,
+    gid: u32,
+    inode: u64,
+    device_id: u64,
+    links: u64,
+    extended_attributes: Option<Vec<Extended>>,
+}
+
+#[derive(Deserialize)]
+struct Extended {
+    name: String,
+    /// In Base64.
+    value: Option<String>,
+}
+
+impl Sparse {
+    pub(super) fn plan(
+        restic: &Restic<'_>,
+        fetch: &Fetch<'_>,
+        listing: &Listing,
+        run: &Run<'_>,
+    ) -> Result<Self, Stopped> {
+        // This needs no repository.
+        let is_by_restic = listing.large_bytes > 0
+            && run.ask(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
+        let mut plan = Self { needed: listing.bytes, is_by_restic, dumped: BTreeMap::new(), later: None };
+        let fits = run.room.borrow().iter().all(|room| room.takes(listing.bytes));
+        if listing.large_bytes == 0 || fits && (is_by_restic || listing.large_bytes <= READ_MAX) {
+            return Ok(plan);
+        }
+        let holes = find(restic, fetch, run)?;
+        let mut sizes: Vec<u64> = holes.values().map(|holes| holes.bytes).collect();
+        sizes.sort_unstable_by(|one, other| other.cmp(one));
+        // By the size alone, so that all names of a file are restored in the same way.
+        let least = sizes.get(DUMPED_MAX).map_or(0, |bytes| bytes + 1).max(if fits { DUMPED_MIN } else { 0 });
+        let mut later = HashSet::new();
+        for (file, Holes { bytes, tree }) in holes {
+            if !is_by_restic && bytes < least {
+                later.insert(below(fetch.stage, &file));
+                continue;
+            }
+            if !listing.links.contains(&as_listed(file.as_os_str())) {
+                plan.needed = plan.needed.saturating_sub(bytes);
+            }
+            if !is_by_restic {
+                plan.dumped.entry(tree).or_default().push(file);
+            }
+        }
+        Ok(Self { later: Some(later), ..plan })
+    }
+
+    /// The files that `restic restore` has to leave out.
+    pub(super) fn dumped(&self) -> impl Iterator<Item = &PathBuf> {
+        self.dumped.values().flatten()
+    }
+
+    /// Restores those files into their directories, which `restic restore` has made.
+    pub(super) fn dump(&self, restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<(), Stopped> {
+        let mut first_names: HashMap<(u64, u64), PathBuf> = HashMap::new();
+        for (id, files) in &self.dumped {
+            let tree: Tree =
+                restic.output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |text| {
+                    serde_json::from_reader(text.take(TREE_MAX)).map_err(|error| {
+                        format!("the answer of `restic cat blob {id}` cannot be read: {error}")
+                    })
+                })?;
+            for saved in files {
+                let name = saved.file_name().unwrap_or_default().as_bytes();
+                let node = tree.nodes.iter().find(|node| unquoted(&node.name).as_deref() == Some(name));
+                let unknown = || format!("restic does not describe {} in a known way", saved.display());
+                let (node, attributes) =
+                    node.and_then(|node| Some((node, node.attributes()?))).ok_or_else(unknown)?;
+                let file = below(fetch.stage, saved);
+                let folder = file.parent().unwrap_or(fetch.stage);
+                let of_folder = Attributes::of(folder)?;
+                if let Some(first) = first_names.get(&(node.device_id, node.inode)).filter(|_| node.links > 1)
+                {
+                    fs::hard_link(first, &file).map_err(at(&file))?;
+                } else {
+                    let mut dump = restic.command(&["dump", "--no-lock", &fetch.snapshot.id])?;
+                    dump.arg(saved);
+                    restic.output(dump, run, |content| write(content, &file).map_err(at(&file)))?;
+                    attributes.give_to(&file)?;
+                    first_names.insert((node.device_id, node.inode), file.clone());
+                }
+                of_folder.give_to(folder)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns the zeros of a restored file into holes, unless it has got them in another way.
+    pub(super) fn make_holes(&self, file: &Path, bytes: u64) -> Result<(), String> {
+        if self.is_by_restic
+            || bytes < LARGE
+            || self.later.as_ref().is_some_and(|later| !later.contains(file))
+        {
+            return Ok(());
+        }
+        // A new hole changes the time, and clears the capabilities.
+        let before = Attributes::of(file)?;
+        punch(file).map_err(at(file))?;
+        before.give_to(file)
+    }
+}
+
+impl Node {
+    fn attributes(&self) -> Option<Attributes> {
+        let extended = self.extended_attributes.iter().flatten().map(|Extended { name, value }| {
+            Some((name.clone(), BASE64_STANDARD.decode(value.as_deref().unwrap_or_default()).ok()?))
+        });
+        Some(Attributes {
+            uid: self.uid,
+            gid: self.gid,
+            mode: permissions(self.mode),
+            accessed_ns: nanoseconds(&self.atime).unwrap_or(0),
+            modified_ns: nanoseconds(&self.mtime).unwrap_or(0),
+            extended: extended.collect::<Option<_>>()?,
+        })
+    }
+}
+
+/// The wanted files that have holes. restic prints an entry for each piece. Its JSON would lose the bytes of a name that are not UTF-8.
+fn find(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<HashMap<PathBuf, Holes>, Stopped> {
+    let find = restic.command(&["find", "--no-lock", "--snapshot", &fetch.snapshot.id, "--blob", ZEROS])?;
+    restic.output(find, run, |mut lines| {
+        let (mut all, mut line, mut path) = (HashMap::new(), Vec::new(), None::<Vec<u8>>);
+        let unreadable = |error| format!("the answer of `restic find` cannot be read: {error}");
+        while lines.by_ref().take(PATH_MAX).read_until(b'\n', &mut line).map_err(unreadable)? > 0 {
+            let tree = line.strip_prefix(b"     (tree ").and_then(|rest| rest.strip_suffix(b")\n"));
+            match (
+                path.take(),
+                tree.filter(|id| id.len() == ZEROS.len() && id.iter().all(u8::is_ascii_hexdigit)),
+            ) {
+                (None, _) => path = line.strip_prefix(b" ... in file ").map(<[u8]>::to_vec),
+                // A name can have several lines.
+                (Some(begin), None) => {
+                    path = Some([begin, line.clone()].concat()).filter(|path| path.len() as u64 <= PATH_MAX)
+                }
+                (Some(mut path), Some(tree)) => {
+                    path.pop();
+                    let file = PathBuf::from(OsString::from_vec(path));
+                    let is_wanted = file.starts_with(fetch.path)
+                        && !fetch.without.iter().any(|folder| file.starts_with(folder));
+                    if is_wanted
+                        && !file.iter().any(|name| name == "..")
+                        && (all.len() < FILES_MAX || all.contains_key(&file))
+                    {
+                        let new = || Holes { bytes: 0, tree: String::from_utf8_lossy(tree).into_owned() };
+                        all.entry(file).or_insert_with(new).bytes += PIECE;
+                    }
+                }
+            }
+            line.clear();
+        }
+        Ok(all)
+    })
+}
+
+/// The bytes of a name that `strconv.Quote` of Go has written.
+fn unquoted(name: &str) -> Option<Vec<u8>> {
+    let (mut bytes, mut letters) = (Vec::new(), name.chars());
+    while let Some(letter) = letters.next() {
+        let escaped = if letter == '\\' { letters.next() } else { None };
+        let mut number =
+            |digits| u32::from_str_radix(&letters.by_ref().take(digits).collect::<String>(), 16).ok();
+        let letter = match escaped {
+            None => letter,
+            Some('x') => {
+                bytes.push(number(2)?.try_into().ok()?);
+                continue;
+            }
+            Some('u') => char::from_u32(number(4)?)?,
+            Some('U') => char::from_u32(number(8)?)?,
+            // The letters stand for the bytes 7 to 13.
+            Some(other) => (7_u8..)
+                .zip("abtnvfr".chars())
+                .find(|(_, name)| *name == other)
+                .map_or(other, |(byte, _)| char::from(byte)),
+        };
+        bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes());
+    }
+    Some(bytes)
+}

@@ -1,0 +1,199 @@
+//! Where file systems begin at and below a path. A bind mount has the same device number as its source, so the kernel is asked for the mount
+//! of each path. A subvolume of btrfs counts as a file system, because no file can be renamed into it.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::libc::{self, O_NOFOLLOW, O_PATH};
+
+use crate::mounts::{self, Mount};
+
+/// File systems that show the kernel's state or other directories, as in a chroot or a container. Nothing is restored into them.
+const WITHOUT_DATA: [&str; 10] = [
+    "proc",
+    "sysfs",
+    "devtmpfs",
+    "devpts",
+    "cgroup",
+    "cgroup2",
+    "mqueue",
+    "nsfs",
+    "overlay",
+    "fuse.fuse-overlayfs",
+];
+
+/// The mounts of one moment. All paths that it is asked about are [`resolved`].
+pub(crate) struct Layout(Vec<Mount>);
+
+/// A file system that begins below a path.
+#[derive(Debug)]
+pub(crate) struct Inner {
+    pub(crate) point: PathBuf,
+    pub(crate) has_data: bool,
+}
+
+impl Layout {
+    pub(crate) fn read() -> Result<Self, String> {
+        mounts::all().map(Self)
+    }
+
+    /// The same, after the automounter has mounted its file systems at and below these paths.
+    pub(crate) fn woken(paths: &[PathBuf]) -> Result<Self, String> {
+        let mounts = mounts::all()?;
+        let asleep = mounts.iter().filter(|mount| mount.kind == "autofs");
+        for mount in asleep.filter(|mount| paths.iter().any(|path| mount.point.starts_with(path))) {
+            // A file system that stays away fails the restore later.
+            drop(fs::read_dir(&mount.point));
+        }
+        Self::read()
+    }
+
+    /// The mount that holds a path, or would hold it.
+    fn mount_of(&self, path: &Path) -> Option<&Mount> {
+        let open = |path| File::options().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path).ok();
+        let file = path.ancestors().find_map(open)?;
+        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+        let id: u64 = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
+        self.0.iter().find(|mount| mount.id == id)
+    }
+
+    /// Where that mount begins.
+    pub(crate) fn point_of(&self, path: &Path) -> PathBuf {
+        self.mount_of(path).map_or_else(|| "/".into(), |mount| mount.point.clone())
+    }
+
+    /// Whether a file system begins at this path.
+    pub(crate) fn begins_at(&self, path: &Path) -> bool {
+        let is_subvolume = || is_directory(path) && path.parent().map(device) != Some(device(path));
+        self.point_of(path) == path || is_subvolume()
+    }
+
+    /// A mount at or below a path, also one that another mount hides.
+    pub(crate) fn any_within(&self, path: &Path) -> Option<&Path> {
+        self.0.iter().map(|mount| mount.point.as_path()).find(|point| point.starts_with(path))
+    }
+
+    /// The mount points of /etc/fstab at which nothing is mounted.
+    pub(crate) fn absent(&self) -> Vec<PathBuf> {
+        let mut points: Vec<PathBuf> = mounts::wanted().iter().map(|point| resolved(point)).collect();
+        points.retain(|point| point != Path::new("/") && self.0.iter().all(|mount| mount.point != *point));
+        points
+    }
+
+    /// The file systems below a path, without those that lie below one of them.
+    pub(crate) fn below(&self, path: &Path) -> Vec<Inner> {
+        let mounts = self.0.iter().filter(|mount| mount.point.starts_with(path) && mount.point != path);
+        let visible = mounts.filter(|mount| self.mount_of(&mount.point) == Some(mount));
+        let mut all: Vec<Inner> = visible
+            .map(|mount| Inner {
+                point: mount.point.clone(),
+                has_data: !WITHOUT_DATA.contains(&mount.kind.as_str()),
+            })
+            .collect();
+        if is_directory(path) && self.mount_of(path).is_some_and(|mount| mount.kind == "btrfs") {
+            let subvolumes = subvolumes(path, &all);
+            all.extend(subvolumes);
+        }
+        all.sort_by(|one, other| one.point.cmp(&other.point));
+        all.dedup_by(|later, earlier| later.point.starts_with(&earlier.point));
+        all
+    }
+
+    /// The directories at and below a path that a bind mount shows in another place. That mount would follow them if they were renamed.
+    pub(crate) fn shown_elsewhere(&self, path: &Path) -> Vec<PathBuf> {
+        let Some(own) = self.mount_of(path) else { return Vec::new() };
+        let root = own.root.join(path.strip_prefix(&own.point).unwrap_or(path));
+        let shown = |mount: &Mount| {
+            let source: PathBuf = path.join(mount.root.strip_prefix(&root).ok()?).components().collect();
+            // Each mount of NFS calls its root `/`.
+            let is_source = source != mount.point && is_directory(&source) && are_same(&source, &mount.point);
+            (is_source && self.mount_of(&source) == Some(own)).then_some(source)
+        };
+        self.0.iter().filter(|mount| mount.device == own.device).filter_map(shown).collect()
+    }
+
+    /// Whether a path lies at or below a folder, also by way of a bind mount.
+    pub(crate) fn is_within(&self, path: &Path, folder: &Path) -> bool {
+        let inner = self.0.iter().map(|mount| &mount.point).filter(|point| point.starts_with(folder));
+        let roots = inner.cloned().chain([folder.to_owned()]);
+        let mut parts = roots.flat_map(|root| self.shown_elsewhere(&root).into_iter().chain([root]));
+        path.starts_with(folder) || parts.any(|part| path.ancestors().any(|above| are_same(above, &part)))
+    }
+}
+
+fn subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
+    let (own, mut folders, mut found) = (device(path), vec![path.to_owned()], Vec::new());
+    while let Some(folder) = folders.pop() {
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        for point in entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+            .map(|entry| entry.path())
+        {
+            match device(&point) {
+                _ if mounts.iter().any(|mount| mount.point == point) => {}
+                Some(device) if Some(device) != own => found.push(Inner { point, has_data: true }),
+                Some(_) | None => folders.push(point),
+            }
+        }
+    }
+    found
+}
+
+/// Whether the directory under a mount has entries. It is read in a copy of the mount around it, which has no inner mounts (open_tree(2)).
+pub(crate) fn hides_files(point: &Path) -> bool {
+    /// `OPEN_TREE_CLONE`
+    const COPY: i32 = 1;
+    let Some((folder, name)) = point.parent().zip(point.file_name()) else { return false };
+    let Ok(folder) = CString::new(folder.as_os_str().as_bytes()) else { return false };
+    // SAFETY: the name ends with a zero.
+    let opened = unsafe {
+        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, folder.as_ptr(), COPY | libc::O_CLOEXEC)
+    };
+    let Some(number) = RawFd::try_from(opened).ok().filter(|number| *number >= 0) else { return false };
+    // SAFETY: the kernel has just opened it, and nothing else has it.
+    let _copy = unsafe { OwnedFd::from_raw_fd(number) };
+    fs::read_dir(Path::new(&format!("/proc/self/fd/{number}")).join(name))
+        .is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// An absolute path without links, `.` and `..`, as far as it exists.
+pub(crate) fn resolved(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for name in path {
+        if name == ".." {
+            resolved.pop();
+        } else {
+            resolved.push(name);
+            resolved = resolved.canonicalize().unwrap_or(resolved);
+        }
+    }
+    resolved
+}
+
+/// The same, but a link at its end stays a link.
+pub(crate) fn resolved_way(path: &Path) -> PathBuf {
+    path.parent().zip(path.file_name()).map_or_else(|| resolved(path), |(way, name)| resolved(way).join(name))
+}
+
+pub(crate) fn are_same(one: &Path, other: &Path) -> bool {
+    let identity = |path: &Path| path.symlink_metadata().map(|found| (found.dev(), found.ino())).ok();
+    identity(one).is_some_and(|one| Some(one) == identity(other))
+}
+
+/// True also of a link that leads nowhere.
+pub(crate) fn exists(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
+}
+
+/// False of a link to a directory.
+pub(crate) fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+}
+
+fn device(path: &Path) -> Option<u64> {
+    path.symlink_metadata().map(|found| found.dev()).ok()
+}
