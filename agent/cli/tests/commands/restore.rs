@@ -15,7 +15,7 @@ fn with_tar(paths: &[&str]) -> Host {
     let script = format!(
         r#"cd "$PALISADE_REPOSITORY"
         case $1 in
-        save) tar -cf "$(date -u +%FT%T.%NZ).tar" -P {} ;;
+        save) tar -cf "./$(date -u +%FT%T.%NZ).tar" -P {} ;;
         list) find . -name '*.tar' -printf '%f %f %s\n' | sed 's/\.tar / /2' ;;
         restore) tar -xf "./$PALISADE_SNAPSHOT" -C "$PALISADE_FOLDER" "$PALISADE_PATH" ;;
         esac"#,
