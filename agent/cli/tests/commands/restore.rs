@@ -239,12 +239,16 @@ fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are(
         chown 12:34 link && chmod 4750 link && touch -d 2020-01-02T03:04:05.6Z link images
         python3 -c 'import os; os.setxattr("link", "user.note", b"kept")'
         echo head >short && truncate -s 3M short && chmod 2755 short
+        # A default ACL for user 56, which the restored files must not inherit.
+        python3 -c 'import os; os.setxattr("/run/small", "system.posix_acl_default", bytes.fromhex(
+            "02000000 01000700ffffffff 0200070038000000 04000500ffffffff 10000700ffffffff 20000500ffffffff"))'
         about() { cd "$1" && shift && stat -c '%n %u:%g %a %h %s %y' "$@" && sha256sum "$@" 2>/dev/null | cat; }
         palisade backup run shop --init
         palisade backup prove shop
         palisade restore shop --as /run/small/all --yes
         test "$(about /run/shop images "$image" link short)" = "$(about /run/small/all/run/shop images "$image" link short)"
         python3 -c 'import os; assert os.getxattr("/run/small/all/run/shop/link", "user.note") == b"kept"'
+        python3 -c 'import os; assert not os.listxattr("/run/small/all/run/shop/short")'
         palisade restore shop --as /run/small/one --only "/run/shop/$image" --yes
         cmp link "/run/small/one/run/shop/$image"
         palisade restore shop --as /run/small/one --only /run/shop/short --yes

@@ -73,9 +73,13 @@ impl Attributes {
                 file.set_permissions(Permissions::from_mode(self.mode))?;
             }
             let times = FileTimes::new().set_accessed(moment(self.accessed_ns));
-            file.set_times(times.set_modified(moment(self.modified_ns))).or_else(|error| match error.kind() {
-                io::ErrorKind::PermissionDenied if file.metadata()?.is_dir() => Ok(()),
-                _ => Err(error),
+            let is_directory = file.metadata()?.is_dir();
+            file.set_times(times.set_modified(moment(self.modified_ns))).or_else(|error| {
+                if is_directory && error.kind() == io::ErrorKind::PermissionDenied {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
             })
         };
         give().map_err(at(path))

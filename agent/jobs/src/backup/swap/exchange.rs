@@ -139,8 +139,8 @@ impl Exchange {
                 folder.before.iter().try_for_each(|before| before.give_to(&folder.path))?;
             }
             self.restored.iter().filter(|entry| entry.is_live()).try_for_each(Entry::set_aside)?;
-            let aside = self.previous.iter().filter(|entry| exists(&entry.aside));
-            aside.into_iter().try_for_each(|entry| rename(&entry.aside, &entry.live))?;
+            let mut aside = self.previous.iter().filter(|entry| exists(&entry.aside));
+            aside.try_for_each(|entry| rename(&entry.aside, &entry.live))?;
         }
         let made = self.previous.iter().flat_map(|entry| entry.aside.ancestors().skip(1));
         let made = made.filter(|folder| folder.starts_with(&self.kept));
@@ -266,7 +266,7 @@ fn state(path: &Path) -> u64 {
     while let Some(next) = open.pop() {
         let Ok(found) = next.symlink_metadata() else { continue };
         let content =
-            (!found.is_dir()).then(|| (found.len(), found.mtime(), found.mtime_nsec())).unwrap_or_default();
+            if found.is_dir() { (0, 0, 0) } else { (found.len(), found.mtime(), found.mtime_nsec()) };
         let about = format!(
             "{} {} {} {} {} {} ",
             content.0,

@@ -89,7 +89,7 @@ fn pattern(before: &str, path: &Path, after: &str) -> OsString {
 /// The permissions of a file mode of Go (`fs.FileMode`), which has its own bits for setuid, setgid and sticky.
 fn permissions(mode: u32) -> u32 {
     let bit = |of_go: u32, of_unix: u32| if mode & (1 << of_go) == 0 { 0 } else { of_unix };
-    mode & 0o777 | bit(23, 0o4000) | bit(22, 0o2000) | bit(20, 0o1000)
+    (mode & 0o777) | bit(23, 0o4000) | bit(22, 0o2000) | bit(20, 0o1000)
 }
 
 /// A time of restic, in ns since 1970. `None`: it is not between the years 1678 and 2262.
