@@ -39,9 +39,14 @@ pub struct CopySettings {
     /// The backup into whose repository PostgreSQL archives its log.
     #[serde(default)]
     pub archive: Option<String>,
+    /// The `machine` of this host, which the repository must know before it takes the log.
+    #[serde(default)]
+    pub machine: Option<String>,
 }
 
-/// The configuration of pgBackRest, beside `postgresql.conf`. `palisade-jobs` writes it.
+/// The script beside `postgresql.conf` that archives a file of the log. `palisade-jobs` writes it when it has seen whose the repository is.
+pub const ARCHIVE_SCRIPT: &str = "palisade-pgbackrest.sh";
+/// Until then, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
 pub const PGBACKREST_FILE: &str = "palisade-pgbackrest.conf";
 /// While this file lies beside `postgresql.conf`, PostgreSQL archives nothing: its data was just restored, and may be taken back.
 pub const RESTORING_FILE: &str = "palisade-restoring";

@@ -5,6 +5,7 @@ mod probe;
 mod remake;
 mod server;
 mod session;
+mod tablespaces;
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};

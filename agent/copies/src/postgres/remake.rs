@@ -11,7 +11,8 @@ use palisade_proto::copies::{CopyRegister, CopyState};
 
 use super::probe::ROOM;
 use super::server::{Server, standby_name};
-use super::session::{has_checkpoint_there, size_there, start_there};
+use super::session::{has_checkpoint_there, size_there, start_there, tablespaces_there};
+use super::tablespaces::Tablespaces;
 use crate::copy_file::CopyFile;
 use crate::files::{at, free_bytes, output, sync_folder};
 
@@ -92,7 +93,8 @@ pub(super) fn remake(
             if !why.is_empty() {
                 eprintln!("PostgreSQL copies all data from the primary, because {why}");
             }
-            copy_all(server, &login, old, size_there(server, settings, &address)?)?
+            let tablespaces = Tablespaces::new(server, tablespaces_there(server, settings, &address)?)?;
+            copy_all(server, &login, old, size_there(server, settings, &address)?, &tablespaces)?
         }
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;
@@ -185,10 +187,18 @@ fn segment(position: &str, timeline: &str) -> Option<String> {
 }
 
 /// Copies everything into a new folder, which then takes the place of the old one. The primary has so many `bytes`.
-fn copy_all(server: &Server, login: &str, old: Old, bytes: u64) -> Result<Done, String> {
+fn copy_all(
+    server: &Server,
+    login: &str,
+    old: Old,
+    bytes: u64,
+    tablespaces: &Tablespaces,
+) -> Result<Done, String> {
     let new = server.data.with_extension("palisade-new");
     remove(&new)?;
+    tablespaces.remove_new()?;
     if old == Old::Remove {
+        tablespaces.remove_old()?;
         remove(&server.data)?;
     }
     // A copy that fills the disk again and again would harm everything else on it.
@@ -207,9 +217,10 @@ fn copy_all(server: &Server, login: &str, old: Old, bytes: u64) -> Result<Done, 
         ));
     }
     let mut copy = server.program("pg_basebackup");
-    copy.arg("--pgdata").arg(&new).arg("--dbname").arg(login);
+    copy.arg("--pgdata").arg(&new).arg("--dbname").arg(login).args(tablespaces.options());
     if let Err(why) = output(copy.args(["--wal-method=stream", "--checkpoint=spread", "--no-slot"])) {
         remove(&new)?;
+        tablespaces.remove_new()?;
         return Err(why);
     }
     let before = beside(server, "before");
@@ -217,6 +228,7 @@ fn copy_all(server: &Server, login: &str, old: Old, bytes: u64) -> Result<Done, 
     if has_old {
         fs::rename(&server.data, &before).map_err(at(&before))?;
     }
+    tablespaces.exchange(&new, &before, old == Old::Keep)?;
     fs::rename(&new, &server.data).map_err(at(&server.data))?;
     server.data.parent().map_or(Ok(()), sync_folder)?;
     if has_old && old != Old::Keep {
@@ -232,7 +244,7 @@ fn beside(server: &Server, what: &str) -> PathBuf {
     server.data.with_file_name(format!("{}.{what}-{now}", server.name))
 }
 
-fn remove(folder: &Path) -> Result<(), String> {
+pub(super) fn remove(folder: &Path) -> Result<(), String> {
     if !folder.exists() {
         return Ok(());
     }

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::copies::{CopySettings, PGBACKREST_FILE, RESTORING_FILE, postgres_setting as setting};
+use palisade_client::copies::{
+    ARCHIVE_SCRIPT, CopySettings, PGBACKREST_FILE, RESTORING_FILE, postgres_setting as setting,
+};
 use palisade_proto::HostId;
 
 use crate::files::{at, output, sync_folder, write_if_changed};
@@ -210,13 +212,16 @@ impl Server {
             let still_archives = setting(&old, "archive_command").is_some() && self.pid().is_some();
             return if still_archives { "archive_command = 'true'\n".to_owned() } else { String::new() };
         };
-        let [restoring, config] = [RESTORING_FILE, PGBACKREST_FILE].map(|name| self.config.join(name));
+        let [restoring, config, script] = [RESTORING_FILE, PGBACKREST_FILE, ARCHIVE_SCRIPT]
+            .map(|name| self.config.join(name).display().to_string());
+        let mut send = format!("pgbackrest --config={config} --stanza={backup} archive-push %p");
+        if let Some(machine) = &settings.machine {
+            send = format!("if test -e {script}; then sh {script} {machine} %p; else {send}; fi");
+        }
         format!(
             "archive_mode = on\n\
              archive_timeout = {ARCHIVE_TIMEOUT_S}\n\
-             archive_command = 'test ! -e {} && pgbackrest --config={} --stanza={backup} archive-push %p'\n",
-            restoring.display(),
-            config.display()
+             archive_command = 'test ! -e {restoring} && {send}'\n"
         )
     }
 

@@ -231,6 +231,18 @@ pub(crate) fn size_there(server: &Server, settings: &CopySettings, address: &str
     size.parse().map_err(|_| format!("PostgreSQL has returned {size:?} instead of a number"))
 }
 
+/// The tablespaces of the server on another host, each with its number and its location.
+pub(crate) fn tablespaces_there(
+    server: &Server,
+    settings: &CopySettings,
+    address: &str,
+) -> Result<BTreeMap<String, String>, String> {
+    let query = "select coalesce(json_object_agg(oid, pg_tablespace_location(oid)), '{}')::text from pg_tablespace where pg_tablespace_location(oid) like '/%'";
+    let all = ask_there(server, settings, address, query)?;
+    serde_json::from_str(&all)
+        .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
+}
+
 fn ask_there(server: &Server, settings: &CopySettings, address: &str, query: &str) -> Result<String, String> {
     let mut config = Config::new();
     config.host(address).port(server.port).user(ROLE).password(&settings.password).dbname("postgres");

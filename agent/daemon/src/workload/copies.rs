@@ -207,6 +207,7 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
         password: password(key.expose(), &cluster.name),
         reports_age,
         archive,
+        machine: cluster.host(me).map(|host| host.machine.to_string()),
     })
 }
 

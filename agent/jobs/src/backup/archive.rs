@@ -1,10 +1,11 @@
-//! The job `archive-NAME`: sees to it that PostgreSQL's log reaches the repository without a gap, and raises an alarm if it does not.
+//! The job `archive-NAME`: sees to it that PostgreSQL's log reaches each repository without a gap, and raises an alarm if it does not.
 
 use std::time::Duration;
 
 use palisade_client::span;
 
 use super::BackupHere;
+use super::tool::Tool;
 use super::tool::pgbackrest::PgBackRest;
 use crate::job::{RunsHere, Stopped, Succeeded, where_it_runs};
 use crate::run::Run;
@@ -15,33 +16,51 @@ const LATE_S: u64 = 60;
 const OLDEST_WAITING_S: &str = "select coalesce(extract(epoch from now() - min(modification)), 0)::bigint from pg_ls_archive_statusdir() where name like '%.ready'";
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-    let mut sent = 0;
+    let Some(first) = PgBackRest::all(backup).next() else { return Ok(Succeeded::default()) };
+    first.archives(run)?;
+    let (mut sent, mut gaps, mut failures) = (0, Vec::new(), Vec::new());
     for tool in PgBackRest::all(backup) {
-        tool.archives(run)?;
-        sent += tool.fill_gaps(run)?;
+        match tool.claim(run).and_then(|()| tool.fill_gaps(run)) {
+            Ok(filled) => {
+                sent += filled.sent;
+                gaps.extend(filled.gap);
+            }
+            Err(Stopped::Failed(why)) => {
+                failures
+                    .push(format!("the log of PostgreSQL does not reach {}: {why}", tool.repository().place));
+            }
+            Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
+        }
     }
-    let Some(tool) = PgBackRest::all(backup).next() else { return Ok(Succeeded::default()) };
-    let waiting_s = || Ok::<u64, Stopped>(tool.database.ask(OLDEST_WAITING_S, run)?.parse().unwrap_or(0));
+    let waiting_s = || Ok::<u64, Stopped>(first.database.ask(OLDEST_WAITING_S, run)?.parse().unwrap_or(0));
     // PostgreSQL tries again only after a minute, or with the next segment.
     if waiting_s()? > LATE_S
-        && let Err(why) = tool.switch_log(run)
+        && let Err(why) = first.switch_log(run)
+        && let late_s @ LATE_S.. = waiting_s()?
     {
-        let time = span(waiting_s()? * 1000);
-        return Err(format!("the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup: {why}").into());
+        let time = span(late_s * 1000);
+        failures.push(format!("the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup: {why}"));
     }
-    Ok(match sent {
-        0 => "the archive has the log of PostgreSQL".to_owned().into(),
-        sent => format!("sent {sent} segments of PostgreSQL's log that the archive lacked").into(),
-    })
+    if !failures.is_empty() {
+        return Err([failures, gaps].concat().join(". ").into());
+    }
+    let result = match sent {
+        0 if gaps.is_empty() => "the archive has the log of PostgreSQL".to_owned(),
+        0 => "the archive has the newest log of PostgreSQL".to_owned(),
+        sent => format!("sent {sent} segments of PostgreSQL's log that the archive lacked"),
+    };
+    Ok(Succeeded { warning: (!gaps.is_empty()).then(|| gaps.join(". ")), ..result.into() })
 }
 
-/// Before a restore: a database that still runs here sends the rest of its log. A broken one cannot, and is restored all the same.
-pub(super) fn catch_up(backup: &BackupHere, run: &Run<'_>) {
+/// Before a restore from the repository at `place`: a database that still runs here sends the rest of its log. A broken one cannot, and is
+/// restored all the same.
+pub(super) fn catch_up(backup: &BackupHere, place: &str, run: &Run<'_>) {
     let runs_here =
         |name: &str| crate::agent::status().is_ok_and(|status| where_it_runs(name, &status) == RunsHere::Yes);
-    if backup.settings.archives() && backup.workload.as_deref().is_some_and(runs_here) {
+    let Some(tool) = PgBackRest::all(backup).find(|tool| tool.repository().place == place) else { return };
+    if backup.workload.as_deref().is_some_and(runs_here) && tool.claim(run).is_ok() {
         run.step("archiving the last writes");
-        PgBackRest::all(backup).for_each(|tool| drop(tool.fill_gaps(run)));
-        PgBackRest::all(backup).take(1).for_each(|tool| drop(tool.switch_log(run)));
+        drop(tool.switch_log(run));
+        drop(tool.fill_gaps(run));
     }
 }

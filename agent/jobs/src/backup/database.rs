@@ -1,13 +1,19 @@
 //! The live PostgreSQL cluster of a workload, as Debian installs it.
 
+mod harmless;
+mod requests;
 pub(super) mod scratch;
+mod tablespaces;
 
 use std::fs::{self, File};
-use std::os::unix::fs::chown;
+use std::io::{self, Read};
+use std::os::unix::fs::{OpenOptionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::SystemTime;
 
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
 use palisade_client::copies::{COPY_FILE, RESTORING_FILE, postgres_setting};
 use palisade_core::config::part::Postgres;
@@ -20,6 +26,10 @@ use crate::run::Run;
 
 /// The folder of PostgreSQL's sockets.
 pub(super) const SOCKETS: &str = "/run/postgresql";
+/// In a history file, this and a time follow the reason for a timeline that a restore has begun. Later timelines inherit the line.
+pub(super) const RESTORED_AT: &str = "; restored by Palisade at ";
+/// The most bytes that are read of a small file in a data directory (SAFE-12).
+const FILE_MAX: u64 = 16 << 20;
 
 /// A cluster such as `15/main`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,32 +67,29 @@ impl Database {
         as_postgres(format!("/usr/lib/postgresql/{}/bin/{name}", self.version))
     }
 
-    /// The answer of a server to a query. Its columns are separated by `|`.
-    pub(super) fn ask_at(
-        &self,
-        sockets: &Path,
-        port: &str,
-        query: &str,
-        run: &Run<'_>,
-    ) -> Result<String, Stopped> {
+    /// Prints the answer of a server to a query. Its columns are separated by `|`.
+    fn psql(&self, sockets: &Path, port: &str, query: &str) -> Result<Command, String> {
         let mut psql = self.program("psql")?;
-        psql.args([
-            "--no-psqlrc",
-            "--tuples-only",
-            "--no-align",
-            "--port",
-            port,
-            "--command",
-            query,
-            "--host",
-        ])
-        .arg(sockets);
-        Ok(run.ask(&mut psql)?.trim().to_owned())
+        psql.args(["--no-psqlrc", "--tuples-only", "--no-align", "--port", port]);
+        psql.args(["--command", query, "--host"]).arg(sockets);
+        Ok(psql)
     }
 
-    /// The same of the live server.
+    /// The answer of the live server to a query.
     pub(super) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
-        self.ask_at(Path::new(SOCKETS), &self.place()?.0, query, run)
+        Ok(run.ask(&mut self.psql(Path::new(SOCKETS), &self.place()?.0, query)?)?.trim().to_owned())
+    }
+
+    /// The timelines of which the live data has the history.
+    pub(super) fn timelines(&self) -> Vec<u32> {
+        self.place().map(|(_, data)| timelines(&data).collect()).unwrap_or_default()
+    }
+
+    /// The other clusters on this host that have the same version.
+    fn others_of_its_version(&self) -> impl Iterator<Item = Self> {
+        let folders = fs::read_dir(self.config("..")).into_iter().flatten().flatten();
+        let names = folders.filter_map(|folder| folder.file_name().into_string().ok());
+        names.filter(|name| *name != self.name).map(|name| Self { version: self.version, name })
     }
 
     /// Stops the standby on this host. It does not start again until the file is closed.
@@ -124,6 +131,13 @@ impl Database {
                 "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
         }
+        // The time of the files in a repository changes when they are copied or sent late, so the history says it.
+        if let Some(newest) = timelines(staged).max() {
+            let history = staged.join(format!("pg_wal/{newest:08X}.history"));
+            let text = read_file(&history).map_err(at(&history))?;
+            let now = crate::time::shown(SystemTime::now());
+            write_as_postgres(&history, &format!("{}{RESTORED_AT}{now}\n", text.trim_end()))?;
+        }
         // SAFE-13: the file says which hosts have taken over when, and that has not changed. The other copies cannot follow the restored data,
         // so they are left out before a write is acknowledged.
         let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
@@ -145,7 +159,27 @@ fn used_timeline(staged: &Path, live: &Path) -> Option<u32> {
 fn timelines(data: &Path) -> impl Iterator<Item = u32> {
     let names =
         fs::read_dir(data.join("pg_wal")).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| u32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok())
+    names.filter_map(|name| timeline_of(name.to_str()?))
+}
+
+/// Of a file such as `0000000A.history`.
+pub(super) fn timeline_of(name: &str) -> Option<u32> {
+    let timeline = u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()?;
+    (format!("{timeline:08X}.history") == name).then_some(timeline)
+}
+
+/// A text as one word for a shell.
+pub(super) fn quoted(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+/// A file in a folder of PostgreSQL's user, who could have put a link or a pipe there.
+pub(super) fn read_file(path: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path)?;
+    file.take(FILE_MAX).read_to_string(&mut text).map(|_| text)
 }
 
 fn user() -> Result<User, String> {
@@ -167,18 +201,17 @@ pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Comman
     Ok(command)
 }
 
-/// Gives a file or folder to PostgreSQL's user.
+/// Gives a file, a folder or a link to PostgreSQL's user.
 pub(super) fn give(path: &Path) -> Result<(), String> {
     let user = user()?;
-    chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(at(path))
+    lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(at(path))
 }
 
 /// Replaces a file that only PostgreSQL's user can read.
 pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
     use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
 
-    if fs::read_to_string(path).is_ok_and(|old| old == text) {
+    if read_file(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
     let (new, user) = (path.with_added_extension(format!("{}.new", std::process::id())), user()?);

@@ -1,34 +1,56 @@
-//! A PostgreSQL server on restored data, beside the live one. It has no port, follows nobody, runs no background work, and archives nothing: a
-//! restored server that archives spoils the archive of the live one.
+//! A PostgreSQL server on restored data, beside the live one. Its log can order it to write to any path, and its settings can name any command.
+//! So it runs in a sandbox, in which it can write only to its data, its tablespaces and the folder of its socket. It has no port, follows
+//! nobody, runs no background work, and archives nothing: a restored server that archives spoils the archive of the live one.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::Child;
-use std::time::Duration;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
-use super::{Database, SOCKETS, give, write_as_postgres};
+use super::requests::{Give, Requests};
+use super::tablespaces::Tablespaces;
+use super::{Database, give, read_file, user, write_as_postgres};
+use crate::backup::prove::let_pass;
 use crate::job::Stopped;
-use crate::leftovers::{self, Leftover};
 use crate::run::Run;
-use crate::{at, program};
+use crate::sandbox::Sandbox;
+use crate::{at, leftovers, program};
 
 /// How often the server is looked at while it starts or stops.
 const LOOK: Duration = Duration::from_millis(20);
+/// A server that has not ended by then has missed the signal, because it was still starting.
+const QUITS: Duration = Duration::from_secs(6);
+/// The folder in the stage with everything that the server needs beside its data.
+const FOLDER: &str = ".palisade-server";
+/// Where a sandbox shows the folder of the socket, whose path must be short.
+pub(super) const SOCKET_FOLDER: &str = "/dev/shm/postgresql";
 /// Only a part of the name of its socket.
 const PORT: &str = "5432";
+/// So many of the last bytes of its messages are read (SAFE-12).
+const MESSAGES_MAX: u64 = 1 << 16;
+/// The server starts again for each tablespace that the log creates.
+const STARTS_MAX: usize = 200;
 /// As arguments, they win over what `ALTER SYSTEM` has written into the data.
-const SETTINGS: [&str; 16] = [
+const SETTINGS: &[&str] = &[
     "listen_addresses=",
     "port=5432",
     "ssl=off",
+    "unix_socket_group=",
+    "unix_socket_permissions=0777",
+    "external_pid_file=",
     // No command: the log is marked for the archive, and is sent only if this data becomes the live data.
     "archive_mode=on",
     "archive_command=",
     "archive_library=",
+    "archive_cleanup_command=",
+    "recovery_end_command=",
+    "recovery_min_apply_delay=0",
+    "recovery_target_action=promote",
+    "recovery_target_inclusive=on",
     "wal_keep_size=1GB",
     // So it answers only when it has read all of its log, and needs none of the limits of the live server.
     "hot_standby=off",
@@ -38,132 +60,244 @@ const SETTINGS: [&str; 16] = [
     "max_logical_replication_workers=0",
     "shared_preload_libraries=",
     "autovacuum=off",
+    // The live server has the memory of this host.
+    "shared_buffers=128MB",
+    "huge_pages=off",
     "logging_collector=off",
     "log_destination=stderr",
+    "log_min_messages=warning",
+    "log_error_verbosity=default",
     "lc_messages=C",
 ];
 
-/// The running server. It is killed when this is dropped.
+/// Restored data, on which a server can run.
 pub(in crate::backup) struct Scratch<'a> {
-    database: &'a Database,
-    server: Child,
-    /// Its socket, its configuration and its log. The path of a socket must be short.
+    pub(super) database: &'a Database,
+    pub(super) data: PathBuf,
+    /// It belongs to root, so the server can put no link there.
     folder: PathBuf,
+    pub(in crate::backup) tablespaces: Tablespaces,
+}
+
+/// The running server. It is killed when this is dropped.
+pub(in crate::backup) struct Server<'a> {
+    copy: &'a Scratch<'a>,
+    process: Child,
+}
+
+/// How far a server has read the log.
+pub(in crate::backup) struct Replayed {
+    /// False: it had no target, or the log has ended before.
+    pub(in crate::backup) is_at_target: bool,
+    /// In ms since 1970.
+    pub(in crate::backup) last_commit_ms: Option<u64>,
+    /// Such as `16/B374D848`.
+    pub(in crate::backup) position: String,
 }
 
 impl<'a> Scratch<'a> {
-    /// Starts a server, and waits until it has read its log and answers.
-    pub(in crate::backup) fn start(
-        database: &'a Database,
-        data: &Path,
-        run: &Run<'_>,
-    ) -> Result<Self, Stopped> {
-        let folder = Path::new(SOCKETS).join(format!("palisade-{}", run.files.0));
-        run.will_remove(Leftover::Path(folder.clone()))?;
+    /// For the `data` below a `stage`.
+    pub(in crate::backup) fn new(database: &'a Database, stage: &Path, data: &Path) -> Result<Self, String> {
+        let folder = stage.join(FOLDER);
         leftovers::remove(&folder)?;
-        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(at(&folder))?;
-        let log = File::create(folder.join("log")).map_err(at(&folder))?;
-        give(&folder)?;
-        let [config, logins] = ["postgresql.conf", "pg_hba.conf"].map(|name| folder.join(name));
-        write_as_postgres(&config, &limits(database, data, run)?)?;
-        write_as_postgres(&logins, "local all all trust\n")?;
+        for made in [&folder, &folder.join("socket"), &folder.join("archive")] {
+            fs::create_dir(made).map_err(at(made))?;
+        }
+        let_pass(&folder)?;
+        ["socket", "archive"].into_iter().try_for_each(|name| give(&folder.join(name)))?;
+        write_as_postgres(&folder.join("pg_hba.conf"), "local all all trust\n")?;
+        Ok(Self { database, data: data.to_owned(), tablespaces: Tablespaces::below(&folder), folder })
+    }
 
-        let mut command = database.program("postgres")?;
-        command.arg("-D").arg(data).stdout(log.try_clone().map_err(at(&folder))?).stderr(log);
-        let files = [
-            ("config_file", config.as_path()),
+    /// Starts a server on data that needs no archive, and waits until it answers.
+    pub(in crate::backup) fn start(&self, run: &Run<'_>) -> Result<Server<'_>, Stopped> {
+        self.try_to_start(&[], &mut || run.pause(LOOK), run)?.ok_or_else(|| self.does_not_start())
+    }
+
+    /// Reads the log of a timeline up to a `target`, which is a setting, or else to its end. Leaves a stopped cluster.
+    pub(in crate::backup) fn replay(
+        &mut self,
+        timeline: &str,
+        mut target: Option<&str>,
+        give: &mut Give<'_>,
+        run: &Run<'_>,
+    ) -> Result<Replayed, Stopped> {
+        const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
+        for _ in 0..STARTS_MAX {
+            let mut requests = Requests::open(&self.folder.join("socket"), &self.archived_file())?;
+            let mut settings = vec![Requests::setting(), format!("recovery_target_timeline={timeline}")];
+            settings.extend(target.map(str::to_owned));
+            if let Some(server) =
+                self.try_to_start(&settings, &mut || requests.answer(LOOK, give, run), run)?
+            {
+                let answer = server.ask(QUERY, run)?;
+                server.stop(run)?;
+                let (ms, position) = answer.split_once('|').unwrap_or_default();
+                return Ok(Replayed {
+                    is_at_target: target.is_some(),
+                    last_commit_ms: ms.parse().ok(),
+                    position: position.to_owned(),
+                });
+            }
+            // The words only say what to try next. The next server goes on from the last checkpoint that this one has read.
+            let messages = self.messages();
+            if messages.contains("recovery ended before configured recovery target")
+                && target.take().is_some()
+            {
+                continue;
+            }
+            if !self.tablespaces.show_created(&messages)? {
+                return Err(self.does_not_start());
+            }
+        }
+        Err(format!("the log creates more than {STARTS_MAX} tablespaces. Restore a later backup").into())
+    }
+
+    /// A sandbox in which a program can write to this folder, and reach the server.
+    pub(in crate::backup) fn with_socket(&self, own: &Path) -> Sandbox {
+        Sandbox::new(own).showing(&self.folder.join("socket"), Path::new(SOCKET_FOLDER))
+    }
+
+    /// By these, `psql` and other clients in such a sandbox find the server.
+    pub(in crate::backup) fn variables() -> [(&'static str, &'static OsStr); 3] {
+        [("PGHOST", SOCKET_FOLDER), ("PGPORT", PORT), ("PGUSER", "postgres")]
+            .map(|(name, value)| (name, value.as_ref()))
+    }
+
+    fn sandbox(&self) -> Result<Sandbox, String> {
+        let user = user()?;
+        Ok(self.with_socket(&self.data).as_user(user.uid.as_raw(), user.gid.as_raw()))
+    }
+
+    /// The server can read this file, and can change neither it nor its folder.
+    fn archived_file(&self) -> PathBuf {
+        self.folder.join("archive/file")
+    }
+
+    /// `None`: the server has ended before it was ready.
+    fn try_to_start(
+        &self,
+        settings: &[String],
+        wait: &mut dyn FnMut() -> Result<(), Stopped>,
+        run: &Run<'_>,
+    ) -> Result<Option<Server<'_>>, Stopped> {
+        let [config, logins, log] =
+            ["postgresql.conf", "pg_hba.conf", "log"].map(|name| self.folder.join(name));
+        write_as_postgres(&config, &self.limits(run)?)?;
+        let state = self.data.join("postmaster.pid");
+        leftovers::remove(&state)?;
+        let mut postgres = self.database.program("postgres")?;
+        let paths = [
+            ("data_directory", self.data.as_path()),
+            ("config_file", &config),
             ("hba_file", &logins),
             ("ident_file", Path::new("/dev/null")),
-            ("unix_socket_directories", &folder),
+            ("unix_socket_directories", Path::new(SOCKET_FOLDER)),
         ];
-        command.args(files.map(|(name, path)| format!("--{name}={}", path.display())));
-        command.args(SETTINGS.map(|setting| format!("--{setting}")));
-        let mut scratch = Self {
-            database,
-            server: program::spawn(run.marked(&mut command), std::process::Stdio::null())?,
-            folder,
-        };
+        postgres
+            .arg("-D")
+            .arg(&self.data)
+            .args(paths.map(|(name, path)| format!("--{name}={}", path.display())));
+        let settings = SETTINGS.iter().copied().chain(settings.iter().map(String::as_str));
+        postgres
+            .args(settings.map(|setting| format!("--{setting}")))
+            .env(Requests::FILE, self.archived_file());
+        let mut command = self.tablespaces.shown_in(self.sandbox()?).command(&postgres)?;
+        let output = File::create(&log).map_err(at(&log))?;
+        command.stdout(output.try_clone().map_err(at(&log))?).stderr(output);
+        let mut server =
+            Server { copy: self, process: program::spawn(run.marked(&mut command), Stdio::null())? };
         // The last line of this file is the state of the server.
-        let is_ready = || {
-            fs::read_to_string(data.join("postmaster.pid"))
-                .is_ok_and(|text| text.trim_end().ends_with("ready"))
-        };
-        while !is_ready() {
-            if scratch.has_ended() {
-                return Err(format!(
-                    "PostgreSQL does not start with the restored data: {}",
-                    scratch.last_words()
-                )
-                .into());
+        while !read_file(&state).is_ok_and(|text| text.trim_end().ends_with("ready")) {
+            if server.has_ended() {
+                return Ok(None);
             }
-            run.pause(LOOK)?;
+            wait()?;
         }
-        Ok(scratch)
+        Ok(Some(server))
     }
 
+    /// The log can only be read with as many prepared transactions and locks as the live server allowed.
+    pub(in crate::backup) fn limits(&self, run: &Run<'_>) -> Result<String, Stopped> {
+        let control = run.ask(self.database.program("pg_controldata")?.arg(&self.data))?;
+        let names = [
+            ("max_prepared_xacts", "max_prepared_transactions"),
+            ("max_locks_per_xact", "max_locks_per_transaction"),
+        ];
+        let line = |(told, setting): (&str, &str)| {
+            let value =
+                control.lines().find_map(|line| line.strip_prefix(told)?.strip_prefix(" setting:"))?;
+            Some(format!("{setting} = {}\n", value.trim().parse::<u32>().ok()?))
+        };
+        Ok(names.into_iter().filter_map(line).collect::<String>() + "max_replication_slots = 100\n")
+    }
+
+    fn messages(&self) -> String {
+        let mut end = Vec::new();
+        if let Ok(mut log) = File::open(self.folder.join("log")) {
+            let length = log.metadata().map_or(0, |file| file.len());
+            drop(log.seek(SeekFrom::Start(length.saturating_sub(MESSAGES_MAX))));
+            drop(log.take(MESSAGES_MAX).read_to_end(&mut end));
+        }
+        String::from_utf8_lossy(&end).into_owned()
+    }
+
+    fn last_words(&self) -> String {
+        let log = self.messages();
+        let fatal = log
+            .lines()
+            .find_map(|line| Some(line.split_once("FATAL:").or_else(|| line.split_once("PANIC:"))?.1));
+        crate::one_line(fatal.or_else(|| log.lines().last()).unwrap_or("no message"), 400)
+    }
+
+    fn does_not_start(&self) -> Stopped {
+        format!("PostgreSQL does not start with the restored data: {}", self.last_words()).into()
+    }
+}
+
+impl Server<'_> {
     pub(in crate::backup) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
-        self.database.ask_at(&self.folder, PORT, query, run)
-    }
-
-    /// Lets `psql` and other clients in this program find the server.
-    pub(in crate::backup) fn variables(&self) -> [(&str, &std::ffi::OsStr); 3] {
-        [("PGHOST", self.folder.as_os_str()), ("PGPORT", PORT.as_ref()), ("PGUSER", "postgres".as_ref())]
-    }
-
-    /// The folder of its socket.
-    pub(in crate::backup) fn folder(&self) -> &Path {
-        &self.folder
+        let psql = self.copy.database.psql(Path::new(SOCKET_FOLDER), PORT, query)?;
+        Ok(run.ask(&mut self.copy.sandbox()?.command(&psql)?)?.trim().to_owned())
     }
 
     /// Stops the server so that all its data is on the disk.
-    pub(in crate::backup) fn stop(mut self, run: &Run<'_>) -> Result<(), Stopped> {
-        // "Fast shutdown". The loop sees whether it has worked.
-        let _ = i32::try_from(self.server.id()).map(|pid| kill(Pid::from_raw(pid), Signal::SIGINT));
+    fn stop(mut self, run: &Run<'_>) -> Result<(), Stopped> {
+        // "Fast shutdown".
+        program::signal(&self.process, Signal::SIGINT);
         while !self.has_ended() {
             run.pause(LOOK)?;
         }
-        match self.server.wait().is_ok_and(|status| status.success()) {
+        let control = run.ask(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
+        match control
+            .lines()
+            .any(|line| line.starts_with("Database cluster state:") && line.ends_with("  shut down"))
+        {
             true => Ok(()),
             false => {
-                Err(format!("PostgreSQL has failed with the restored data: {}", self.last_words()).into())
+                Err(format!("PostgreSQL has failed with the restored data: {}", self.copy.last_words())
+                    .into())
             }
         }
     }
 
     fn has_ended(&mut self) -> bool {
-        !matches!(self.server.try_wait(), Ok(None))
-    }
-
-    fn last_words(&self) -> String {
-        let log = fs::read(self.folder.join("log")).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log);
-        let fatal = log
-            .lines()
-            .find_map(|line| Some(line.split_once("FATAL:").or_else(|| line.split_once("PANIC:"))?.1));
-        fatal.or_else(|| log.lines().last()).unwrap_or("no message").trim().to_owned()
+        !matches!(self.process.try_wait(), Ok(None))
     }
 }
 
-impl Drop for Scratch<'_> {
+impl Drop for Server<'_> {
     fn drop(&mut self) {
         if !self.has_ended() {
-            // "Immediate shutdown", at which the server ends its children, each of which has a session of its own.
-            program::signal(&self.server, Signal::SIGQUIT);
-            drop(self.server.wait());
+            // "Immediate shutdown". The sandbox ends when all its processes have ended.
+            program::signal(&self.process, Signal::SIGQUIT);
+            let begun = Instant::now();
+            while !self.has_ended() {
+                if begun.elapsed() > QUITS {
+                    program::signal(&self.process, Signal::SIGKILL);
+                }
+                std::thread::park_timeout(LOOK);
+            }
         }
     }
-}
-
-/// The log can only be read with as many prepared transactions and locks as the live server allowed.
-fn limits(database: &Database, data: &Path, run: &Run<'_>) -> Result<String, Stopped> {
-    let control = run.ask(database.program("pg_controldata")?.arg(data))?;
-    let names = [
-        ("max_prepared_xacts", "max_prepared_transactions"),
-        ("max_locks_per_xact", "max_locks_per_transaction"),
-    ];
-    let line = |(told, setting): (&str, &str)| {
-        let value = control.lines().find_map(|line| line.strip_prefix(told)?.strip_prefix(" setting:"))?;
-        Some(format!("{setting} = {}\n", value.trim().parse::<u32>().ok()?))
-    };
-    Ok(names.into_iter().filter_map(line).collect::<String>() + "max_replication_slots = 100\n")
 }

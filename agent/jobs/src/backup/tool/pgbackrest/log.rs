@@ -1,27 +1,39 @@
-//! The archive of PostgreSQL's log, by which a database can be restored to any second.
+//! The log of the live server, and what a repository lacks of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
-use std::time::SystemTime;
+use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-
-use super::{Info, PgBackRest};
+use super::PgBackRest;
+use super::info::Backup;
+use super::stored::Stored;
+use super::timelines::{History, Point, SegmentSize, Timelines, position};
+use crate::backup::database::{read_file, timeline_of};
 use crate::job::Stopped;
+use crate::leftovers;
 use crate::run::Run;
-use crate::time;
 
-/// The digits of a segment's name: timeline, log and segment.
-const NAME: usize = 24;
-/// The first two of these name its folder in the archive.
-const FOLDER: usize = 16;
+/// PostgreSQL has sent a segment by then, also if it has waited for the other repository first.
+const SENT: Duration = Duration::from_secs(45);
+const LOOK: Duration = Duration::from_millis(50);
 
-/// An entry of `pgbackrest repo-ls --output=json`.
-#[derive(Deserialize)]
-struct Entry {
-    /// When a file was written, in seconds since 1970.
-    #[serde(default)]
-    time: u64,
+/// The primary on this host.
+pub(super) struct Live {
+    /// The number that `initdb` has given to the database.
+    pub(super) identifier: u64,
+    pub(super) timelines: Timelines,
+    pub(super) history: History,
+    /// The end of its log.
+    pub(super) position: u64,
+    pub(super) size: SegmentSize,
+}
+
+/// The state of an archive after it was sent what it lacked.
+pub(in crate::backup) struct Filled {
+    /// So many files.
+    pub(in crate::backup) sent: usize,
+    /// What it lacks all the same, for an operator.
+    pub(in crate::backup) gap: Option<String>,
 }
 
 impl PgBackRest<'_> {
@@ -36,67 +48,112 @@ impl PgBackRest<'_> {
         ).into())
     }
 
-    /// Has the live server send its log up to this moment to all repositories.
-    pub(in crate::backup) fn switch_log(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        run.ask(&mut self.for_all(&["check", "--archive-timeout=20"])?).map(drop)
-    }
-
-    /// Sends the segments that this host has, and the archive lacks: a primary that dies has not sent its last ones, and the standby that takes
-    /// over never sends what it has received. Returns how many.
-    pub(in crate::backup) fn fill_gaps(&self, run: &Run<'_>) -> Result<usize, Stopped> {
-        let info = self.info(run)?;
-        let Some(first) = info.backup.last().and_then(|backup| backup.archive.start.as_deref()) else {
-            return Ok(0);
+    pub(super) fn live(&self, run: &Run<'_>) -> Result<Live, Stopped> {
+        let query = "select system_identifier, pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_lsn(), bytes_per_wal_segment from pg_control_system(), pg_control_init()";
+        let answer = self.database.ask(query, run)?;
+        let read = || {
+            let [identifier, segment, written, bytes] =
+                answer.split('|').collect::<Vec<_>>().try_into().ok()?;
+            // PostgreSQL shows the number with a sign.
+            let identifier = identifier.parse::<i64>().ok()?.cast_unsigned();
+            Some((
+                identifier,
+                Point::of(segment, written)?.timeline,
+                position(written)?,
+                SegmentSize::of_bytes(bytes.parse().ok()?)?,
+            ))
         };
+        let (identifier, timeline, position, size) = read()
+            .ok_or_else(|| format!("PostgreSQL has returned {answer:?} instead of the end of its log"))?;
+        let mut timelines = Timelines::default();
+        let file = self.database.place()?.1.join(format!("pg_wal/{timeline:08X}.history"));
+        timelines.read(timeline, &read_file(&file).unwrap_or_default());
+        Ok(Live { identifier, history: timelines.history(timeline), timelines, position, size })
+    }
+
+    /// Has the live server send its log up to this moment.
+    pub(in crate::backup) fn switch_log(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        const FAILURES: &str = "select failed_count from pg_stat_archiver";
+        let (begun, failures) = (Instant::now(), self.database.ask(FAILURES, run)?);
+        // A restore to a moment needs a later commit, by which it knows that it has all earlier ones.
+        self.database.ask(
+            "set synchronous_commit = local; select pg_logical_emit_message(true, 'palisade', '')",
+            run,
+        )?;
+        let segment = self.database.ask("select pg_walfile_name(pg_switch_wal())", run)?;
+        let waits = self.database.place()?.1.join(format!("pg_wal/archive_status/{segment}.ready"));
+        while waits.exists() {
+            if begun.elapsed() > SENT || self.database.ask(FAILURES, run)? != failures {
+                return Err("PostgreSQL does not archive its log. Its log in /var/log/postgresql says why"
+                    .to_owned()
+                    .into());
+            }
+            run.pause(LOOK)?;
+        }
+        Ok(())
+    }
+
+    /// Lets PostgreSQL send its log to this repository again, and sends the files that this host has and the archive lacks: those of the time
+    /// in which the repository was away, and the last ones of a primary that has died, which its standby never sends. The stanza must be ours.
+    pub(in crate::backup) fn fill_gaps(&self, run: &Run<'_>) -> Result<Filled, Stopped> {
+        leftovers::remove(&self.away_file())?;
+        let (info, live) = (self.info(run)?, self.live(run)?);
         let log = self.database.place()?.1.join("pg_wal");
-        // PostgreSQL marks a segment as done when it has sent it, or has received all of it.
-        let marks = fs::read_dir(log.join("archive_status")).into_iter().flatten().flatten();
-        let done =
-            marks.filter_map(|mark| Some(mark.file_name().to_str()?.strip_suffix(".done")?.to_owned()));
-        let mut missing: BTreeSet<String> = done
-            .filter(|name| name.len() == NAME && name.as_str() >= first && log.join(name).exists())
-            .collect();
-        let folders: BTreeSet<String> =
-            missing.iter().filter_map(|name| name.get(..FOLDER)).map(str::to_owned).collect();
-        for folder in folders {
-            for name in self.list(&format!("{}/{folder}", self.archive(&info)), run)?.keys() {
-                // `NAME-CHECKSUM.zst`, but not `NAME.partial-…` or `NAME.00000028.backup`.
-                missing.remove(name.split('-').next().unwrap_or_default());
-            }
-        }
+        let names = |folder: &std::path::Path| -> BTreeSet<String> {
+            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        };
+        // PostgreSQL marks a file as done when it has sent it, or has received all of it. Read before the archive is listed.
+        let (files, marks) = (names(&log), names(&log.join("archive_status")));
+        let is_marked = |name: &str, mark: &str| marks.contains(&format!("{name}.{mark}"));
+        let segments =
+            files.iter().filter(|name| is_marked(name, "done")).filter_map(|name| live.size.read(name));
+        let done: Vec<Point> = segments.filter(|one| live.history.has(*one, live.size)).collect();
+
+        let leads_here = |one: &&Backup| {
+            one.database.id == info.present() && one.end().is_some_and(|end| live.history.passes(end))
+        };
+        let Some(first) = info.backup.iter().rfind(leads_here).and_then(Backup::begin) else {
+            return Ok(Filled { sent: 0, gap: None });
+        };
+        let list = || {
+            let mut stored = Stored::list(self, &info, info.present(), run)?;
+            stored.list_from(first.position, run).map(|()| stored)
+        };
+        let mut stored = list()?;
+        let lacks_history = |timeline| {
+            timeline > first.timeline
+                && live.timelines.fork(timeline).is_some()
+                && !stored.timelines.stored.contains_key(&timeline)
+        };
+        let histories = files
+            .iter()
+            .filter(|name| !is_marked(name, "ready") && timeline_of(name).is_some_and(lacks_history));
+        let lacking = done.iter().filter(|one| {
+            one.position >= live.size.begin(first.position) && !stored.segments.contains_key(one)
+        });
+        let missing: Vec<String> =
+            histories.cloned().chain(lacking.map(|one| live.size.name(*one))).collect();
         for name in &missing {
-            run.ask(self.for_all(&["archive-push"])?.arg(log.join(name)))?;
-        }
-        Ok(missing.len())
-    }
-
-    /// The timeline that has the data of this moment. That is the latest one, unless a restore has gone back in time since then.
-    pub(super) fn timeline_at(&self, at: SystemTime, info: &Info, run: &Run<'_>) -> Result<String, Stopped> {
-        let archive = self.archive(info);
-        for (name, entry) in self.list(&archive, run)? {
-            let timeline =
-                name.strip_suffix(".history").and_then(|digits| u32::from_str_radix(digits, 16).ok());
-            let Some(timeline) = timeline.filter(|_| entry.time > time::seconds(at)) else { continue };
-            let history = run.ask(&mut self.command(&["repo-get", &format!("{archive}/{name}")])?)?;
-            // The last line has the reason for the timeline: `2 0/5000098 before 2026-12-24 15:30:01+00`.
-            if !history.trim_end().ends_with("no recovery target specified") {
-                return Ok(timeline.saturating_sub(1).to_string());
+            // PostgreSQL may have removed the segment meanwhile, which the next listing shows.
+            let sent = run.ask(self.command(&["archive-push"])?.arg(log.join(name)));
+            if log.join(name).exists() {
+                sent?;
             }
         }
-        Ok("latest".to_owned())
+        if !missing.is_empty() {
+            stored = list()?;
+        }
+        let last = done.iter().map(|one| one.position).max();
+        let lacks = last.and_then(|last| stored.lacks(&live.history, first.position, last));
+        let gap = lacks.filter(|name| !is_marked(name, "ready")).map(|name| self.gap_since_backup(&name));
+        Ok(Filled { sent: missing.len(), gap })
     }
 
-    fn archive(&self, info: &Info) -> String {
+    pub(super) fn gap_since_backup(&self, segment: &str) -> String {
         format!(
-            "archive/{}/{}",
-            self.backup.settings.name,
-            info.archive.last().map_or("", |archive| &archive.id)
+            "the log in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup ends the gap. Run `palisade backup run {}`",
+            self.repository.place, self.backup.settings.name
         )
-    }
-
-    fn list(&self, folder: &str, run: &Run<'_>) -> Result<BTreeMap<String, Entry>, Stopped> {
-        let answer = run.ask(&mut self.command(&["repo-ls", "--output=json", folder])?)?;
-        serde_json::from_str(&answer)
-            .map_err(|error| format!("the answer of `pgbackrest repo-ls` cannot be read: {error}").into())
     }
 }

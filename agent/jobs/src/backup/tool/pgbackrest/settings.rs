@@ -1,42 +1,103 @@
-//! The configuration file of pgBackRest. PostgreSQL's `archive_command` reads it too, so it has all repositories and their secrets.
+//! The files beside `postgresql.conf`: a configuration of pgBackRest for each repository, with its secrets, and the script by which PostgreSQL
+//! archives its log.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::copies::PGBACKREST_FILE;
+use palisade_client::copies::{ARCHIVE_SCRIPT, PGBACKREST_FILE};
 use palisade_core::config::Repository;
 
-use crate::backup::BackupHere;
-use crate::backup::database::{Database, SOCKETS, write_as_postgres};
-use crate::secrets;
+use super::PgBackRest;
+use crate::backup::database::{SOCKETS, quoted, write_as_postgres};
+use crate::{leftovers, secrets};
 
-/// Writes the file if it has changed, and returns its path.
-pub(super) fn write(backup: &BackupHere, database: &Database) -> Result<PathBuf, String> {
-    let (port, data) = database.place()?;
-    let mut text = format!(
-        "# Written by palisade-jobs, which overwrites all changes.\n[global]\n\
-         log-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKETS}/palisade-pgbackrest\ncompress-type=zst\n"
-    );
-    // If the repository is away for long, a part of the archive is given up, and not the database.
-    if let Ok(disk) = statvfs(data.parent().unwrap_or(&data)) {
-        #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-        let bytes = u64::from(disk.blocks()).saturating_mul(u64::from(disk.fragment_size()));
-        let _ = writeln!(text, "archive-push-queue-max={}GB", (bytes / 4).div_ceil(1 << 30));
+/// Followed by `-1.conf` or `-2.conf`.
+const CONFIG: &str = "palisade-pgbackrest";
+const WRITTEN_BY: &str = "# Written by palisade-jobs, which overwrites all changes.";
+/// A repository that needs longer for a segment is left out. pgBackRest waits 60 s for the last segment of a backup in the other one.
+const QUICK_S: u32 = 20;
+/// The time for a segment if no repository has taken it, so that a slow line gets it too.
+const PATIENT_S: u32 = 240;
+
+impl PgBackRest<'_> {
+    /// Writes the configuration for this repository if it has changed, and returns its path.
+    pub(super) fn write_settings(&self) -> Result<PathBuf, String> {
+        let path = self.database.config(&format!("{CONFIG}-{}.conf", self.number));
+        write_as_postgres(&path, &self.settings(std::slice::from_ref(self.repository), "")?).map(|()| path)
     }
-    for (number, repository) in (1..).zip(&backup.settings.repositories) {
-        for (name, value) in options(repository)? {
-            let _ = writeln!(text, "repo{number}-{name}={value}");
+
+    /// While this file exists, PostgreSQL sends its log to this repository only if the other one fails.
+    pub(super) fn away_file(&self) -> PathBuf {
+        format!("{}{}", self.away_files(), self.number).into()
+    }
+
+    fn away_files(&self) -> String {
+        format!("{SOCKETS}/palisade-{}.away-", self.backup.settings.name)
+    }
+
+    /// From now on, PostgreSQL archives only into a stanza that names this host. `is_ours`: that of this repository does.
+    pub(super) fn write_archiving(&self, is_ours: bool) -> Result<(), String> {
+        let repositories = &self.backup.settings.repositories;
+        // The jobs of the other repository report what is wrong with its secrets.
+        Self::all(self.backup).for_each(|tool| drop(tool.write_settings()));
+        leftovers::remove(&self.database.config(&format!("{CONFIG}-{}.conf", repositories.len() + 1)))?;
+        let waiting_max = self.waiting_max_bytes()?;
+        let numbers: Vec<String> = (1..=repositories.len()).map(|number| number.to_string()).collect();
+        let cluster = serde_json::Value::from(self.backup.maker.cluster.as_str());
+        let mut script = format!("{WRITTEN_BY}\n");
+        for (name, value) in [
+            ("config", self.database.config(CONFIG).display().to_string()),
+            ("stanza", self.backup.settings.name.clone()),
+            ("owner_file", self.owner_file()),
+            ("cluster", format!("\"cluster\":{cluster}")),
+            ("numbers", numbers.join(" ")),
+            ("away", self.away_files()),
+            ("waiting_max_bytes", waiting_max.to_string()),
+            ("quick_s", QUICK_S.to_string()),
+            ("patient_s", PATIENT_S.to_string()),
+        ] {
+            let _ = writeln!(script, "{name}={}", quoted(&value));
+        }
+        write_as_postgres(&self.database.config(ARCHIVE_SCRIPT), &(script + include_str!("archive.sh")))?;
+
+        // A server that version 0.3 has configured archives with this file.
+        let all = self.database.config(PGBACKREST_FILE);
+        match self.settings(repositories, &format!("archive-push-queue-max={}GB\n", waiting_max >> 30)) {
+            _ if !is_ours => leftovers::remove(&all),
+            Ok(text) => write_as_postgres(&all, &text),
+            Err(_) => Ok(()),
         }
     }
-    let _ = write!(
-        text,
-        "[{}]\npg1-path={}\npg1-port={port}\npg1-socket-path={SOCKETS}\n",
-        backup.settings.name,
-        data.display()
-    );
-    let path = database.config(PGBACKREST_FILE);
-    write_as_postgres(&path, &text).map(|()| path)
+
+    /// A quarter of the disk, in whole GiB.
+    fn waiting_max_bytes(&self) -> Result<u64, String> {
+        let (_, data) = self.database.place()?;
+        let disk = [data.join("pg_wal"), data.clone()]
+            .into_iter()
+            .chain(data.parent().map(PathBuf::from))
+            .find_map(|folder| statvfs(&folder).ok());
+        #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
+        let bytes = disk.map_or(u64::MAX, |disk| {
+            u64::from(disk.blocks()).saturating_mul(u64::from(disk.fragment_size()))
+        });
+        Ok((bytes / 4).next_multiple_of(1 << 30))
+    }
+
+    fn settings(&self, repositories: &[Repository], more: &str) -> Result<String, String> {
+        let (port, data) = self.database.place()?;
+        let mut text = format!(
+            "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKETS}/palisade-pgbackrest\n\
+             compress-type=zst\nexpire-auto=n\n{more}"
+        );
+        for (number, repository) in (1..).zip(repositories) {
+            for (name, value) in options(repository)? {
+                let _ = writeln!(text, "repo{number}-{name}={value}");
+            }
+        }
+        let (name, data) = (&self.backup.settings.name, data.display());
+        Ok(format!("{text}[{name}]\npg1-path={data}\npg1-port={port}\npg1-socket-path={SOCKETS}\n"))
+    }
 }
 
 /// The options of a repository, without the `repo1-` before their names.
@@ -57,9 +118,20 @@ fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
             ("cipher-pass".to_owned(), password),
         ]);
     }
+    let fixed = options.len();
     for (name, value) in secrets::variables(repository)? {
         let file = repository.environment.iter().map(ToString::to_string).collect::<String>();
-        options.push((option(&name).map_err(|why| format!("{file}: {why}"))?, value));
+        let option = option(&name).map_err(|why| format!("{file}: {why}"))?;
+        // With these, pgBackRest would delete backups and log that Palisade keeps.
+        if option.starts_with("retention-") {
+            continue;
+        }
+        if options.iter().take(fixed).any(|(set, _)| *set == option) {
+            return Err(format!(
+                "{file}: `{name}` is already set, by `repository` or `password` in cluster.toml. Remove the line"
+            ));
+        }
+        options.push((option, value));
     }
     Ok(options)
 }

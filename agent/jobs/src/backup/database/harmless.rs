@@ -1,0 +1,80 @@
+//! A copy that is restored beside the live database gets a configuration of its own, so that it harms nothing however an operator starts it.
+
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::Path;
+
+use super::{Database, SOCKETS, quoted, read_file, write_as_postgres};
+use crate::at;
+
+/// The port only names the socket. It follows from the path, so two copies can run at once.
+const PORTS: std::ops::Range<u64> = 20_000..30_000;
+/// `ALTER SYSTEM` may have set these for the live database.
+const SETTINGS: [(&str, &str); 16] = [
+    ("listen_addresses", ""),
+    ("unix_socket_directories", SOCKETS),
+    ("external_pid_file", ""),
+    ("hba_file", "pg_hba.conf"),
+    ("ident_file", "pg_ident.conf"),
+    ("ssl", "off"),
+    ("archive_mode", "off"),
+    ("archive_command", ""),
+    ("primary_conninfo", ""),
+    ("synchronous_standby_names", ""),
+    ("max_logical_replication_workers", "0"),
+    ("shared_preload_libraries", ""),
+    ("shared_buffers", "128MB"),
+    ("huge_pages", "off"),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+];
+
+impl Database {
+    /// Configures the stopped `data`, which will lie at `destination`. Returns how to start it there.
+    pub(in crate::backup) fn make_harmless(
+        &self,
+        data: &Path,
+        destination: &Path,
+        limits: &str,
+    ) -> Result<String, String> {
+        let mut hasher = DefaultHasher::new();
+        destination.hash(&mut hasher);
+        let port = (PORTS.start + hasher.finish() % (PORTS.end - PORTS.start)).to_string();
+        let settings = || SETTINGS.into_iter().chain([("port", port.as_str())]);
+        let lines: String = settings().map(|(name, value)| format!("{name} = '{value}'\n")).collect();
+        let config = format!(
+            "# Written by `palisade restore`: this copy reaches neither the archive nor another server.\n{lines}{limits}"
+        );
+        for (name, text) in [
+            ("postgresql.conf", config.as_str()),
+            ("pg_hba.conf", "local all all peer\n"),
+            ("pg_ident.conf", ""),
+        ] {
+            let file = data.join(name);
+            if file.symlink_metadata().is_ok() {
+                fs::rename(&file, file.with_added_extension("saved")).map_err(at(&file))?;
+            }
+            write_as_postgres(&file, text)?;
+        }
+        let altered = data.join("postgresql.auto.conf");
+        let line = |line: &str| {
+            let name = line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default();
+            let is_set = settings().any(|(set, _)| set.eq_ignore_ascii_case(name));
+            format!("{}{line}\n", if is_set { "# Not for this copy: " } else { "" })
+        };
+        write_as_postgres(
+            &altered,
+            &read_file(&altered).map_err(at(&altered))?.lines().map(line).collect::<String>(),
+        )?;
+
+        // pg_ctl hands its paths to a shell, so it gets none.
+        let run = format!("runuser -u postgres -- env -C {}", quoted(&destination.to_string_lossy()));
+        let programs = format!("/usr/lib/postgresql/{}/bin", self.version);
+        Ok(format!(
+            "This copy has a configuration of its own, without a network port, an archive, subscriptions or standbys. Foreign tables still reach their servers.\n\
+             To start it:    {run} {programs}/pg_ctl -D . -l copy.log start\n\
+             To connect:     {run} {programs}/psql -p {port}\n\
+             To stop it:     {run} {programs}/pg_ctl -D . stop"
+        ))
+    }
+}

@@ -1,0 +1,178 @@
+//! The answer of `pgbackrest info --output=json`, which ends with status 0 also after an error.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use palisade_core::config::Repository;
+use serde::Deserialize;
+
+use super::PgBackRest;
+use super::timelines::Point;
+use crate::backup::{Maker, Snapshot};
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// The annotations that name the maker of a backup.
+pub(super) const CLUSTER: &str = "palisade-cluster";
+pub(super) const MACHINE: &str = "palisade-machine";
+
+#[derive(Deserialize)]
+pub(super) struct Info {
+    status: Status,
+    #[serde(default)]
+    repo: Vec<InfoRepository>,
+    /// The oldest first.
+    #[serde(default)]
+    pub(super) backup: Vec<Backup>,
+    /// The databases that the stanza has had, the present one last. `stanza-upgrade` begins another one.
+    #[serde(default)]
+    pub(super) db: Vec<System>,
+}
+
+#[derive(Deserialize)]
+struct InfoRepository {
+    status: Status,
+}
+
+#[derive(Deserialize)]
+struct Status {
+    code: u32,
+    message: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct System {
+    pub(super) id: u32,
+    pub(super) version: String,
+    #[serde(rename = "system-id")]
+    pub(super) identifier: u64,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Backup {
+    /// `20261224-153000F`, or `20261224-153000F_20261225-153000I` for one that builds on it.
+    pub(super) label: String,
+    pub(super) timestamp: Span<u64>,
+    /// The segments of the log that it needs.
+    pub(super) archive: Span<Option<String>>,
+    #[serde(default)]
+    lsn: Span<Option<String>>,
+    pub(super) info: Sizes,
+    pub(super) database: Reference,
+    /// Pages with a wrong checksum were saved.
+    pub(super) error: Option<bool>,
+    annotation: Option<BTreeMap<String, String>>,
+    /// Only with `--set`.
+    pub(super) tablespace: Option<Vec<Tablespace>>,
+    /// Only with `--set`.
+    pub(super) link: Option<Vec<Link>>,
+}
+
+#[derive(Default, Deserialize)]
+pub(super) struct Span<T> {
+    pub(super) start: T,
+    pub(super) stop: T,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Sizes {
+    pub(super) size: u64,
+    pub(super) delta: u64,
+}
+
+/// To a [`System`].
+#[derive(Deserialize)]
+pub(super) struct Reference {
+    pub(super) id: u32,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Tablespace {
+    pub(super) oid: u32,
+    pub(super) destination: PathBuf,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Link {
+    pub(super) name: String,
+    pub(super) destination: String,
+}
+
+impl PgBackRest<'_> {
+    pub(super) fn info(&self, run: &Run<'_>) -> Result<Info, Stopped> {
+        self.info_if_there(&[], run)?.ok_or_else(|| self.missing().into())
+    }
+
+    pub(super) fn missing(&self) -> String {
+        let (name, place) = (&self.backup.settings.name, &self.repository.place);
+        format!(
+            "the repository {place} does not exist on this host. Mount it: all hosts need the same directory. Only if it has never existed, run `palisade backup run {name} --init`"
+        )
+    }
+
+    pub(super) fn info_if_there(&self, options: &[&str], run: &Run<'_>) -> Result<Option<Info>, Stopped> {
+        const EMPTY: u32 = 2;
+        const MISSING: [u32; 2] = [1, 3];
+        let answer = run.ask(self.command(&["info", "--output=json"])?.args(options))?;
+        let all: Vec<Info> = serde_json::from_str(&answer)
+            .map_err(|error| format!("the answer of `pgbackrest info` cannot be read: {error}"))?;
+        let info = all.into_iter().next().ok_or_else(|| "`pgbackrest info` has listed nothing".to_owned())?;
+        let Status { code, message } =
+            info.repo.first().map_or(&info.status, |repository| &repository.status);
+        match *code {
+            0 | EMPTY => Ok(Some(info)),
+            code if MISSING.contains(&code) => Ok(None),
+            _ => {
+                self.check_permissions(run)?;
+                let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+                let place = &self.repository.place;
+                Err(format!("pgbackrest: {message}. Check the repository {place} and its password").into())
+            }
+        }
+    }
+}
+
+impl Info {
+    pub(super) fn named(&self, label: &str) -> Option<&Backup> {
+        self.backup.iter().find(|one| one.label == label)
+    }
+
+    /// The database that the stanza has now.
+    pub(super) fn present(&self) -> u32 {
+        self.db.last().map_or(1, |system| system.id)
+    }
+}
+
+impl Backup {
+    pub(super) fn snapshot(&self, data: &Path, repository: &Repository) -> Option<Snapshot> {
+        let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(self.timestamp.stop))?;
+        Some(Snapshot {
+            complete: self.error != Some(true),
+            bytes: Some(self.info.size),
+            chain: Some(self.full().to_owned()),
+            maker: self.maker(),
+            ..Snapshot::new(self.label.clone(), time, vec![data.to_owned()], repository)
+        })
+    }
+
+    /// The label of the full backup that it needs, or is.
+    pub(super) fn full(&self) -> &str {
+        self.label.split('_').next().unwrap_or_default()
+    }
+
+    pub(super) fn maker(&self) -> Option<Maker> {
+        let noted = |name: &str| self.annotation.as_ref()?.get(name).cloned();
+        Some(Maker { cluster: noted(CLUSTER)?, machine: noted(MACHINE)? })
+    }
+
+    /// Where its log begins. `None`: it was made by hand, of a stopped server.
+    pub(super) fn begin(&self) -> Option<Point> {
+        Point::of(self.archive.start.as_deref()?, self.lsn.start.as_deref()?)
+    }
+
+    /// From where on its data is consistent.
+    pub(super) fn end(&self) -> Option<Point> {
+        Point::of(self.archive.stop.as_deref()?, self.lsn.stop.as_deref()?)
+    }
+}

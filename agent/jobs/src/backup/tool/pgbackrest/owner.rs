@@ -1,0 +1,149 @@
+//! Which cluster may write to a stanza. pgBackRest takes the log of every copy of a database, and a second copy that archives spoils the log of
+//! the first one. So a file in the stanza names its cluster, and it is read before each backup and each segment.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::PgBackRest;
+use super::stored::Stored;
+use super::timelines::Point;
+use crate::at;
+use crate::backup::Snapshot;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// A repository that needs longer for this small file is away. The other repository waits meanwhile.
+const ANSWER: Duration = Duration::from_secs(20);
+/// The most bytes of the file that are read (SAFE-12).
+const FILE_MAX: usize = 1 << 16;
+
+/// The content of the file.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Owner {
+    /// Of the repository.
+    pub(super) id: String,
+    cluster: String,
+    /// Of all its hosts.
+    machines: Vec<String>,
+}
+
+impl PgBackRest<'_> {
+    /// It lies in the stanza, so that `stanza-delete` removes it.
+    pub(super) fn owner_file(&self) -> String {
+        format!("backup/{}/palisade.json", self.backup.settings.name)
+    }
+
+    /// `None`: version 0.3 has created the stanza, or the repository is missing.
+    pub(super) fn owner(&self, run: &Run<'_>) -> Result<Option<Owner>, Stopped> {
+        const MISSING: i32 = 1;
+        let (asked, file, mut text) = (Instant::now(), self.owner_file(), String::new());
+        let mut in_time = || match asked.elapsed() < ANSWER {
+            true => Ok(()),
+            false => Err(format!("pgbackrest: no answer within {} s", ANSWER.as_secs()).into()),
+        };
+        let mut get = self.command(&["repo-get", "--raw", "--ignore-missing", &file])?;
+        let ended = run.watched(
+            &mut get,
+            &mut |line| text.extend((text.len() < FILE_MAX).then_some(line)),
+            &mut in_time,
+        )?;
+        if ended.status.code() == Some(MISSING) {
+            return Ok(None);
+        }
+        ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
+        let owner: Owner = serde_json::from_str(&text).map_err(|error| {
+            format!(
+                "the file {file} in the repository {} is damaged: {error}. Delete it, and run `palisade backup adopt {}`",
+                self.repository.place, self.backup.settings.name
+            )
+        })?;
+        // So a standby is ready before it takes over.
+        self.write_archiving(self.may_write(&owner).is_ok())?;
+        Ok(Some(owner))
+    }
+
+    pub(super) fn may_write(&self, owner: &Owner) -> Result<(), String> {
+        let is_named_alike = owner.cluster == self.backup.maker.cluster;
+        if is_named_alike && owner.machines.iter().any(|machine| self.backup.machines.contains(machine)) {
+            return Ok(());
+        }
+        let hosts = if is_named_alike { " on other machines" } else { "" };
+        Err(self.not_ours(&format!("belongs to cluster {}{hosts}", crate::one_line(&owner.cluster, 100))))
+    }
+
+    fn not_ours(&self, why: &str) -> String {
+        let (name, place) = (&self.backup.settings.name, &self.repository.place);
+        format!(
+            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its log there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}`"
+        )
+    }
+
+    /// Fails unless this cluster may write to the stanza. One without an owner becomes ours, if the live database has written its log.
+    pub(in crate::backup) fn claim(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        let Some(owner) = self.owner(run)? else {
+            if !self.has_written_log(run)? {
+                self.write_archiving(false)?;
+                return Err(self
+                    .not_ours("has the log of another database, or of another copy of this one")
+                    .into());
+            }
+            return self.write_owner(None, run);
+        };
+        self.may_write(&owner)?;
+        match owner.machines == self.backup.machines {
+            true => Ok(()),
+            false => self.write_owner(Some(owner.id), run),
+        }
+    }
+
+    /// Makes the stanza ours, because an operator adopts these backups.
+    pub(super) fn take_stanza(&self, adopted: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
+        let (info, owner) = (self.info(run)?, self.owner(run)?);
+        if let Some(owner) = &owner {
+            let mut theirs = info.backup.iter().filter(|one| {
+                one.maker().is_some_and(|maker| {
+                    maker.cluster == owner.cluster && owner.machines.contains(&maker.machine)
+                })
+            });
+            // An operator who leaves a backup to its cluster has not given up that cluster.
+            if theirs.any(|one| !adopted.iter().any(|adopted| adopted.id == one.label)) {
+                self.may_write(owner)?;
+            }
+        }
+        self.write_owner(owner.map(|owner| owner.id), run)
+    }
+
+    /// Whether the log of the live database goes on from the end of the archive.
+    fn has_written_log(&self, run: &Run<'_>) -> Result<bool, Stopped> {
+        let info = self.info(run)?;
+        let stored = Stored::list(self, &info, info.present(), run)?.with_timelines(run)?;
+        let live = self.live(run)?;
+        if info.db.last().is_some_and(|system| system.identifier != live.identifier) {
+            return Ok(false);
+        }
+        let history = stored.timelines.at(None, stored.size);
+        let Some(last) = stored.last(&history) else { return Ok(true) };
+        let timeline = history.segment(last, stored.size).timeline;
+        let fork = stored.timelines.fork(timeline);
+        let within = Point { timeline, position: last.max(fork.map_or(0, |from| from.position)) + 1 };
+        Ok(last <= live.position
+            && live.history.passes(within)
+            && fork.zip(live.timelines.fork(timeline)).is_none_or(|(there, here)| there == here))
+    }
+
+    fn write_owner(&self, id: Option<String>, run: &Run<'_>) -> Result<(), Stopped> {
+        let random = Path::new("/proc/sys/kernel/random/uuid");
+        let id = id.map_or_else(|| fs::read_to_string(random).map_err(at(random)), Ok)?.trim().to_owned();
+        let owner =
+            Owner { id, cluster: self.backup.maker.cluster.clone(), machines: self.backup.machines.clone() };
+        let text = serde_json::to_string(&owner).map_err(|error| error.to_string())? + "\n";
+        let mut put = self.command(&["repo-put", "--raw", &self.owner_file()])?;
+        let (ended, _) = run.within(ANSWER, &mut put, text.as_bytes())?;
+        ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
+        // Another cluster may have written at the same time.
+        Ok(self.may_write(&self.owner(run)?.ok_or_else(|| self.missing())?)?)
+    }
+}

@@ -1,0 +1,158 @@
+//! The part of PostgreSQL's log that a repository has, by the names of its files. pgBackRest itself tells only the first and the last segment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use serde::Deserialize;
+
+use super::PgBackRest;
+use super::info::{Backup, Info};
+use super::timelines::{History, Point, SegmentSize, Timelines};
+use crate::backup::Snapshot;
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::time;
+
+/// An entry of `pgbackrest repo-ls --output=json`.
+#[derive(Deserialize)]
+struct Entry {
+    /// When a file was written, in seconds since 1970.
+    #[serde(default)]
+    time: u64,
+}
+
+/// The archive of one database, as far as it was listed.
+pub(super) struct Stored<'a> {
+    tool: &'a PgBackRest<'a>,
+    path: String,
+    pub(super) size: SegmentSize,
+    pub(super) timelines: Timelines,
+    /// The folders that were not listed yet. Each has the segments of 4 GiB.
+    folders: BTreeSet<Point>,
+    /// With the SHA-1 of each.
+    pub(super) segments: BTreeMap<Point, String>,
+}
+
+impl<'a> Stored<'a> {
+    /// Lists the history files and the folders of the database with this number.
+    pub(super) fn list(
+        tool: &'a PgBackRest<'a>,
+        info: &Info,
+        database: u32,
+        run: &Run<'_>,
+    ) -> Result<Self, Stopped> {
+        let version = info.db.iter().find(|one| one.id == database).map_or("", |one| &one.version);
+        let path = format!("archive/{}/{version}-{database}", tool.backup.settings.name);
+        let backups = || info.backup.iter().filter(|one| one.database.id == database);
+        let begins: Vec<_> =
+            backups().filter_map(|one| Some((one.begin()?, one.archive.start.as_deref()?))).collect();
+        let (size, mut timelines) = (SegmentSize::fitting(&begins), Timelines::default());
+        timelines.backups = backups().filter_map(|one| Some((one.end()?, one.timestamp.start))).collect();
+        let mut folders = BTreeSet::new();
+        for (name, entry) in tool.list(&path, run)? {
+            timelines
+                .stored
+                .extend(crate::backup::database::timeline_of(&name).map(|timeline| (timeline, entry.time)));
+            folders.extend(size.read(&format!("{name}00000000")));
+        }
+        Ok(Self { tool, path, size, timelines, folders, segments: BTreeMap::new() })
+    }
+
+    /// Also reads the history files, and finds the end of each timeline.
+    pub(super) fn with_timelines(mut self, run: &Run<'_>) -> Result<Self, Stopped> {
+        for timeline in self.timelines.stored.keys().rev().copied().collect::<Vec<_>>() {
+            if self.timelines.fork(timeline).is_none() {
+                let file = format!("{}/{timeline:08X}.history", self.path);
+                self.timelines.read(timeline, &run.ask(&mut self.tool.command(&["repo-get", &file])?)?);
+            }
+        }
+        let last: BTreeMap<u32, Point> = self.folders.iter().map(|one| (one.timeline, *one)).collect();
+        last.into_values().try_for_each(|folder| self.open(folder, run))?;
+        self.timelines.last = self.segments.keys().map(|one| (one.timeline, one.position)).collect();
+        Ok(self)
+    }
+
+    /// Lists all segments from this position on.
+    pub(super) fn list_from(&mut self, position: u64, run: &Run<'_>) -> Result<(), Stopped> {
+        let mut wanted = self.folders.clone();
+        wanted.retain(|folder| folder.position >> 32 >= position >> 32);
+        wanted.into_iter().try_for_each(|folder| self.open(folder, run))
+    }
+
+    pub(super) fn open(&mut self, folder: Point, run: &Run<'_>) -> Result<(), Stopped> {
+        self.folders.remove(&folder);
+        let path = format!("{}/{:08X}{:08X}", self.path, folder.timeline, folder.position >> 32);
+        // `NAME-CHECKSUM.zst`, but neither `NAME.partial-…` nor a file that is being written.
+        let segment = |file: &str| {
+            let (name, rest) = file.split_once('-').filter(|_| !file.ends_with(".tmp"))?;
+            Some((self.size.read(name)?, rest.split('.').next()?.to_owned()))
+        };
+        let found: Vec<_> = self.tool.list(&path, run)?.keys().filter_map(|file| segment(file)).collect();
+        self.segments.extend(found);
+        Ok(())
+    }
+
+    /// The begin of the last listed segment of a history.
+    pub(super) fn last(&self, history: &History) -> Option<u64> {
+        self.segments.keys().filter(|one| history.has(**one, self.size)).map(|one| one.position).max()
+    }
+
+    /// The name of the first segment between two positions that is not listed.
+    pub(super) fn lacks(&self, history: &History, from: u64, to: u64) -> Option<String> {
+        let mut needed = history.segments(from, to, self.size);
+        needed.find(|one| !self.segments.contains_key(one)).map(|one| self.size.name(one))
+    }
+}
+
+impl PgBackRest<'_> {
+    /// The labels of those snapshots from which the log leads to a moment. `None`: no snapshot is better than another one.
+    pub(super) fn labels_leading_to(
+        &self,
+        at: Option<SystemTime>,
+        snapshots: &[Snapshot],
+        run: &Run<'_>,
+    ) -> Result<Option<Vec<String>>, Stopped> {
+        let (info, second) = (self.info(run)?, at.map(time::seconds));
+        let in_time = |one: &&Backup| second.is_none_or(|second| one.timestamp.stop <= second);
+        let mut backups: Vec<&Backup> =
+            snapshots.iter().filter_map(|one| info.named(&one.id)).filter(in_time).collect();
+        let Some(newest) = backups.last().copied() else { return Ok(None) };
+        let mut stored = Stored::list(self, &info, newest.database.id, run)?.with_timelines(run)?;
+        let history = stored.timelines.at(second, stored.size);
+        let is_of_that_second = |one: &Backup| Some(one.timestamp.stop) == second;
+        backups.retain(|one| {
+            one.database.id == newest.database.id
+                && (is_of_that_second(one) || one.end().is_some_and(|end| history.passes(end)))
+        });
+        // A backup that has ended within the wanted second can have later writes. The log of the backup before it is exact.
+        if let [.., before, last] = backups.as_slice()
+            && let (true, Some(begin), Some(end)) = (is_of_that_second(last), before.begin(), last.end())
+        {
+            stored.list_from(begin.position, run)?;
+            let reaches = stored.last(&history).is_some_and(|last| last > end.position);
+            if reaches
+                && history.passes(end)
+                && stored.lacks(&history, begin.position, end.position).is_none()
+            {
+                backups.pop();
+            }
+        }
+        match (backups.is_empty(), at) {
+            (false, _) => Ok(Some(backups.iter().map(|one| one.label.clone()).collect())),
+            // The restore says that the archive has later data.
+            (true, None) => Ok(None),
+            (true, Some(at)) => Err(format!(
+                "no backup leads to the data of {}, because a restore has given up the data of all earlier backups. Write another time. `palisade backup list {}` shows the backups",
+                time::shown(at),
+                self.backup.settings.name
+            )
+            .into()),
+        }
+    }
+
+    fn list(&self, folder: &str, run: &Run<'_>) -> Result<BTreeMap<String, Entry>, Stopped> {
+        let answer = run.ask(&mut self.command(&["repo-ls", "--output=json", folder])?)?;
+        serde_json::from_str(&answer)
+            .map_err(|error| format!("the answer of `pgbackrest repo-ls` cannot be read: {error}").into())
+    }
+}
