@@ -18,12 +18,12 @@ const OLDEST_WAITING_S: &str = "select coalesce(extract(epoch from now() - min(m
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let Some(first) = PgBackRest::all(backup).next() else { return Ok(Succeeded::default()) };
     first.archives(run)?;
-    let (mut sent, mut gaps, mut failures) = (0, Vec::new(), Vec::new());
+    let (mut sent, mut failures) = (0, Vec::new());
     for tool in PgBackRest::all(backup) {
         match tool.claim(run).and_then(|()| tool.fill_gaps(run)) {
             Ok(filled) => {
                 sent += filled.sent;
-                gaps.extend(filled.gap);
+                failures.extend(filled.gap);
             }
             Err(Stopped::Failed(why)) => {
                 failures
@@ -41,15 +41,11 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         let time = span(late_s * 1000);
         failures.push(format!("the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup: {why}"));
     }
-    if !failures.is_empty() {
-        return Err([failures, gaps].concat().join(". ").into());
+    match sent {
+        _ if !failures.is_empty() => Err(failures.join(". ").into()),
+        0 => Ok("the archive has the log of PostgreSQL".to_owned().into()),
+        sent => Ok(format!("sent {sent} segments of PostgreSQL's log that the archive lacked").into()),
     }
-    let result = match sent {
-        0 if gaps.is_empty() => "the archive has the log of PostgreSQL".to_owned(),
-        0 => "the archive has the newest log of PostgreSQL".to_owned(),
-        sent => format!("sent {sent} segments of PostgreSQL's log that the archive lacked"),
-    };
-    Ok(Succeeded { warning: (!gaps.is_empty()).then(|| gaps.join(". ")), ..result.into() })
 }
 
 /// Before a restore from the repository at `place`: a database that still runs here sends the rest of its log. A broken one cannot, and is

@@ -137,7 +137,7 @@ impl<'a> Restore<'a> {
     /// # Errors
     /// Why it stopped. Nothing has changed then.
     pub fn fetch(&self, run: &Run<'_>) -> Result<Fetched, Stopped> {
-        archive::catch_up(self.backup, run);
+        archive::catch_up(self.backup, &self.snapshot.repository, run);
         run.step(RESTORING);
         self.check_room(run)?;
         let bytes = self.bytes(run).filter(|_| self.paths.len() == 1);
@@ -236,10 +236,14 @@ impl<'a> Restore<'a> {
             database.as_ref().map(|database| database.hold()).transpose().map_err(NotInPlace::AsBefore)?;
         let plan = || {
             self.exchanges()?;
+            let mut tablespaces = Vec::new();
             for (database, place) in database.iter().zip(&self.paths) {
                 database.take_over(&place.staged(), run)?;
+                let time = self.wanted.at.unwrap_or(self.snapshot.time);
+                tablespaces = database.exchange_tablespaces(place, time, run)?;
             }
-            let exchanges = self.exchanges()?.into_iter().map(Exchange::with_states).collect();
+            let exchanges =
+                self.exchanges()?.into_iter().chain(tablespaces).map(Exchange::with_states).collect();
             let swap =
                 Swap::new(exchanges, self.backup.workload.clone().filter(|_| is_live), database.clone());
             run.will_remove(Leftover::Swap(swap.clone())).map(|()| swap)

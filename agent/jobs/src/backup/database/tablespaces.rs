@@ -1,7 +1,7 @@
 //! The tablespaces of restored data. Each is a link in `pg_tblspc` to its location, where the live database has its own files. So they are
 //! restored into the stage, and only the last step of `--replace` puts them at their locations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
@@ -10,15 +10,19 @@ use std::time::SystemTime;
 
 use super::scratch::Scratch;
 use super::{Database, give};
+use crate::backup::places::RestoredPath;
 use crate::backup::restore::{STAGE, make_stage};
-use crate::backup::swap::{Swap, is_mount, kept_beside};
+use crate::backup::swap::{Exchange, kept_name};
 use crate::disks::{Room, bytes_in};
 use crate::job::Stopped;
+use crate::layout::{Layout, resolved};
 use crate::run::Run;
 use crate::sandbox::Sandbox;
 use crate::{at, leftovers};
 
 const LINKS: &str = "pg_tblspc";
+/// The folder in the stage of a location that has the restored files.
+const RESTORED: &str = "restored";
 /// The folder in the data directory of a copy that has its tablespaces.
 const ENCLOSED: &str = "palisade-tablespaces";
 
@@ -103,7 +107,7 @@ impl Scratch<'_> {
         let linked = self.tablespaces.linked(&self.data)?;
         for (link, Tablespace { location, folder, .. }) in &linked {
             self.database.may_replace(location)?;
-            let stage = stage_of(&location.canonicalize().map_err(at(location))?);
+            let stage = stage_of(&resolved(location), &Layout::read()?);
             make_stage(&stage, run)?;
             if crate::disks::share_one(folder, &stage).is_ok_and(|shares| !shares) {
                 run.room.replace(Some(Room::new(&stage, bytes_in(folder), u64::MAX)?));
@@ -112,13 +116,13 @@ impl Scratch<'_> {
                 Command::new("mv")
                     .args(["--no-target-directory", "--"])
                     .arg(folder)
-                    .arg(stage.join("restored")),
+                    .arg(stage.join(RESTORED)),
             )?;
             relink(link, location)?;
         }
         let (_, live) = self.database.place()?;
         Ok((!linked.is_empty() || !links(&live).is_empty()).then(|| {
-            format!("The previous files of each tablespace are kept too. The links in {LINKS} of the previous data lead to them. The other hosts need the same tablespace directories.")
+            format!("The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS} of the previous data lead to them.")
         }))
     }
 }
@@ -155,58 +159,66 @@ impl Database {
         }
     }
 
-    /// Plans that the staged tablespaces take the place of the live ones. These are kept, and the links of the live data lead to them. The
-    /// data directories are exchanged afterwards.
-    pub(in crate::backup) fn swap_tablespaces(
+    /// Plans that the staged tablespaces take the place of the live ones, after the data directory. The live ones are kept, and the links of
+    /// the kept data directory lead to them.
+    pub(in crate::backup) fn exchange_tablespaces(
         &self,
-        staged: &Path,
+        data: &RestoredPath,
         time: SystemTime,
-        swap: &mut Swap,
         run: &Run<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<Vec<Exchange>, String> {
+        let (layout, mut exchanges) = (Layout::read()?, Vec::new());
         let real = |(link, _): (PathBuf, PathBuf)| Some((link.canonicalize().ok()?, link));
-        let live: Vec<(PathBuf, PathBuf)> = links(&self.place()?.1).into_iter().filter_map(real).collect();
-        let restored =
-            links(staged).into_iter().map(|(_, location)| location.canonicalize().map_err(at(&location)));
-        let restored = restored.collect::<Result<BTreeSet<_>, _>>()?;
-        let all: BTreeSet<&PathBuf> =
-            restored.iter().chain(live.iter().map(|(location, _)| location)).collect();
-        // On the file system of the live links.
-        let spare_links = staged.with_file_name(format!("{STAGE}links"));
-        for location in all {
-            let (stage, kept) = (stage_of(location), kept_beside(location, time));
+        let live: BTreeMap<PathBuf, PathBuf> = links(&data.target).into_iter().filter_map(real).collect();
+        let restored: BTreeSet<PathBuf> =
+            links(&data.staged()).iter().map(|(_, location)| resolved(location)).collect();
+        let new_links = data.stage.join(format!("{STAGE}links"));
+        let mut relinked = data
+            .kept
+            .as_ref()
+            .map(|kept| Exchange::empty(&kept.join(LINKS), &new_links, &new_links.join("previous"), &layout));
+        // A location in the data directory is kept with that directory.
+        let apart = live.keys().filter(|location| !location.starts_with(&data.target));
+        for location in restored.iter().chain(apart).collect::<BTreeSet<_>>() {
+            let (stage, kept) =
+                (stage_of(location, &layout), kept_name(location, layout.begins_at(location), time));
             if !restored.contains(location) {
                 make_stage(&stage, run)?;
             }
-            let present = self.own_folders(location);
-            if !present.is_empty() {
-                make_for_postgres(&stage.join("kept"))?;
-                swap.rename(&stage.join("kept"), &kept);
-                present.iter().for_each(|name| swap.rename(&location.join(name), &kept.join(name)));
-                for (_, link) in live.iter().filter(|(there, _)| there == location) {
-                    let new = spare_links.join(link.file_name().unwrap_or_default());
-                    fs::create_dir_all(&spare_links).and_then(|()| symlink(&kept, &new)).map_err(at(&new))?;
-                    give(&new)?;
-                    swap.rename(link, &new.with_extension("previous"));
-                    swap.rename(&new, link);
-                }
+            let (present, staged) = (self.own_folders(location), stage.join(RESTORED));
+            let mut exchange = Exchange::empty(location, &stage, &kept, &layout);
+            for name in &present | &self.own_folders(&staged) {
+                exchange.replace(&name, location, &staged);
             }
-            let from = stage.join("restored");
-            self.own_folders(&from)
-                .iter()
-                .for_each(|name| swap.rename(&from.join(name), &location.join(name)));
+            exchanges.push(exchange);
+            if present.is_empty() {
+                continue;
+            }
+            make_for_postgres(&kept)?;
+            if let Some((relinked, oid)) =
+                relinked.as_mut().zip(live.get(location).and_then(|link| link.file_name()))
+            {
+                fs::create_dir_all(&new_links).map_err(at(&new_links))?;
+                relink(&new_links.join(oid), &kept)?;
+                relinked.replace(Path::new(oid), &data.target.join(LINKS), &new_links);
+            }
         }
-        Ok(())
+        exchanges.extend(relinked.filter(|_| new_links.exists()));
+        Ok(exchanges)
     }
 
     /// A location has a folder such as `PG_15_202209061` for each version of PostgreSQL that uses it.
-    fn own_folders(&self, location: &Path) -> Vec<String> {
+    fn own_folders(&self, location: &Path) -> BTreeSet<PathBuf> {
         let names = fs::read_dir(location)
             .into_iter()
             .flatten()
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| name.starts_with(&format!("PG_{}_", self.version))).collect()
+        let prefix = format!("PG_{}_", self.version);
+        names
+            .filter(|name| name.strip_prefix(&prefix).is_some_and(|rest| rest.parse::<u64>().is_ok()))
+            .map(PathBuf::from)
+            .collect()
     }
 }
 
@@ -228,9 +240,9 @@ fn make_for_postgres(folder: &Path) -> Result<(), String> {
 }
 
 /// On the file system of a location.
-fn stage_of(location: &Path) -> PathBuf {
+fn stage_of(location: &Path, layout: &Layout) -> PathBuf {
     let name = format!("{STAGE}tablespace-{}", location.file_name().unwrap_or_default().to_string_lossy());
-    location.parent().filter(|_| !is_mount(location)).unwrap_or(location).join(name)
+    location.parent().filter(|_| !layout.begins_at(location)).unwrap_or(location).join(name)
 }
 
 /// `CONTEXT:  WAL redo at 0/3000148 for Tablespace/CREATE: 16384 "/srv/fast"`

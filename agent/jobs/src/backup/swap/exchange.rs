@@ -113,6 +113,22 @@ impl Exchange {
         Ok(plan)
     }
 
+    /// An exchange that [`Self::replace`] fills.
+    pub(in crate::backup) fn empty(target: &Path, stage: &Path, kept: &Path, layout: &Layout) -> Self {
+        let (target, stage, kept) = (target.to_owned(), stage.to_owned(), kept.to_owned());
+        Self { mount: layout.point_of(&target), target, stage, kept, ..Self::default() }
+    }
+
+    /// Plans that the `staged` entry with this name takes the place of the one that is in the folder `present` now. Either may be missing.
+    pub(in crate::backup) fn replace(&mut self, name: &Path, present: &Path, staged: &Path) {
+        let entry = |now: &Path, aside: &Path| {
+            let inode = Some(inode(&now.join(name))?);
+            Some(Entry { live: self.target.join(name), aside: aside.join(name), inode, state: 0 })
+        };
+        self.previous.extend(entry(present, &self.kept));
+        self.restored.extend(entry(staged, staged));
+    }
+
     /// Notes how the restored files are, so that a later write can be seen. It reads the attributes of all of them.
     pub(in crate::backup) fn with_states(mut self) -> Self {
         self.restored.iter_mut().for_each(|entry| entry.state = state(&entry.aside));

@@ -1,6 +1,7 @@
 //! Which cluster may write to a stanza. pgBackRest takes the log of every copy of a database, and a second copy that archives spoils the log of
 //! the first one. So a file in the stanza names its cluster, and it is read before each backup and each segment.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ pub(super) struct Owner {
     pub(super) id: String,
     cluster: String,
     /// Of all its hosts.
-    machines: Vec<String>,
+    machines: BTreeSet<String>,
 }
 
 impl PgBackRest<'_> {

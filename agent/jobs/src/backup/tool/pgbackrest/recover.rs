@@ -49,7 +49,7 @@ impl PgBackRest<'_> {
         let details = self.info_if_there(&[&format!("--set={label}")], run)?;
         let backup = details.as_ref().and_then(|details| details.named(label));
         let backup = backup.ok_or_else(|| format!("the repository no longer has backup {label}"))?;
-        let is_live = fetch.destination == fetch.path;
+        let is_live = fetch.destination == crate::layout::resolved(fetch.path);
         if is_live {
             backup
                 .tablespace
