@@ -41,7 +41,7 @@ pub(super) fn for_restore(
     let ledger = Ledger::read(backup);
     let of = |tool: &dyn Tool, run: &Run<'_>| {
         let all = repository::list(backup, tool, &ledger, run)?;
-        let all = if which.snapshot.is_some() && at.is_none() { all } else { tool.leading_to(at, all, run)? };
+        let all = if which.snapshot.is_some() { all } else { tool.leading_to(at, all, run)? };
         Ok::<_, Stopped>(choose(all, at, which, backup.settings.tool.paths(), SystemTime::now())?)
     };
     let mut chosen = of(tool, run)?;

@@ -9,6 +9,7 @@ mod owner;
 mod recover;
 mod settings;
 mod stored;
+mod supply;
 mod timelines;
 
 use std::fs;

@@ -32,7 +32,7 @@ pub(super) struct Live {
 pub(in crate::backup) struct Filled {
     /// So many files.
     pub(in crate::backup) sent: usize,
-    /// What it lacks all the same, for an operator.
+    /// Why it does not lead to the live data all the same, for an operator.
     pub(in crate::backup) gap: Option<String>,
 }
 
@@ -147,7 +147,13 @@ impl PgBackRest<'_> {
         let last = done.iter().map(|one| one.position).max();
         let lacks = last.and_then(|last| stored.lacks(&live.history, first.position, last));
         let gap = lacks.filter(|name| !is_marked(name, "ready")).map(|name| self.gap_since_backup(&name));
-        Ok(Filled { sent: missing.len(), gap })
+        let stray = stored.timelines.stored.keys().find(|timeline| **timeline > live.history.timeline()).map(|timeline| {
+            format!(
+                "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and folders that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
+                self.repository.place, self.backup.settings.name
+            )
+        });
+        Ok(Filled { sent: missing.len(), gap: gap.or(stray) })
     }
 
     pub(super) fn gap_since_backup(&self, segment: &str) -> String {

@@ -13,6 +13,7 @@ use super::stored::Stored;
 use super::timelines::Point;
 use crate::at;
 use crate::backup::Snapshot;
+use crate::backup::database::quoted;
 use crate::job::Stopped;
 use crate::run::Run;
 
@@ -71,14 +72,20 @@ impl PgBackRest<'_> {
         if is_named_alike && owner.machines.iter().any(|machine| self.backup.machines.contains(machine)) {
             return Ok(());
         }
-        let hosts = if is_named_alike { " on other machines" } else { "" };
-        Err(self.not_ours(&format!("belongs to cluster {}{hosts}", crate::one_line(&owner.cluster, 100))))
+        let cluster = crate::one_line(&owner.cluster, 100);
+        Err(match is_named_alike {
+            true => self.not_ours(&format!("belongs to cluster {cluster} on other machines"), ""),
+            false => self.not_ours(
+                &format!("belongs to cluster {cluster}"),
+                &format!(" --cluster {}", quoted(&cluster)),
+            ),
+        })
     }
 
-    fn not_ours(&self, why: &str) -> String {
+    fn not_ours(&self, why: &str, options: &str) -> String {
         let (name, place) = (&self.backup.settings.name, &self.repository.place);
         format!(
-            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its log there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}`"
+            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its log there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{options}`"
         )
     }
 
@@ -88,7 +95,7 @@ impl PgBackRest<'_> {
             if !self.has_written_log(run)? {
                 self.write_archiving(false)?;
                 return Err(self
-                    .not_ours("has the log of another database, or of another copy of this one")
+                    .not_ours("has the log of another database, or of another copy of this one", "")
                     .into());
             }
             return self.write_owner(None, run);

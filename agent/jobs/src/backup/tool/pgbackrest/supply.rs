@@ -1,0 +1,96 @@
+//! The files of the log that a scratch server gets. It tells a file that the archive lacks, or that is damaged, from a repository that fails.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::PgBackRest;
+use super::stored::Stored;
+use super::timelines::History;
+use crate::backup::database::{timeline_of, write_as_postgres};
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// Gives a scratch server the log of one history.
+pub(super) struct Supply<'a> {
+    pub(super) tool: &'a PgBackRest<'a>,
+    pub(super) stored: Stored<'a>,
+    pub(super) history: History,
+    /// The highest timeline in the archive or in the live data.
+    pub(super) used: u32,
+    pub(super) data: &'a Path,
+    /// Why a segment in the archive cannot be read.
+    pub(super) damage: Option<String>,
+}
+
+impl Supply<'_> {
+    /// Puts a file of the log at `to`. False: the server is to do without it.
+    pub(super) fn give(&mut self, name: &str, to: &Path, run: &Run<'_>) -> Result<bool, Stopped> {
+        if let Some(timeline) = timeline_of(name) {
+            // The server only looks whether these exist, and gives its own timeline the next number. The archive may lack some of them.
+            if timeline > self.history.timeline() {
+                return Ok(timeline <= self.used && write_as_postgres(to, "#\n").map(|()| true)?);
+            }
+            return match self.stored.timelines.stored.contains_key(&timeline) {
+                true => self.get(name, to, run).map(|()| true),
+                // It was deleted with old backups, and the files of later timelines have its lines.
+                false => match self.stored.timelines.file(timeline) {
+                    lines if lines.is_empty() => Ok(false),
+                    lines => Ok(write_as_postgres(to, &lines).map(|()| true)?),
+                },
+            };
+        }
+        // In place of a missing segment, PostgreSQL would read on in a timeline that a restore has given up.
+        let segment = self.stored.size.read(name).filter(|one| self.history.has(*one, self.stored.size));
+        let Some(checksum) = segment.and_then(|one| self.stored.segments.get(&one)) else { return Ok(false) };
+        // pgBackRest does not compare it.
+        let get = || match run
+            .ask(Command::new("sha1sum").arg(self.get(name, to, run).map(|()| to)?))?
+            .contains(checksum)
+        {
+            true => Ok(()),
+            false => Err(Stopped::Failed("its checksum is wrong".to_owned())),
+        };
+        let again = |stopped| match stopped {
+            Stopped::Failed(_) => self.tool.info(run).map(|_| get()),
+            elsewhere @ Stopped::NotHere(_) => Err(elsewhere),
+        };
+        // A repository that fails is no gap. So a segment counts as damaged only if the repository answers before and after the second attempt.
+        match get().map_or_else(again, |()| Ok(Ok(())))? {
+            Ok(()) => Ok(true),
+            Err(Stopped::Failed(why)) => {
+                self.tool.info(run)?;
+                self.damage = Some(format!(
+                    "segment {name} in the archive is damaged ({})",
+                    crate::one_line(&why, 200)
+                ));
+                Ok(false)
+            }
+            Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),
+        }
+    }
+
+    fn get(&self, name: &str, to: &Path, run: &Run<'_>) -> Result<(), Stopped> {
+        drop(fs::remove_file(to));
+        let mut get =
+            self.tool.command(&["archive-get", &format!("--pg1-path={}", self.data.display()), name])?;
+        run.does(get.arg(to))
+    }
+
+    /// Why the server has stopped at this position, if the archive goes on.
+    pub(super) fn gap(&self, position: u64) -> Option<String> {
+        let last = self.stored.last(&self.history)?;
+        let lacks = || {
+            self.stored.lacks(&self.history, position, last).map(|name| {
+            format!("the archive lacks segment {name}, which was deleted with an old backup or has never reached this repository")
+        })
+        };
+        let unread = || {
+            format!(
+                "PostgreSQL cannot read on in segment {}",
+                self.stored.size.name(self.history.segment(position, self.stored.size))
+            )
+        };
+        self.damage.clone().or_else(|| (position < last).then(|| lacks().unwrap_or_else(unread)))
+    }
+}
