@@ -302,8 +302,11 @@ impl InPlace {
         let (exchanges, written): (Vec<_>, Vec<_>) = used.collect::<Result<_, _>>()?;
         self.0.exchanges = exchanges;
         run.will_remove(Leftover::Swap(self.0.clone()))?;
+        let (database, written): (_, Vec<PathBuf>) =
+            (self.0.database.clone(), written.into_iter().flatten().collect());
         undo(self.0, run)?;
-        Ok(written.into_iter().flatten().collect())
+        database.iter().try_for_each(|database| database.detach_tablespaces(&written))?;
+        Ok(written)
     }
 }
 

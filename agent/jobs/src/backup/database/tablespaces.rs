@@ -207,6 +207,24 @@ impl Database {
         Ok(exchanges)
     }
 
+    /// After a restore was taken back: the links of the restored data that is `kept` must not lead to the live tablespaces. They lead to the
+    /// kept files of a tablespace, or are removed if the workload has not changed it.
+    pub(in crate::backup) fn detach_tablespaces(&self, kept: &[PathBuf]) -> Result<(), String> {
+        for (link, location) in kept.iter().flat_map(|data| links(data)) {
+            let location = resolved(&location);
+            let is_its = |folder: &&PathBuf| {
+                let is_named_after =
+                    folder.parent() == Some(&location) || folder.with_extension("") == location;
+                is_named_after && !self.own_folders(folder).is_empty()
+            };
+            match kept.iter().find(is_its) {
+                Some(folder) => relink(&link, folder)?,
+                None => leftovers::remove(&link)?,
+            }
+        }
+        Ok(())
+    }
+
     /// A location has a folder such as `PG_15_202209061` for each version of PostgreSQL that uses it.
     fn own_folders(&self, location: &Path) -> BTreeSet<PathBuf> {
         let names = fs::read_dir(location)
