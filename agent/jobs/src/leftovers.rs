@@ -32,9 +32,9 @@ pub(crate) fn mark(run: &str) -> String {
 pub(crate) enum Leftover {
     /// A file, or a folder with all its content.
     Path(#[serde(with = "any_path")] PathBuf),
-    /// The virtual machine of a proof.
+    /// The virtual machine of a proof of release 0.3.0.
     Guest(String),
-    /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration.
+    /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration, and its frozen file systems.
     GuestBackup(String),
     /// Restored files that are taking the place of the present ones.
     Swap(Swap),
@@ -60,7 +60,7 @@ impl Leftover {
         match self {
             Self::Path(path) => remove(path)?,
             Self::Guest(name) => guest::destroy(name)?,
-            Self::GuestBackup(name) => guest::end_backup(name)?,
+            Self::GuestBackup(name) => guest::release(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
             Self::After(after) => return Ok(after.run("interrupted")),
             Self::Swap(swap) => return swap.undo(),

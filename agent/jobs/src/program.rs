@@ -35,8 +35,6 @@ pub(crate) struct Ended {
     pub(crate) status: ExitStatus,
     /// The last lines of its standard error.
     pub(crate) errors: Vec<String>,
-    /// The first line that calls itself an error, from a program that also logs there.
-    pub(crate) first_error: Option<String>,
     name: String,
 }
 
@@ -120,7 +118,7 @@ pub(crate) fn run_with_errors(
         std::thread::spawn(move || pass_on(output, Line::Output, &other));
         std::thread::spawn(move || pass_on(errors, Line::Error, &sender));
     }
-    let (mut errors, mut first_error) = (Vec::new(), None);
+    let mut errors = Vec::new();
     let (mut looked, mut exited) = (Instant::now(), None);
     let status = loop {
         match lines.recv_timeout(LOOK) {
@@ -132,9 +130,6 @@ pub(crate) fn run_with_errors(
                 }
                 let text: String =
                     text.trim().chars().filter(|letter| !letter.is_control()).take(ERROR_MAX).collect();
-                if first_error.is_none() && [" ERROR ", " CRITICAL "].iter().any(|word| text.contains(word)) {
-                    first_error = Some(text.clone());
-                }
                 errors.push(text);
             }
             Ok(Line::Error(_)) => {}
@@ -160,7 +155,7 @@ pub(crate) fn run_with_errors(
     };
     signal(&child, Signal::SIGKILL);
     let status = status.map_err(|error| format!("{name}: {error}"))?;
-    Ok(Ended { status, errors, first_error, name })
+    Ok(Ended { status, errors, name })
 }
 
 fn pass_on(from: impl Read, kind: fn(String) -> Line, to: &SyncSender<Line>) {

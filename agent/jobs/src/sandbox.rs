@@ -27,12 +27,20 @@ pub(crate) struct Sandbox {
     devices: Vec<PathBuf>,
     /// The user and the group that it runs as. `None`: root.
     user: Option<(u32, u32)>,
+    /// Whether it may take capabilities away from its children.
+    drops_capabilities: bool,
 }
 
 impl Sandbox {
     /// One in which only this folder can be written to.
     pub(crate) fn new(own: &Path) -> Self {
-        Self { own: own.to_owned(), shown: Vec::new(), devices: Vec::new(), user: None }
+        Self {
+            own: own.to_owned(),
+            shown: Vec::new(),
+            devices: Vec::new(),
+            user: None,
+            drops_capabilities: false,
+        }
     }
 
     /// The program sees a `folder` of the run at the path `at`, in place of what the host has there. Its sockets can be reached.
@@ -53,6 +61,12 @@ impl Sandbox {
     #[must_use]
     pub(crate) fn as_user(self, user: u32, group: u32) -> Self {
         Self { user: Some((user, group)), ..self }
+    }
+
+    /// The program keeps `SETPCAP`, without which libvirt starts no QEMU. It brings back no capability that the sandbox has dropped.
+    #[must_use]
+    pub(crate) fn dropping_capabilities(self) -> Self {
+        Self { drops_capabilities: true, ..self }
     }
 
     /// The command that runs a program in the sandbox. Of `program`, only its arguments and the variables that were set count.

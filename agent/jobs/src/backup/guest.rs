@@ -1,27 +1,26 @@
 //! The virtual machines of libvirt: the one that is saved, and the one that a proof starts.
 
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+pub(super) mod bitmaps;
+pub(super) mod description;
+pub(super) mod guard;
+pub(super) mod scratch;
+
+use std::fs;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
-use roxmltree::{Document, Node};
+use serde_json::Value;
 
-use super::tool::below;
+use crate::program;
 
-/// The parts of a description that a proof takes over. Everything else could reach what the live guest uses.
-const MACHINE: [&str; 5] = ["memory", "vcpu", "features", "cpu", "clock"];
-const FIRMWARE: [&str; 7] = ["type", "firmware", "loader", "kernel", "initrd", "cmdline", "boot"];
-const OF_DISK: [&str; 6] = ["target", "address", "serial", "wwn", "boot", "readonly"];
-
-/// A disk that a guest writes to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Disk {
-    /// Such as `vda`.
-    pub(super) target: String,
-    pub(super) file: PathBuf,
-    /// Such an image cannot note which blocks have changed.
-    pub(super) is_raw: bool,
-}
+/// libvirt itself gives up after 30 s if another command holds the guest.
+const ANSWER: Duration = Duration::from_secs(45);
+/// The most bytes of an answer (SAFE-12).
+const ANSWER_MAX: usize = 16 << 20;
+/// The socket of a backup job ends with the number of the process that has begun the job. This is the default of virtnbdbackup, which the
+/// AppArmor rules of its manual allow.
+const SOCKET: &str = "/var/tmp/virtnbdbackup.";
 
 pub(super) fn virsh(words: &[&str]) -> Command {
     let mut command = Command::new("virsh");
@@ -29,158 +28,97 @@ pub(super) fn virsh(words: &[&str]) -> Command {
     command
 }
 
-/// Switches off the guest of a proof, if it runs.
-pub(crate) fn destroy(name: &str) -> Result<(), String> {
-    unless(&["destroy", "--domain", name], &["failed to get domain", "is not running"])
-}
-
-/// Ends libvirt's backup job of a guest, if it has one. Another job, such as a live migration, goes on.
-pub(crate) fn end_backup(name: &str) -> Result<(), String> {
-    let has_one = virsh(&["backup-dumpxml", "--domain", name])
-        .stdin(Stdio::null())
-        .output()
-        .is_ok_and(|told| told.status.success());
-    if has_one { unless(&["domjobabort", "--domain", name], &["no job is active"]) } else { Ok(()) }
-}
-
-fn unless(words: &[&str], is_done: &[&str]) -> Result<(), String> {
-    let told = virsh(words).stdin(Stdio::null()).output().map_err(|error| format!("virsh: {error}"))?;
-    let errors = String::from_utf8_lossy(&told.stderr);
-    match told.status.success() || is_done.iter().any(|words| errors.contains(words)) {
+/// Asks libvirt about a guest, also when the run has to end.
+fn ask(name: &str, words: &[&str]) -> Result<String, String> {
+    let (asked, mut answer) = (Instant::now(), String::new());
+    let mut in_time = || match asked.elapsed() < ANSWER {
         true => Ok(()),
-        false => Err(format!("virsh {}: {}", words.join(" "), errors.trim())),
-    }
-}
-
-fn parse(xml: &str) -> Result<Document<'_>, String> {
-    Document::parse(xml)
-        .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))
-}
-
-fn children<'a, 'i>(node: Node<'a, 'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
-    node.children().filter(|child| names.contains(&child.tag_name().name())).collect()
-}
-
-fn attribute<'a>(node: Node<'a, '_>, child: &str, name: &str) -> Option<&'a str> {
-    children(node, &[child]).first()?.attribute(name)
-}
-
-fn devices<'a, 'i>(document: &'a Document<'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
-    children(document.root_element(), &["devices"]).into_iter().flat_map(|all| children(all, names)).collect()
-}
-
-fn is_written(disk: Node<'_, '_>) -> bool {
-    children(disk, &["readonly"]).is_empty() && disk.attribute("device") != Some("cdrom")
-}
-
-/// The disks to save, and the targets of those that the guest only reads. A backup that would lack a disk is an error.
-pub(super) fn disks(xml: &str) -> Result<(Vec<Disk>, Vec<String>), String> {
-    let document = parse(xml)?;
-    let (mut written, mut read) = (Vec::new(), Vec::new());
-    for disk in devices(&document, &["disk"]) {
-        let target = attribute(disk, "target", "dev").unwrap_or_default().to_owned();
-        match attribute(disk, "source", "file") {
-            _ if !is_written(disk) => read.push(target),
-            Some(file) => written.push(Disk {
-                target,
-                file: file.into(),
-                is_raw: attribute(disk, "driver", "type") != Some("qcow2"),
-            }),
-            None => {
-                return Err(format!(
-                    "disk {target} is not a file, and virtnbdbackup would leave it out. Use an image file on a file system, or save the guest with `command`"
-                ));
-            }
-        }
-    }
-    Ok((written, read))
-}
-
-/// The description of a guest like this one, with the disks that were restored below `scratch`. It has no network and no device of the host. Its
-/// serial console is written to `console`.
-pub(super) fn for_proof(xml: &str, name: &str, scratch: &Path, console: &Path) -> Result<String, String> {
-    let document = parse(xml)?;
-    let root = document.root_element();
-    let copied =
-        |nodes: Vec<Node<'_, '_>>| nodes.iter().filter_map(|node| xml.get(node.range())).collect::<String>();
-    let with = |name: &str, value: Option<&str>| {
-        value.map(|value| format!(" {name}='{}'", escaped(value))).unwrap_or_default()
+        false => Err(format!("virsh {}: no answer within {} s", words.join(" "), ANSWER.as_secs()).into()),
     };
-    let mut text = format!(
-        "<domain{}><name>{}</name>{}",
-        with("type", root.attribute("type")),
-        escaped(name),
-        copied(children(root, &MACHINE))
-    );
-    for os in children(root, &["os"]) {
-        let _ = write!(
-            text,
-            "<os{}>{}",
-            with("firmware", os.attribute("firmware")),
-            copied(children(os, &FIRMWARE))
-        );
-        // The variables of UEFI begin anew, in a file of the proof.
-        for variables in children(os, &["nvram"]) {
-            let file = escaped(&scratch.join("nvram").to_string_lossy());
-            let _ =
-                write!(text, "<nvram{}>{file}</nvram>", with("template", variables.attribute("template")));
-        }
-        text += "</os>";
-    }
-    let _ = write!(text, "<devices>{}", copied(devices(&document, &["emulator", "controller", "video"])));
-    for disk in devices(&document, &["disk"]) {
-        let Some(file) = attribute(disk, "source", "file").map(Path::new) else { continue };
-        let file = if is_written(disk) { below(scratch, file) } else { file.to_owned() };
-        let _ = write!(
-            text,
-            "<disk type='file'{}><driver name='qemu'{}/><source{}/>{}</disk>",
-            with("device", disk.attribute("device")),
-            with("type", attribute(disk, "driver", "type")),
-            with("file", file.to_str()),
-            copied(children(disk, &OF_DISK))
-        );
-    }
-    let _ = write!(
-        text,
-        "<serial type='file'><source{}/></serial>\
-         <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel></devices></domain>",
-        with("path", console.to_str())
-    );
-    Ok(text)
+    let mut line = |line: &str| answer.extend([line, "\n"].into_iter().filter(|_| line.len() < ANSWER_MAX));
+    let ended = program::run(virsh(words).args(["--domain", name]), Stdio::null(), &mut in_time, &mut line);
+    ended.map_err(|why| why.to_string())?.succeeded()?;
+    Ok(answer)
 }
 
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
+/// Switches off the guest of a proof that release 0.3.0 has started in the host's libvirt, if it runs.
+pub(crate) fn destroy(name: &str) -> Result<(), String> {
+    let is_gone =
+        |why: &str| ["failed to get domain", "is not running"].iter().any(|words| why.contains(words));
+    ask(name, &["destroy"]).map(drop).or_else(|why| if is_gone(&why) { Ok(()) } else { Err(why) })
+}
+
+/// The socket of the backup job that this process begins.
+pub(super) fn socket() -> PathBuf {
+    format!("{SOCKET}{}", std::process::id()).into()
+}
+
+/// The description of the guest's backup job, if it has one.
+pub(super) fn backup_job(name: &str) -> Option<String> {
+    ask(name, &["backup-dumpxml"]).ok()
+}
+
+/// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.
+pub(crate) fn release(name: &str) -> Result<(), String> {
+    let ended = end_backup(name);
+    thaw(name).and(ended)
+}
+
+/// Ends libvirt's backup job, if this process has begun it, or a process that has ended. The backup of another program goes on.
+pub(super) fn end_backup(name: &str) -> Result<(), String> {
+    let has_one =
+        || backup_job(name).and_then(|job| description::socket(&job)).is_some_and(|one| may_end(&one));
+    if !has_one() {
+        return Ok(());
+    }
+    // The job may end by itself meanwhile.
+    ask(name, &["domjobabort"]).map(drop).or_else(|why| if has_one() { Err(why) } else { Ok(()) })?;
+    // QEMU pauses a guest whose write has found the scratch file full.
+    if ask(name, &["domstate", "--reason"]).is_ok_and(|state| state.trim() == "paused (I/O error)") {
+        ask(name, &["resume"])?;
+    }
+    Ok(())
+}
+
+fn may_end(socket: &str) -> bool {
+    let Some(pid) = socket.strip_prefix(SOCKET).and_then(|pid| pid.parse::<u32>().ok()) else { return false };
+    // A process that has ended has no program, also before its parent has noticed the end.
+    pid == std::process::id() || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
+}
+
+fn has_agent(name: &str) -> bool {
+    ask(name, &["dumpxml"]).is_ok_and(|xml| description::has_agent(&xml))
+}
+
+/// Whether the guest's file systems are frozen. `None`: its agent does not answer.
+fn is_frozen(name: &str) -> Option<bool> {
+    let question = r#"{"execute":"guest-fsfreeze-status"}"#;
+    let answer = ask(name, &["qemu-agent-command", "--timeout", "5", "--cmd", question]).ok()?;
+    Some(serde_json::from_str::<Value>(&answer).ok()?.get("return")?.as_str()? == "frozen")
+}
+
+fn thaw(name: &str) -> Result<(), String> {
+    if !has_agent(name) || is_frozen(name) == Some(false) {
+        return Ok(());
+    }
+    let why = ask(name, &["domfsthaw"]).err().unwrap_or_default();
+    match is_frozen(name) {
+        Some(true) => {
+            Err(format!("the file systems of {name} are still frozen. Run `virsh domfsthaw {name}`. {why}"))
+        }
+        Some(false) | None => Ok(()),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GUEST: &str = "<domain type='kvm' id='7'><name>vm</name><uuid>3ef2c7a8</uuid><memory unit='KiB'>1024</memory>\
-        <os><type>hvm</type><nvram template='/vars'>/live/vars</nvram></os><devices>\
-        <disk type='file' device='disk'><driver type='qcow2'/><source file='/live/a&amp;b'/>\
-        <backingStore><source file='/live/base'/></backingStore><target dev='vda'/></disk>\
-        <disk type='file' device='cdrom'><driver type='raw'/><source file='/iso'/><target dev='sda'/><readonly/></disk>\
-        <interface type='bridge'><source bridge='live'/></interface><hostdev mode='live'/><filesystem><source dir='/live'/></filesystem>\
-        <serial type='file'><source path='/live/log'/></serial></devices></domain>";
-
     #[test]
-    fn the_guest_of_a_proof_reaches_nothing_of_the_live_one() {
-        let text = for_proof(GUEST, "proof", Path::new("/scratch"), Path::new("/scratch/console")).unwrap();
-        let restored = Disk { target: "vda".to_owned(), file: "/scratch/live/a&b".into(), is_raw: false };
-        assert_eq!(disks(&text), Ok((vec![restored], vec!["sda".to_owned()])));
-        let rest = text.replace("/scratch/live/a&amp;b", "");
-        assert!(
-            !rest.contains("live") && !rest.contains("3ef2c7a8") && rest.contains("<memory unit='KiB'>1024"),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn a_disk_that_would_be_left_out_is_an_error() {
-        let why = disks(&GUEST.replace("<source file='/live/a&amp;b'/>", "<source dev='/dev/drbd0'/>"))
-            .unwrap_err();
-        assert!(why.starts_with("disk vda is not a file"), "{why}");
+    fn the_backup_job_of_a_running_program_is_never_ended() {
+        assert!(may_end(&socket().to_string_lossy()));
+        assert!(may_end(&format!("{SOCKET}{}", u32::MAX)));
+        assert!(!may_end(&format!("{SOCKET}{}", std::os::unix::process::parent_id())));
+        assert!(!may_end("/run/another-program.sock"));
     }
 }

@@ -252,12 +252,7 @@ pub(super) fn all(backup: &BackupHere) -> Vec<Box<dyn Tool + '_>> {
         BackupTool::PgBackRest { .. } => boxed(pgbackrest::PgBackRest::all(backup)),
         BackupTool::VirtNbdBackup { domain, full_every } => {
             let full_every = Duration::from_millis(full_every.0);
-            boxed(repositories.map(|repository| virtnbdbackup::VirtNbdBackup {
-                backup,
-                repository,
-                domain,
-                full_every,
-            }))
+            boxed(virtnbdbackup::VirtNbdBackup::all(backup, domain, full_every))
         }
         BackupTool::Command(programs) => {
             boxed(repositories.map(|repository| command::OwnPrograms { backup, repository, programs }))

@@ -29,6 +29,7 @@ const HARMLESS_DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/de
 /// Root keeps `CHOWN`, `DAC_OVERRIDE`, `FOWNER`, `FSETID`, `KILL`, `SETGID`, `SETUID` and `NET_BIND_SERVICE`, so that a check can start a service
 /// as its user. Not `DAC_READ_SEARCH`, which opens any file of a file system through its one writable folder (open_by_handle_at(2)).
 const CAPABILITIES: [libc::c_ulong; 8] = [0, 1, 3, 4, 5, 6, 7, 10];
+const SETPCAP: libc::c_ulong = 8;
 /// The first process of the namespace. It outlives the signals that are meant for the program, and its end ends all other processes.
 const FIRST_PROCESS: &str = r#"trap : INT QUIT TERM; "$@"; exit $?"#;
 /// How often the end of the program is looked for.
@@ -166,12 +167,14 @@ fn make_mount_point(path: &Path) -> Result<(), String> {
 fn start(sandbox: &Sandbox, words: &[OsString]) -> io::Result<Child> {
     let mut first = Command::new("/bin/sh");
     first.args(["-c", FIRST_PROCESS, "sh"]).args(words).current_dir(&sandbox.own);
-    let user = sandbox.user;
+    let (user, extra) = (sandbox.user, sandbox.drops_capabilities.then_some(SETPCAP));
     let confine = move || {
         // Read-only, because root could change the kernel's settings there.
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("proc"), "/proc", Some("proc"), flags, None::<&str>)?;
-        for capability in (0..64).filter(|capability| !CAPABILITIES.contains(capability)) {
+        for capability in
+            (0..64).filter(|capability| !CAPABILITIES.contains(capability) && extra != Some(*capability))
+        {
             // SAFETY: the call takes only numbers.
             match Errno::result(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0) }) {
                 // The kernel does not know so many.

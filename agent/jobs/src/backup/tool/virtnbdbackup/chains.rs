@@ -1,248 +1,236 @@
-//! The repository of a virtual machine: a folder for each full backup with its increments, as virtnbdbackup writes them. The tool notes neither
-//! whether a backup is complete nor checksums, so each backup also gets a file `palisade-N.json`, and each large file one with its SHA-256.
+//! The repository of a virtual machine: a folder for each full backup with its increments, as virtnbdbackup writes them. A chain belongs to the
+//! cluster that its file `palisade-maker` names. No other chain is ever changed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::guest::Disk;
-use crate::backup::save;
-use crate::backup::tool::{PARTS, Saved};
-use crate::job::Stopped;
-use crate::run::Run;
-use crate::{at, leftovers, time};
+use super::point::Point;
+use super::{blocks, names};
+use crate::backup::Maker;
+use crate::backup::guest::description;
+use crate::backup::tool::Identity;
+use crate::{at, time};
 
-const POINT: &str = "palisade-";
+/// Has the id of the repository.
+const IDENTITY: &str = "palisade-repository";
+const MAKER: &str = "palisade-maker";
+/// A note until it is complete.
+const NEW: &str = "palisade-new";
+/// By this file, release 0.3.0 has continued a chain.
+const GUEST: &str = "palisade-guest";
+/// The tool's folder in a chain.
+const CHECKPOINTS: &str = "checkpoints";
 
 /// All chains of one backup in one repository.
-pub(super) struct Chains {
-    root: PathBuf,
-    backup: String,
+pub(super) struct Chains<'a> {
+    pub(super) root: PathBuf,
+    pub(super) backup: &'a str,
+    pub(super) domain: &'a str,
+    /// This cluster and host.
+    pub(super) own: &'a Maker,
 }
 
-/// A complete backup.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Point {
-    time: String,
-    /// Of the full backup.
-    pub(super) bytes: u64,
-    /// The file of each disk, by its target.
-    pub(super) disks: BTreeMap<String, PathBuf>,
-    /// The files of the chain that it needs.
-    pub(super) files: BTreeSet<String>,
-    /// Which of them is the description of the guest.
-    pub(super) description: String,
+struct Stamp {
+    #[serde(flatten)]
+    maker: Maker,
+    /// A copy that an administrator keeps under another name is not ours.
+    chain: String,
 }
 
-impl Point {
-    /// The chain had the files `before`, and has `files` now. A backup that lacks a disk has failed.
-    pub(super) fn new(
-        time: SystemTime,
-        bytes: u64,
-        disks: &[Disk],
-        before: &BTreeSet<String>,
-        files: BTreeSet<String>,
-    ) -> Result<Self, String> {
-        let new = |begin: &str, end: &str| {
-            files.difference(before).find(|name| name.starts_with(begin) && name.ends_with(end)).cloned()
+impl Chains<'_> {
+    pub(super) fn identity(&self) -> Result<Identity, String> {
+        let path = self.root.join(IDENTITY);
+        let id = match fs::read_to_string(&path) {
+            Ok(text) => text.trim().to_owned(),
+            Err(error) if [ErrorKind::NotFound, ErrorKind::InvalidData].contains(&error.kind()) => {
+                String::new()
+            }
+            Err(error) => return Err(at(&path)(error)),
         };
-        if let Some(disk) = disks.iter().find(|disk| new(&format!("{}.", disk.target), ".data").is_none()) {
-            return Err(format!(
-                "the backup is incomplete: virtnbdbackup has not saved disk {}",
-                disk.target
-            ));
+        if !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Ok(Identity::Id(id));
         }
-        let description = new("vmconfig.", ".xml")
-            .ok_or("the backup is incomplete: virtnbdbackup has not saved the description of the guest")?;
-        let disks = disks.iter().map(|disk| (disk.target.clone(), disk.file.clone())).collect();
-        Ok(Self {
-            time: humantime::format_rfc3339_millis(time).to_string(),
-            bytes,
-            disks,
-            files,
-            description,
-        })
+        // An empty directory may be a mount point.
+        let has_backup =
+            listed(&self.root).unwrap_or_default().iter().any(|chain| !self.numbers(chain).is_empty());
+        Ok(if has_backup { Identity::Unnamed } else { Identity::Missing })
     }
 
-    pub(super) fn time(&self) -> Option<SystemTime> {
-        time::parse(&self.time)
-    }
-}
-
-impl Chains {
-    pub(super) fn new(repository: &Path, backup: &str) -> Self {
-        Self { root: repository.join(backup), backup: backup.to_owned() }
-    }
-
+    /// Creates the repository, or gives an id to one that has none.
     pub(super) fn create(&self) -> Result<(), String> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.root).map_err(at(&self.root))
+        if let Identity::Id(_) = self.identity()? {
+            return Ok(());
+        }
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.root).map_err(at(&self.root))?;
+        write(&self.root, IDENTITY, format!("{:032x}\n", random()?).as_bytes())
     }
 
     pub(super) fn folder(&self, chain: &str) -> PathBuf {
         self.root.join(chain)
     }
 
-    /// The files of a chain that a restore may need.
-    pub(super) fn files(&self, chain: &str) -> BTreeSet<String> {
-        let is_needed = |name: &String| {
-            !name.starts_with(POINT)
-                && name != "checkpoints"
-                && ![".log", ".partial", ".sha256"].iter().any(|end| name.ends_with(end))
-        };
-        names(&self.folder(chain)).unwrap_or_default().into_iter().filter(is_needed).collect()
-    }
-
-    /// Each backup with its chain and its name, the oldest first.
-    pub(super) fn points(&self) -> Result<Vec<(String, String, Point)>, String> {
-        let chains = names(&self.root).map_err(|error| {
-            format!(
-                "the repository {}: {error}. If it is new, run `palisade backup run {} --init`. Otherwise mount it: all hosts need the same directory",
+    /// The names of all chains, and of whatever lies beside them.
+    pub(super) fn all(&self) -> Result<Vec<String>, String> {
+        if self.identity()? == Identity::Missing {
+            return Err(format!(
+                "the repository {} is missing. If it is new, run `palisade backup run {} --init`. Otherwise mount it: all hosts need the same directory",
                 self.root.display(),
                 self.backup
-            )
-        })?;
-        let mut points = Vec::new();
-        for chain in chains {
-            for number in self.numbers(&chain) {
-                let id = format!("{chain}/{number}");
-                points.push((chain.clone(), id.clone(), self.point(&id)?.1));
-            }
+            ));
         }
-        points.sort_by_key(|(.., point)| point.time());
-        Ok(points)
+        listed(&self.root).map_err(at(&self.root))
     }
 
-    fn numbers(&self, chain: &str) -> Vec<u32> {
-        let names = names(&self.folder(chain)).unwrap_or_default();
-        names
-            .iter()
-            .filter_map(|name| name.strip_prefix(POINT)?.strip_suffix(".json")?.parse().ok())
-            .collect()
+    pub(super) fn maker(&self, chain: &str) -> Option<Maker> {
+        let stamp: Stamp = serde_json::from_slice(&fs::read(self.folder(chain).join(MAKER)).ok()?).ok()?;
+        (stamp.chain == chain).then_some(stamp.maker)
+    }
+
+    pub(super) fn is_own(&self, chain: &str) -> bool {
+        self.maker(chain).is_some_and(|maker| maker.cluster == self.own.cluster)
+    }
+
+    pub(super) fn stamp(&self, chain: &str) -> Result<(), String> {
+        let stamp = Stamp { maker: self.own.clone(), chain: chain.to_owned() };
+        write(&self.folder(chain), MAKER, serde_json::json!(stamp).to_string().as_bytes())
+    }
+
+    /// A name for a chain that no other chain has, whatever the clocks say.
+    pub(super) fn new_name(begun: SystemTime) -> Result<String, String> {
+        Ok(format!("{}-{:08x}", time::shown(begun).replace(':', ""), random()? as u32))
+    }
+
+    /// Makes the folder of a chain, unless this cluster has made it before.
+    pub(super) fn begin(&self, chain: &str) -> Result<(), String> {
+        let folder = self.folder(chain);
+        if self.is_own(chain) {
+            return Ok(());
+        }
+        fs::DirBuilder::new().mode(0o700).create(&folder).map_err(at(&folder))?;
+        self.stamp(chain).inspect_err(|_| drop(fs::remove_dir(&folder)))
+    }
+
+    /// The numbers of the notes in a chain, in their order.
+    pub(super) fn numbers(&self, chain: &str) -> Vec<u32> {
+        numbers_in(&listed(&self.folder(chain)).unwrap_or_default())
+    }
+
+    pub(super) fn point(&self, chain: &str, number: u32) -> Result<Point, String> {
+        Point::load(&self.folder(chain).join(note(number)))
     }
 
     /// A backup such as `CHAIN/2`, and its folder.
-    pub(super) fn point(&self, id: &str) -> Result<(PathBuf, Point), String> {
-        let (chain, number) = id.split_once('/').unwrap_or_default();
-        let path = self.folder(chain).join(format!("{POINT}{number}.json"));
-        let point: Option<Point> = serde_json::from_slice(&fs::read(&path).map_err(at(&path))?).ok();
-        // Its names become paths on this host.
-        let is_sound = |point: &Point| {
-            point.files.iter().chain([&point.description]).all(|name| !name.contains('/'))
-                && point
-                    .disks
-                    .values()
-                    .all(|file| file.is_absolute() && !file.iter().any(|name| name == ".."))
-        };
-        let point = point
-            .filter(is_sound)
-            .ok_or_else(|| format!("{} is damaged. Remove this file", path.display()))?;
-        Ok((self.folder(chain), point))
+    pub(super) fn named(&self, id: &str) -> Result<(PathBuf, Point), String> {
+        let (chain, number) = split(id).ok_or_else(|| format!("{id} is not the name of a backup"))?;
+        Ok((self.folder(chain), self.point(chain, number)?))
     }
 
-    /// Notes a complete backup, after its files are on the disk. Returns its name.
-    pub(super) fn add(&self, chain: &str, point: &Point) -> Result<String, String> {
-        let number = self.numbers(chain).into_iter().max().map_or(0, |last| last + 1);
+    /// Notes a complete backup, after its files are on the disk.
+    pub(super) fn add(&self, chain: &str, number: u32, point: &Point) -> Result<(), String> {
         let folder = self.folder(chain);
-        let (new, path) = (folder.join(format!("{POINT}new")), folder.join(format!("{POINT}{number}.json")));
-        let write = || {
-            fs::write(&new, serde_json::to_vec(point)?)?;
-            nix::unistd::syncfs(File::open(&folder)?)?;
-            fs::rename(&new, &path)?;
-            File::open(&folder)?.sync_all()
-        };
-        write().map_err(at(&path)).map(|()| format!("{chain}/{number}"))
+        for path in point.files.iter().map(|name| folder.join(name)) {
+            File::open(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
+        }
+        write(&folder, &note(number), &serde_json::to_vec(point).map_err(|error| error.to_string())?)?;
+        File::open(&self.root).and_then(|root| root.sync_all()).map_err(at(&self.root))
     }
 
-    /// Removes a chain. If that is interrupted, the rest counts as unfinished.
+    /// Removes a chain of this cluster. Files that an administrator has put into its folder stay. If the removal is interrupted, the older
+    /// backups are still whole, or the rest counts as unfinished.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
-        self.numbers(chain)
-            .iter()
-            .try_for_each(|number| leftovers::remove(&folder.join(format!("{POINT}{number}.json"))))?;
-        leftovers::remove(&folder)
-    }
-
-    /// Removes the chains whose full backup has failed.
-    pub(super) fn remove_unfinished(&self) -> Result<(), String> {
-        let is_chain = |name: &&String| {
-            name.split_once('T').is_some_and(|(day, _)| time::parse(&format!("{day}T00:00Z")).is_some())
-        };
-        let chains = names(&self.root).map_err(at(&self.root))?;
-        chains
-            .iter()
-            .filter(is_chain)
-            .filter(|chain| self.numbers(chain).is_empty())
-            .try_for_each(|chain| self.remove(chain))
-    }
-
-    /// Copies the newest backup of another repository.
-    pub(super) fn copy_newest(&self, from: &Self, run: &Run<'_>) -> Result<Saved, Stopped> {
-        let (chain, _, point) =
-            from.points()?.pop().ok_or_else(|| "the first repository has no backup to copy".to_owned())?;
-        let own: Vec<_> = self.points()?.into_iter().filter(|(other, ..)| *other == chain).collect();
-        if own.iter().any(|(.., copied)| copied.time == point.time) {
-            return Err("the first repository has no new backup to copy".to_owned().into());
+        if !self.is_own(chain) {
+            return Err(format!("{} does not name this cluster, so it was not deleted", folder.display()));
         }
-        self.remove_unfinished()?;
-        let folder = self.folder(&chain);
-        fs::create_dir_all(&folder).map_err(at(&folder))?;
-        run.step(save::SAVING);
-        // The tool applies the files in the order of their times.
-        let mut copy = Command::new("cp");
-        copy.args(["--preserve=timestamps", "--sparse=always", "--target-directory"]).arg(&folder).arg("--");
-        let is_there = |name: &&String| own.iter().any(|(.., copied)| copied.files.contains(*name));
-        run.does(copy.args(
-            point.files.iter().filter(|name| !is_there(name)).map(|name| from.folder(&chain).join(name)),
-        ))?;
-        Ok(Saved { id: self.add(&chain, &point)?, bytes: point.bytes, new_bytes: None })
+        let names = listed(&folder).map_err(at(&folder))?;
+        let descriptions: Vec<_> = names.iter().filter(|name| names::is_description(name)).cloned().collect();
+        let of_guest =
+            |name| description::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
+        let mut boot_files: Vec<String> = descriptions.iter().flat_map(of_guest).collect();
+        boot_files.dedup();
+        let notes = numbers_in(&names).into_iter().rev().map(note);
+        let data = names.iter().filter(|name| {
+            names::is_of_backup(name, self.domain, &boot_files) && !names::is_description(name)
+        });
+        let checkpoints = listed(&folder.join(CHECKPOINTS)).unwrap_or_default().into_iter();
+        let checkpoints =
+            checkpoints.filter(|name| name.strip_suffix(".xml").and_then(names::number).is_some());
+        let others = [NEW, GUEST, blocks::FILE, MAKER].map(str::to_owned);
+        let all = notes.chain(data.cloned()).chain(checkpoints.map(|name| format!("{CHECKPOINTS}/{name}")));
+        all.chain(descriptions).chain(others).try_for_each(|name| remove_file(&folder.join(name)))?;
+        // Both fail if other files are left.
+        drop((fs::remove_dir(folder.join(CHECKPOINTS)), fs::remove_dir(&folder)));
+        Ok(())
     }
 
-    /// Notes the checksum of each new file of a disk, and compares that of a part of the others.
-    pub(super) fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
-        let of_point = |(chain, _, point): (String, String, Point)| {
-            point.files.into_iter().map(move |name| self.folder(&chain).join(name))
-        };
-        let files: BTreeSet<PathBuf> = self.points()?.into_iter().flat_map(of_point).collect();
-        let mut has_read = false;
-        for file in files.iter().filter(|file| file.extension().is_some_and(|end| end == "data")) {
-            let noted = file.with_added_extension("sha256");
-            let before = fs::read_to_string(&noted).ok().filter(|sum| sum.len() == 64);
-            let part_of = |sum: &str| {
-                sum.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) % PARTS + 1
-            };
-            if before.as_deref().zip(part).is_some_and(|(sum, part)| part_of(sum) != part) {
+    /// Frees the space that failed backups of this cluster take.
+    pub(super) fn remove_unfinished(&self) -> Result<(), String> {
+        for chain in self.all()?.iter().filter(|chain| self.is_own(chain)) {
+            let folder = self.folder(chain);
+            // A folder that cannot be read is not an empty one.
+            let names = listed(&folder).map_err(at(&folder))?;
+            if numbers_in(&names).is_empty() {
+                self.remove(chain)?;
                 continue;
             }
-            let mut sum = String::new();
-            let mut read = |line: &str| sum = line.trim_start_matches('\\').chars().take(64).collect();
-            run.program(Command::new("sha256sum").arg("--").arg(file), &mut read)?.succeeded()?;
-            match before {
-                None => fs::write(&noted, sum).map_err(at(&noted))?,
-                Some(before) if before == sum => {}
-                Some(_) => {
-                    return Err(format!(
-                        "{} is damaged: its checksum has changed. Remove its folder, and make a new backup",
-                        file.display()
-                    )
-                    .into());
-                }
-            }
-            has_read = true;
+            let is_partial =
+                |name: &&String| name.ends_with(".partial") && names::is_of_backup(name, self.domain, &[]);
+            names.iter().filter(is_partial).try_for_each(|name| remove_file(&folder.join(name)))?;
         }
-        Ok(has_read)
+        Ok(())
     }
 }
 
-fn names(folder: &Path) -> std::io::Result<Vec<String>> {
-    Ok(fs::read_dir(folder)?.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+/// The chain and the number in the name of a backup.
+pub(super) fn split(id: &str) -> Option<(&str, u32)> {
+    id.split_once('/').and_then(|(chain, number)| Some((chain, number.parse().ok()?)))
 }
 
-/// The bytes that an image takes on its disk.
-pub(super) fn allocated(file: &Path) -> u64 {
-    fs::metadata(file).map_or(0, |found| found.blocks() * 512)
+fn note(number: u32) -> String {
+    format!("palisade-{number}.json")
+}
+
+fn numbers_in(names: &[String]) -> Vec<u32> {
+    let number = |name: &String| {
+        let number = name.strip_prefix("palisade-")?.strip_suffix(".json")?.parse().ok();
+        number.filter(|number| note(*number) == *name)
+    };
+    let mut numbers: Vec<u32> = names.iter().filter_map(number).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+fn listed(folder: &Path) -> std::io::Result<Vec<String>> {
+    let entries = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
+    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+fn remove_file(path: &Path) -> Result<(), String> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(at(path)(error)) })
+}
+
+/// Writes a whole file or none, also if the host fails.
+fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
+    let (new, path) = (folder.join(NEW), folder.join(name));
+    let write = || {
+        let mut file = File::create(&new)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(&new, &path)?;
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(at(&path)).inspect_err(|_| drop(fs::remove_file(&new)))
+}
+
+fn random() -> Result<u128, String> {
+    let (path, mut bytes) = (Path::new("/dev/urandom"), [0; 16]);
+    File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(at(path))?;
+    Ok(u128::from_be_bytes(bytes))
 }

@@ -1,0 +1,214 @@
+//! Protects a guest from its backup. Before the guest overwrites a block, QEMU copies the block into a scratch file. If that fails, the guest's
+//! write fails. virtnbdbackup also writes its log into the repository while the guest's file systems are frozen. So the guard has threads that
+//! never touch the repository, and a process that outlives the job.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::statvfs::statvfs;
+
+use super::{backup_job, description, end_backup, has_agent, is_frozen, release, socket, thaw};
+use crate::backup::size;
+use crate::job::Stopped;
+use crate::leftovers::{self, Leftover};
+use crate::run::Run;
+
+/// Where virtnbdbackup puts the scratch files.
+const SCRATCH: &str = "/var/tmp";
+/// How often the scratch files are looked at.
+const LOOK: Duration = Duration::from_millis(50);
+/// The backup ends when a scratch file has less room. A fast guest writes so much while libvirt ends the job. Twice as much is reserved.
+const AHEAD: u64 = 512 << 20;
+/// A reservation leaves so much to other programs, or a twentieth of a small file system.
+const SPARE: u64 = 256 << 20;
+/// A backup that has waited so long for the repository no longer holds libvirt's job.
+const SILENCE_MAX: Duration = Duration::from_secs(90);
+/// How often the guest's agent is asked, until the backup has begun.
+const ASK: Duration = Duration::from_secs(1);
+/// A backup begins within a second. Windows ends a freeze after 10 s.
+const FROZEN_MAX: Duration = Duration::from_secs(5);
+
+/// Waits for a line from the job. The pipe closes without one if the job is killed. systemd allows 10 s after its SIGTERM.
+const LAST_RESORT: &str = r#"trap '' TERM INT HUP
+read -r line && exit
+guest() { timeout --signal KILL 8 virsh --quiet --connect qemu:///system "$1" --domain "$0"; }
+guest domfsthaw &
+guest backup-dumpxml | grep -qF "socket='$1'" && guest domjobabort
+wait"#;
+
+/// What the threads of a guard and the backup tell each other.
+pub(crate) struct Guard<'a> {
+    name: &'a str,
+    /// The size of each disk, by its target.
+    sizes: &'a BTreeMap<String, u64>,
+    /// When the backup last came back from the repository.
+    heard: Mutex<Instant>,
+    scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
+    is_noted: OnceLock<()>,
+    /// Why the guard has ended libvirt's job.
+    trouble: OnceLock<String>,
+}
+
+impl<'a> Guard<'a> {
+    /// Makes a backup under guard. `backup` has to call [`Guard::look`] regularly. Afterwards the guest is thawed, and has no backup job.
+    pub(crate) fn during<T>(
+        name: &'a str,
+        sizes: &'a BTreeMap<String, u64>,
+        run: &Run<'_>,
+        backup: impl FnOnce(&Self) -> Result<T, Stopped>,
+    ) -> Result<T, Stopped> {
+        has_room(sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
+        leftovers::remove(&socket())?;
+        let noted = Leftover::GuestBackup(name.to_owned());
+        run.will_remove(noted.clone())?;
+        let mut last_resort = last_resort(name)?;
+        let (scratch_files, is_noted, trouble) = Default::default();
+        let guard = Self { name, sizes, heard: Instant::now().into(), scratch_files, is_noted, trouble };
+        let result = std::thread::scope(|threads| {
+            let ((_goes_on, for_room), (_goes_on_too, for_thaw), guard) =
+                (mpsc::channel(), mpsc::channel(), &guard);
+            threads.spawn(move || guard.keep_room(&for_room));
+            threads.spawn(move || guard.keep_thawed(&for_thaw));
+            backup(guard)
+        });
+        let released = release(name);
+        // If the process has ended, nothing is left to do.
+        drop(last_resort.stdin.take().map(|mut pipe| pipe.write_all(b"\n")));
+        drop(last_resort.wait());
+        released?;
+        run.leave(&noted)?;
+        guard.trouble.into_inner().map_or(result, |why| Err(why.into()))
+    }
+
+    /// Whether the backup may go on.
+    pub(crate) fn look(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        self.heard.lock().iter_mut().for_each(|heard| **heard = Instant::now());
+        // libvirt removes the files with its job, but not after a power failure.
+        if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
+            files.values().try_for_each(|file| run.will_remove(Leftover::Path(file.clone())))?;
+        }
+        self.trouble.get().map_or(Ok(()), |why| Err(why.clone().into()))
+    }
+
+    fn keep_room(&self, goes_on: &Receiver<()>) {
+        while goes_on.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+            if let Err(why) = self.check_room().and_then(|()| self.check_silence()) {
+                self.trouble.get_or_init(|| why);
+            }
+            // libvirt may still be beginning the job, so this is repeated while the socket exists.
+            if self.trouble.get().is_some() && socket().exists() {
+                end_backup(self.name)
+                    .unwrap_or_else(|why| eprintln!("the backup job cannot be ended: {why}"));
+            }
+        }
+    }
+
+    fn check_room(&self) -> Result<(), String> {
+        if !socket().exists() {
+            return Ok(());
+        }
+        if self.scratch_files.get().is_none() {
+            let job = backup_job(self.name)
+                .filter(|job| description::socket(job).is_some_and(|one| socket() == *one));
+            let Some(job) = job else { return Ok(()) };
+            self.scratch_files.get_or_init(|| description::scratch_files(&job));
+        }
+        let files = self.scratch_files.get().into_iter().flatten();
+        has_room(files.filter_map(|(target, file)| reserve(file, *self.sizes.get(target)?)).sum())
+    }
+
+    fn check_silence(&self) -> Result<(), String> {
+        match self.heard.lock().is_ok_and(|heard| heard.elapsed() > SILENCE_MAX) {
+            true => Err(format!(
+                "the repository gave no answer within {} s, so the backup was ended. Check its mount",
+                SILENCE_MAX.as_secs()
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn keep_thawed(&self, goes_on: &Receiver<()>) {
+        let mut frozen_since = None;
+        while goes_on.recv_timeout(ASK) == Err(RecvTimeoutError::Timeout) {
+            // The tool freezes only before it begins the job.
+            let has_begun = self.scratch_files.get().is_some();
+            let is_frozen = if has_agent(self.name) { is_frozen(self.name) } else { Some(false) };
+            match is_frozen {
+                Some(false) if has_begun => return,
+                Some(false) => frozen_since = None,
+                Some(true) if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX => {
+                    eprintln!(
+                        "the file systems of {} were frozen for {} s, and are thawed",
+                        self.name,
+                        FROZEN_MAX.as_secs()
+                    );
+                    thaw(self.name).unwrap_or_else(|why| eprintln!("{why}"));
+                }
+                Some(true) | None => {}
+            }
+        }
+    }
+}
+
+/// Unlike the other programs of a run, this one does not die with the job.
+fn last_resort(name: &str) -> Result<Child, String> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", LAST_RESORT, name]).arg(socket()).process_group(0);
+    shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))
+}
+
+/// At worst, a scratch file gets every block of its disk, and the tables of qcow2.
+fn still_needed(disk_bytes: u64, file_bytes: u64) -> u64 {
+    (disk_bytes + disk_bytes / 1000 + (1 << 20)).saturating_sub(file_bytes)
+}
+
+/// Reserves room behind the end of a scratch file, so that no other program can take it. Returns how much free space the file needs besides.
+fn reserve(file: &Path, disk_bytes: u64) -> Option<u64> {
+    let lacks = |wanted: u64| {
+        let found = fs::symlink_metadata(file).ok()?;
+        let reserved = (found.blocks() * 512).saturating_sub(found.len());
+        Some((
+            found.len() + reserved,
+            still_needed(disk_bytes, found.len()).min(wanted).saturating_sub(reserved),
+        ))
+    };
+    let ((end, wanted), (free, all)) = (lacks(2 * AHEAD)?, space());
+    let bytes = wanted.min(free.saturating_sub(SPARE.min(all / 20)));
+    if bytes > 0 {
+        let opened = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(file).ok()?;
+        let (end, bytes) = (end.try_into().unwrap_or_default(), bytes.try_into().unwrap_or_default());
+        // Some file systems cannot reserve. Then only their free space counts.
+        let _ = fallocate(&opened, FallocateFlags::FALLOC_FL_KEEP_SIZE, end, bytes);
+    }
+    Some(lacks(AHEAD)?.1)
+}
+
+/// The free bytes for scratch files, and the size of their file system.
+fn space() -> (u64, u64) {
+    #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
+    statvfs(SCRATCH).map_or((0, 0), |disk| {
+        let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
+        (bytes(disk.blocks_available()), bytes(disk.blocks()))
+    })
+}
+
+fn has_room(needed: u64) -> Result<(), String> {
+    match space().0 {
+        free if free < needed => Err(format!(
+            "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
+            size(free),
+            size(needed)
+        )),
+        _ => Ok(()),
+    }
+}

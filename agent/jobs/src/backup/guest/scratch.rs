@@ -1,0 +1,142 @@
+//! The guest of a proof. It runs under a libvirt of its own in a sandbox, so that neither the guest nor the `check` reaches the host's libvirt,
+//! the live disks or the network.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use super::{description, virsh};
+use crate::backup::prove::Check;
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::sandbox::Sandbox;
+use crate::{at, one_line, program};
+
+/// The folders that libvirt writes to, and its settings. Images and ISO files in /var/lib/libvirt stay visible.
+const FOLDERS: [(&str, &str); 6] = [
+    ("settings", "/etc/libvirt"),
+    ("run", "/run/libvirt"),
+    ("state", "/var/lib/libvirt/qemu"),
+    ("cache", "/var/cache/libvirt"),
+    ("log", "/var/log/libvirt"),
+    ("cgroups", "/sys/fs/cgroup"),
+];
+/// The sandbox confines QEMU, and leaves libvirt no capabilities to do that.
+const QEMU: &str = "user = \"+0\"\ngroup = \"+0\"\nsecurity_driver = \"none\"\ndynamic_ownership = 0\nremember_owner = 0\n\
+    cgroup_controllers = []\nnamespaces = []\nstdio_handler = \"file\"\n";
+/// Only root can reach the socket's folder.
+const DAEMON: &str =
+    "auth_unix_ro = \"none\"\nauth_unix_rw = \"none\"\naudit_level = 0\nlog_outputs = \"3:stderr\"\n";
+/// The host's AppArmor profile belongs to the daemon's path. In a sandbox, the kernel forbids that profile's change into QEMU.
+const START_COPY: &str = r#"cp -- "$0" "$TMPDIR/libvirtd" && exec "$TMPDIR/libvirtd""#;
+/// The daemon opens its socket within this time, and ends within the other.
+const START: Duration = Duration::from_secs(90);
+const END: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_millis(20);
+/// So much of the daemon's log is shown.
+const LOG_MAX: usize = 600;
+
+/// The program of libvirt's daemon.
+pub(crate) fn daemon() -> Result<PathBuf, String> {
+    let found = program::find("libvirtd").or_else(|| program::find("virtqemud"));
+    found.ok_or_else(|| "libvirtd is missing. Install the package libvirt-daemon-system".to_owned())
+}
+
+/// Starts a guest like the one of this description with the disks below `scratch`, and lets the check ask it.
+pub(crate) fn try_out(xml: &str, scratch: &Path, check: &Check<'_>, run: &Run<'_>) -> Result<(), Stopped> {
+    let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
+    let sandbox = prepare(scratch, &own)?;
+    let (file, console) = (own.join("guest.xml"), own.join("console"));
+    let xml = description::for_proof(xml, &name, scratch, &console)?;
+    for disk in description::disks(&xml)?.0 {
+        lchown(&disk.file, Some(0), Some(0)).map_err(at(&disk.file))?;
+    }
+    fs::write(&file, xml).map_err(at(&file))?;
+
+    let _daemon = Daemon::start(&sandbox, &own, run)?;
+    run.ask(&mut sandbox.command(virsh(&["create"]).arg(&file))?)
+        .map_err(|why| or_failed(why, "the restored virtual machine does not start"))?;
+    let variables = [
+        ("PALISADE_GUEST", name.as_ref()),
+        ("PALISADE_CONSOLE", console.as_os_str()),
+        ("LIBVIRT_DEFAULT_URI", "qemu:///system".as_ref()),
+    ];
+    check.ask(&sandbox, &variables, run)?;
+    let state = run.ask(&mut sandbox.command(&virsh(&["domstate", "--domain", &name]))?);
+    match state.map_err(|why| or_failed(why, "the restored virtual machine has stopped"))?.trim() {
+        "running" => Ok(()),
+        state => Err(format!("the restored virtual machine is {state}").into()),
+    }
+}
+
+fn or_failed(stopped: Stopped, what: &str) -> Stopped {
+    if let Stopped::Failed(why) = &stopped { format!("{what}: {why}").into() } else { stopped }
+}
+
+fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
+    let mut sandbox = Sandbox::new(scratch);
+    let make =
+        |folder: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder));
+    for (name, place) in FOLDERS {
+        make(&own.join(name))?;
+        sandbox = sandbox.showing(&own.join(name), Path::new(place));
+    }
+    for (name, text) in [("qemu.conf", QEMU), ("libvirtd.conf", DAEMON), ("virtqemud.conf", DAEMON)] {
+        fs::write(own.join("settings").join(name), text).map_err(at(own))?;
+    }
+    // The drivers for networks, storage and devices of the host would fail in a sandbox.
+    let driver = Path::new("libvirt/connection-driver/libvirt_driver_qemu.so");
+    let of_machines = fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
+    let libraries = of_machines.chain(["/usr/lib64", "/usr/lib", "/usr/local/lib"].map(PathBuf::from));
+    let found = libraries.map(|folder| folder.join(driver)).find(|file| file.exists());
+    let found = found
+        .ok_or("libvirt's driver for QEMU is missing. Install the package libvirt-daemon-driver-qemu")?;
+    make(&own.join("drivers"))?;
+    symlink(found, own.join("drivers/libvirt_driver_qemu.so")).map_err(at(own))?;
+    Ok(sandbox)
+}
+
+/// The libvirt of a proof. Its guest ends with it.
+struct Daemon(Child);
+
+impl Daemon {
+    fn start(sandbox: &Sandbox, own: &Path, run: &Run<'_>) -> Result<Self, Stopped> {
+        let mut start = Command::new("/bin/sh");
+        start.args(["-c", START_COPY]).arg(daemon()?).env("LIBVIRT_DRIVER_DIR", own.join("drivers"));
+        let sandbox = sandbox.clone().with_device(Path::new("/dev/kvm")).dropping_capabilities();
+        let (mut command, log) = (sandbox.command(&start)?, own.join("log/daemon"));
+        command.stdout(Stdio::null()).stderr(File::create(&log).map_err(at(&log))?);
+        let (mut daemon, begun) =
+            (Self(program::spawn(run.marked(&mut command), Stdio::null())?), Instant::now());
+        while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
+            if !daemon.runs() || begun.elapsed() > START {
+                let said = one_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
+                return Err(format!("the libvirt of the proof does not start: {said}").into());
+            }
+            run.pause(LOOK)?;
+        }
+        Ok(daemon)
+    }
+
+    fn runs(&mut self) -> bool {
+        matches!(self.0.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        // After SIGTERM, the sandbox ends only when QEMU has given its memory back.
+        let begun = Instant::now();
+        if self.runs() {
+            program::signal(&self.0, Signal::SIGTERM);
+        }
+        while self.runs() && begun.elapsed() < END {
+            std::thread::park_timeout(LOOK);
+        }
+        drop((self.0.kill(), self.0.wait()));
+    }
+}

@@ -1,0 +1,135 @@
+//! Whether the files of a chain are as they were made. An increment must not build on a damaged file, and reading the whole chain before each
+//! backup would take too long. So this host remembers the files that it has read, until the file system reports a change, or a restore fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::chains::Chains;
+use super::point::Point;
+use super::stream::{Layer, Reader, Sum};
+use crate::at;
+use crate::backup::tool::PARTS;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// The step in which the files of the repository are read.
+const READING: &str = "reading the saved files";
+
+/// The files of the newest chain that this host has found intact.
+pub(super) struct Intact {
+    file: PathBuf,
+    before: BTreeSet<String>,
+    now: BTreeSet<String>,
+}
+
+impl Intact {
+    pub(super) fn load(file: PathBuf) -> Self {
+        let before = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Self { file, before: before.unwrap_or_default(), now: BTreeSet::new() }
+    }
+
+    /// Checks one file of a backup. The inner error is its damage.
+    pub(super) fn check(
+        &mut self,
+        point: &Point,
+        folder: &Path,
+        name: &str,
+        run: &Run<'_>,
+    ) -> Result<Result<(), String>, Stopped> {
+        let path = folder.join(name);
+        let noted = point.sums.get(name).and_then(|sum| state(&path, sum));
+        if let Some(state) = noted.filter(|state| self.before.contains(state)) {
+            self.now.insert(state);
+            return Ok(Ok(()));
+        }
+        let mut ended = None;
+        let read = point.check_size(folder, name).map_err(Stopped::from).and_then(|()| {
+            let mut progress = progress(&path, run);
+            Reader::plain(&path)?.read(&mut |_| {
+                progress().map_err(|why| {
+                    ended = Some(why);
+                    String::new().into()
+                })
+            })
+        });
+        if let Some(ended) = ended {
+            return Err(ended);
+        }
+        let found = read.map_err(|why| why.to_string());
+        Ok(found.and_then(|sum| point.compare(folder, name, &sum).map(|()| self.add(&path, &sum))))
+    }
+
+    /// The file was just read.
+    pub(super) fn add(&mut self, path: &Path, sum: &Sum) {
+        self.now.extend(state(path, sum));
+    }
+
+    pub(super) fn store(&self) {
+        // Without this file, the next backup reads the chain.
+        drop(fs::write(&self.file, serde_json::json!(self.now).to_string()));
+    }
+}
+
+/// No program can set the time of a file's last change of status.
+fn state(path: &Path, sum: &Sum) -> Option<String> {
+    let file = fs::metadata(path).ok()?;
+    let times = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
+    Some(format!("{} {} {} {times:?}", sum.sha256, file.len(), file.ino()))
+}
+
+/// To be called for each piece of a file. It shows that the run does not hang, and says whether the run may go on.
+pub(super) fn progress<'a>(path: &Path, run: &'a Run<'_>) -> impl FnMut() -> Result<(), Stopped> + use<'a> {
+    /// Each report writes a file.
+    const PIECES: u64 = 256;
+    let (total, mut pieces) = (fs::metadata(path).map_or(0, |file| file.len()), 0);
+    let run: &'a Run<'a> = run;
+    move || {
+        if pieces % PIECES == 0 {
+            run.count(READING, (pieces << 20).min(total), total);
+        }
+        pieces += 1;
+        run.pause(Duration::ZERO)
+    }
+}
+
+/// Checks that each backup has all its files, and reads one of the [`PARTS`] of them, or all. Returns whether it has read anything.
+pub(super) fn verify(chains: &Chains<'_>, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
+    let mut has_read = false;
+    // The other cluster verifies its own chains.
+    for chain in chains.all()?.iter().filter(|chain| chains.is_own(chain) || chains.maker(chain).is_none()) {
+        let (folder, mut seen) = (chains.folder(chain), BTreeSet::new());
+        for number in chains.numbers(chain) {
+            let point = chains.point(chain, number)?;
+            let mut files: BTreeMap<String, Option<Layer>> =
+                point.sums.keys().map(|name| (name.clone(), None)).collect();
+            for target in point.disks.keys() {
+                let layers = point.layers(&point.disk(&folder, target, run)?);
+                files.extend(layers.into_iter().map(|layer| (layer.name.clone(), Some(layer))));
+            }
+            for (name, layer) in files.into_iter().filter(|(name, _)| seen.insert(name.clone())) {
+                point.check_size(&folder, &name)?;
+                let (path, noted) = (folder.join(&name), point.noted(&folder, &name));
+                if noted.as_deref().zip(part).is_some_and(|(sum, part)| part_of(sum) != part) {
+                    continue;
+                }
+                let reader =
+                    layer.map_or_else(|| Reader::plain(&path), |layer| Reader::open(&path, &layer))?;
+                let sum = reader.read(&mut |_| run.pause(Duration::ZERO))?;
+                point.compare(&folder, &name, &sum)?;
+                if noted.is_none() {
+                    let beside = path.with_added_extension("sha256");
+                    fs::write(&beside, sum.sha256).map_err(at(&beside))?;
+                }
+                has_read = true;
+            }
+        }
+    }
+    Ok(has_read)
+}
+
+fn part_of(sum: &str) -> u64 {
+    sum.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) % PARTS + 1
+}

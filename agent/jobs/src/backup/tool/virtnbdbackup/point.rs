@@ -1,0 +1,140 @@
+//! The note `palisade-N.json` of a complete backup. virtnbdbackup notes neither whether a backup is complete, nor which files it needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::names;
+use super::stream::{Layer, Reader, Sum, damaged};
+use crate::backup::guest::description::{self, Disk};
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::time;
+
+/// A chain with more backups is not valid (SAFE-12). A backup each minute makes half as many in a year.
+const CHAIN_MAX: u32 = 1 << 20;
+
+/// A complete backup. Release 0.3.0 has written the fields without a default.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Point {
+    pub(super) time: String,
+    /// The data on its disks. In release 0.3.0: the size of the full backup.
+    pub(super) bytes: u64,
+    /// The file of each disk, by its target.
+    pub(super) disks: BTreeMap<String, PathBuf>,
+    /// The files of the chain that it needs. Release 0.3.0 has listed all files of the folder.
+    pub(super) files: BTreeSet<String>,
+    /// Which of them is the description of the guest.
+    pub(super) description: String,
+    /// Each file as it was made.
+    #[serde(default)]
+    pub(super) sums: BTreeMap<String, Sum>,
+    /// By the target of the disk.
+    #[serde(default)]
+    pub(super) images: BTreeMap<String, LiveImage>,
+}
+
+/// The image of a disk at the time of a backup.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct LiveImage {
+    /// The size of the disk.
+    pub(super) bytes: u64,
+    pub(super) user: u32,
+    pub(super) group: u32,
+    pub(super) mode: u32,
+}
+
+impl Point {
+    pub(super) fn load(path: &Path) -> Result<Self, String> {
+        let text = fs::read(path).map_err(|error| damaged(path, &error.to_string()))?;
+        // Its names become paths on this host.
+        let is_sound = |point: &Self| {
+            let mut names = point
+                .files
+                .iter()
+                .chain(point.sums.keys())
+                .chain(point.disks.keys())
+                .chain([&point.description]);
+            names.all(|name| !name.contains('/'))
+                && point
+                    .disks
+                    .values()
+                    .all(|file| file.is_absolute() && !file.iter().any(|name| name == ".."))
+                && !point.disks.is_empty()
+                && point.time().is_some()
+                && point.number() < CHAIN_MAX
+        };
+        let point = serde_json::from_slice(&text).ok().filter(is_sound);
+        point.ok_or_else(|| {
+            damaged(path, "it is not the note of a backup. Remove this file, and make a new backup")
+        })
+    }
+
+    pub(super) fn time(&self) -> Option<SystemTime> {
+        time::parse(&self.time)
+    }
+
+    /// Its place in the chain. In a second repository of release 0.3.0, the name of its note may have a lower number.
+    pub(super) fn number(&self) -> u32 {
+        names::number_of_description(&self.description).unwrap_or(0)
+    }
+
+    /// The description of the guest.
+    pub(super) fn xml(&self, folder: &Path, run: &Run<'_>) -> Result<String, Stopped> {
+        let path = folder.join(&self.description);
+        self.compare(folder, &self.description, &sum_of(&path, run)?)?;
+        Ok(fs::read_to_string(&path).map_err(|error| damaged(&path, &error.to_string()))?)
+    }
+
+    /// A disk as the description has it.
+    pub(super) fn disk(&self, folder: &Path, target: &str, run: &Run<'_>) -> Result<Disk, Stopped> {
+        let (path, xml) = (folder.join(&self.description), self.xml(folder, run)?);
+        let disks = description::disks(&xml).map_err(|why| damaged(&path, &why))?.0;
+        let disk = disks.into_iter().find(|disk| disk.target == target);
+        Ok(disk.ok_or_else(|| damaged(&path, &format!("it has no disk {target}")))?)
+    }
+
+    /// The files of a disk in the order of the chain. They follow from the numbers, so that no file can be left out, and no file time counts.
+    pub(super) fn layers(&self, disk: &Disk) -> Vec<Layer> {
+        let has_checkpoint = names::number_of_description(&self.description).is_some();
+        (0..=self.number()).map(|number| names::layer(disk, has_checkpoint.then_some(number))).collect()
+    }
+
+    /// Whether a file is there with its size. This reads none of it.
+    pub(super) fn check_size(&self, folder: &Path, name: &str) -> Result<(), String> {
+        let path = folder.join(name);
+        let found = fs::metadata(&path).map_err(|error| damaged(&path, &error.to_string()))?.len();
+        match self.sums.get(name).filter(|sum| sum.bytes != found) {
+            Some(sum) => Err(damaged(&path, &format!("it has {found} bytes instead of {}", sum.bytes))),
+            None => Ok(()),
+        }
+    }
+
+    /// The SHA-256 of a file. Release 0.3.0 has noted it beside the file, within a day.
+    pub(super) fn noted(&self, folder: &Path, name: &str) -> Option<String> {
+        let beside =
+            || fs::read_to_string(folder.join(format!("{name}.sha256"))).ok().filter(|sum| sum.len() == 64);
+        self.sums.get(name).map(|sum| sum.sha256.clone()).or_else(beside)
+    }
+
+    /// Whether a file is as it was made.
+    pub(super) fn compare(&self, folder: &Path, name: &str, found: &Sum) -> Result<(), String> {
+        match self.noted(folder, name) {
+            Some(noted) if noted != found.sha256 => {
+                Err(damaged(&folder.join(name), "its checksum has changed"))
+            }
+            None if !self.sums.is_empty() => {
+                Err(damaged(&folder.join(name), "the note of the backup does not name it"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Reads a whole file.
+pub(super) fn sum_of(path: &Path, run: &Run<'_>) -> Result<Sum, Stopped> {
+    Reader::plain(path)?.read(&mut |_| run.pause(std::time::Duration::ZERO))
+}

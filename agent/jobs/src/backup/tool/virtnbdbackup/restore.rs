@@ -1,0 +1,107 @@
+//! Restores one disk. virtnbdrestore is not used for that: it ends with status 0 after a damaged file, orders the increments by their file
+//! times, fills the holes of an image, and writes missing firmware files to their live paths.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::image::Image;
+use super::point::Point;
+use super::stream::{Piece, Reader};
+use super::{blocks, names};
+use crate::at;
+use crate::backup::guest::description::Disk;
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// Makes the image `target` of a disk. If a file of the backup is damaged, the image is not usable.
+pub(super) fn disk(
+    folder: &Path,
+    point: &Point,
+    disk: &Disk,
+    target: &Path,
+    socket: PathBuf,
+    run: &Run<'_>,
+) -> Result<(), Stopped> {
+    let layers = point.layers(disk);
+    let mut sizes = Vec::new();
+    for layer in &layers {
+        point.check_size(folder, &layer.name)?;
+        sizes.push(Reader::open(&folder.join(&layer.name), layer)?.disk_bytes);
+    }
+    let bytes =
+        point.images.get(&disk.target).map(|image| image.bytes).or(sizes.last().copied()).unwrap_or(0);
+    let mut image = Image::create(target, &disk.format, bytes, &options(folder, point, disk), socket, run)?;
+    // The description of the guest may name the backing file. Its data would show wherever the image has neither data nor zeros.
+    if disk.has_backing {
+        image.write_zeros(0, bytes)?;
+    }
+    for (place, layer) in layers.iter().enumerate() {
+        // Release 0.3.0 has continued a chain after a disk was resized.
+        let end = sizes.iter().skip(place).copied().fold(bytes, u64::min);
+        let sum = Reader::open(&folder.join(&layer.name), layer)?.read(&mut |piece| {
+            write(&mut image, &piece, end, place == 0)?;
+            run.pause(Duration::ZERO)
+        })?;
+        point.compare(folder, &layer.name, &sum)?;
+    }
+    image.finish(run)?;
+    Ok(give_to_guest(point, disk, target).map_err(at(target))?)
+}
+
+/// Writes a piece as far as it lies before `end`. An image that `is_new` has zeros already.
+fn write(image: &mut Image<'_>, piece: &Piece<'_>, end: u64, is_new: bool) -> Result<(), String> {
+    let mut put = |offset: u64, length: u64, data: Option<&[u8]>| match (
+        length.min(end.saturating_sub(offset)),
+        data,
+    ) {
+        (0, _) => Ok(()),
+        (length, Some(data)) => image.write(offset, data.split_at(length as usize).0),
+        (_, None) if is_new => Ok(()),
+        (length, None) => image.write_zeros(offset, length),
+    };
+    match *piece {
+        Piece::Zeros(offset, length) => put(offset, length, None),
+        Piece::Data(offset, data) if blocks::parts(offset, data).all(|(.., is_zero)| !is_zero) => {
+            put(offset, data.len() as u64, Some(data))
+        }
+        Piece::Data(offset, data) => blocks::parts(offset, data).try_for_each(|(offset, part, is_zero)| {
+            put(offset, part.len() as u64, (!is_zero).then_some(part))
+        }),
+    }
+}
+
+/// The settings of the saved qcow2 image, as far as they are known. The new image has neither a backing file nor a separate data file.
+fn options(folder: &Path, point: &Point, disk: &Disk) -> Vec<String> {
+    let name = names::image_settings(&disk.target, names::number_of_description(&point.description));
+    let info: Value =
+        serde_json::from_slice(&fs::read(folder.join(name)).unwrap_or_default()).unwrap_or_default();
+    let setting = |name: &str| info.pointer("/format-specific/data").and_then(|settings| settings.get(name));
+    let is_cluster = |bytes: &u64| bytes.is_power_of_two() && (512..=2 << 20).contains(bytes);
+    let cluster = info.get("cluster-size").and_then(Value::as_u64).filter(is_cluster);
+    // Version 2 cannot note zeros.
+    let is_old = setting("compat").is_some_and(|version| version == "0.10") && !disk.has_backing;
+    let is_on = |name| setting(name) == Some(&Value::Bool(true));
+    let switches = [
+        (is_old, "compat=0.10"),
+        (is_on("lazy-refcounts"), "lazy_refcounts=on"),
+        (is_on("extended-l2"), "extended_l2=on"),
+    ];
+    let switches = switches.into_iter().filter(|(is_on, _)| *is_on).map(|(_, option)| option.to_owned());
+    cluster.map(|bytes| format!("cluster_size={bytes}")).into_iter().chain(switches).collect()
+}
+
+/// The image gets the owner and the mode of the present image, or else those of the saved one. The numbers of users differ between hosts.
+fn give_to_guest(point: &Point, disk: &Disk, target: &Path) -> std::io::Result<()> {
+    let present = fs::metadata(&disk.file).ok().map(|file| (file.uid(), file.gid(), file.mode()));
+    let saved = point.images.get(&disk.target).map(|image| (image.user, image.group, image.mode));
+    let (made, wanted) = (fs::metadata(target)?, present.or(saved));
+    let (user, group, mode) = wanted.unwrap_or((made.uid(), made.gid(), 0o600));
+    fs::set_permissions(target, fs::Permissions::from_mode(mode & 0o777))?;
+    // An NFS server may forbid this. libvirt then says whether the guest can open the image.
+    chown(target, Some(user), Some(group)).unwrap_or_else(|error| eprintln!("{}: {error}", target.display()));
+    Ok(())
+}

@@ -1,0 +1,260 @@
+//! Makes a backup of the running guest. An increment is made only if the guest's bitmaps provably count from the last backup of an intact chain.
+//! A backup is complete only after its files were read back.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::SystemTime;
+
+use super::blocks::Blocks;
+use super::chains::{self, Chains};
+use super::intact::{self, Intact};
+use super::point::{LiveImage, Point, sum_of};
+use super::stream::{Piece, Reader};
+use super::{VirtNbdBackup, names};
+use crate::backup::guest::bitmaps::{Guest, checkpoint};
+use crate::backup::guest::guard::Guard;
+use crate::backup::guest::{self, description};
+use crate::backup::save::SAVING;
+use crate::backup::tool::{Saved, Snapshot, needs_full};
+use crate::disks::bytes_in;
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::{at, program};
+
+/// From version 2.21 on, an increment leaves out the blocks that the guest has discarded or zeroed. A restore would bring back their old data.
+const ALL_CHANGES: &str = "--no-sparse-detection";
+
+/// The backup that is to be made.
+struct Next {
+    chain: String,
+    /// Of its checkpoint. `None`: it has none, so no increment can follow.
+    number: Option<u32>,
+    /// The backup that it builds on, which is empty for a full one.
+    point: Point,
+    blocks: Blocks,
+    /// At least so many bytes of each disk have changed.
+    changed: BTreeMap<String, u64>,
+}
+
+impl VirtNbdBackup<'_> {
+    pub(super) fn save_guest(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        let (chains, mut intact) = (self.chains(), self.intact());
+        guest::end_backup(self.domain)?;
+        if guest::backup_job(self.domain).is_some() {
+            return Err(format!(
+                "another program is making a backup of {0}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {0}`",
+                self.domain
+            )
+            .into());
+        }
+        let guest = Guest::read(self.domain, run)?;
+        let mut next = match self.increment(&guest, earlier, &mut intact, run)? {
+            Ok(increment) => increment,
+            Err(why) => {
+                eprintln!("making a full backup, because {why}");
+                Next {
+                    chain: Chains::new_name(SystemTime::now())?,
+                    number: guest.prevents_checkpoints().is_none().then_some(0),
+                    point: Point::default(),
+                    blocks: Blocks::new(&guest.sizes),
+                    changed: BTreeMap::new(),
+                }
+            }
+        };
+        chains.begin(&next.chain)?;
+        // Whatever goes wrong from here on, the next backup is a full one.
+        guest.remove_marks(run)?;
+        if next.number == Some(0) {
+            guest.remove_checkpoints(run)?;
+        }
+        let (folder, number) = (chains.folder(&next.chain), next.number.unwrap_or(0));
+        let (id, before) = (format!("{}/{number}", next.chain), bytes_in(&folder));
+        next.point.time =
+            humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
+        self.run_tool(&guest, next.number, &folder, run)?;
+
+        let after = Guest::read(self.domain, run)?;
+        if !after.is_same(&guest) {
+            return Err("the backup is incomplete: the guest has restarted or got other disks meanwhile"
+                .to_owned()
+                .into());
+        }
+        if let Some(number) = next.number {
+            after.mark(&id, number, run)?;
+        }
+        next.read_back(&guest, &folder, &mut intact, run)?;
+        next.blocks.store(&folder)?;
+        chains.add(&next.chain, number, &next.point)?;
+        intact.store();
+        Ok(Saved { id, bytes: next.point.bytes, new_bytes: Some(bytes_in(&folder).saturating_sub(before)) })
+    }
+
+    /// The next increment, or why none can be made. The guest names the chain, so neither a clock nor the state of the repository can mislead.
+    fn increment(
+        &self,
+        guest: &Guest<'_>,
+        earlier: &[Snapshot],
+        intact: &mut Intact,
+        run: &Run<'_>,
+    ) -> Result<Result<Next, String>, Stopped> {
+        let next = match self.following(guest, earlier) {
+            Ok(next) => next,
+            Err(why) => return Ok(Err(why)),
+        };
+        for name in &next.point.files {
+            if let Err(damage) = intact.check(&next.point, &self.chains().folder(&next.chain), name, run)? {
+                return Ok(Err(damage));
+            }
+        }
+        Ok(Ok(next))
+    }
+
+    fn following(&self, guest: &Guest<'_>, earlier: &[Snapshot]) -> Result<Next, String> {
+        guest.prevents_checkpoints().map_or(Ok(()), Err)?;
+        let id = guest.marked().ok_or("no backup has succeeded since the guest has opened its disks")?;
+        let chains = self.chains();
+        let is_last = |(chain, number): &(&str, u32)| {
+            chains.is_own(chain) && chains.numbers(chain).last() == Some(number)
+        };
+        let (chain, number) = chains::split(id)
+            .filter(is_last)
+            .ok_or_else(|| format!("the repository lacks the last backup {id}"))?;
+        let of_chain: Vec<_> =
+            earlier.iter().filter(|one| one.chain.as_deref() == Some(chain)).cloned().collect();
+        // A clock that was put back could keep a chain young for ever.
+        if needs_full(&of_chain, self.full_every) || of_chain.iter().any(|one| one.age().is_none()) {
+            return Err(
+                "the last full backup is older than `full_every`, or the clock has changed".to_owned()
+            );
+        }
+        let (folder, point) = (chains.folder(chain), chains.point(chain, number)?);
+        let files = guest.disks.iter().map(|disk| (&disk.target, &disk.file));
+        let sizes = point.images.iter().map(|(target, image)| (target, &image.bytes));
+        if files.collect::<BTreeMap<_, _>>().into_iter().ne(&point.disks) || sizes.ne(&guest.sizes) {
+            return Err("a disk was added, removed, moved or resized".to_owned());
+        }
+        let changed = guest
+            .changed_since(id, number)
+            .ok_or("another program has changed the guest's checkpoints or bitmaps")?;
+        // The tool takes the parent of an increment from this list.
+        let listed = fs::read(folder.join(format!("{}.cpt", self.domain))).unwrap_or_default();
+        let listed: Vec<String> = serde_json::from_slice(&listed).unwrap_or_default();
+        let blocks = Blocks::load(&folder).filter(|_| listed.into_iter().eq((0..=number).map(checkpoint)));
+        let blocks = blocks.ok_or_else(|| format!("files of {} have changed", folder.display()))?;
+        Ok(Next { chain: chain.to_owned(), number: Some(number + 1), point, blocks, changed })
+    }
+
+    fn run_tool(
+        &self,
+        guest: &Guest<'_>,
+        number: Option<u32>,
+        folder: &Path,
+        run: &Run<'_>,
+    ) -> Result<(), Stopped> {
+        let mut command = Command::new("virtnbdbackup");
+        command.args(["--noprogress", "--uri", "qemu:///system"]).arg(format!("--domain={}", self.domain));
+        command.arg("--output").arg(folder).arg("--socketfile").arg(guest::socket());
+        command
+            .args((!guest.read_only.is_empty()).then(|| format!("--exclude={}", guest.read_only.join(","))));
+        let allocated = |file| fs::metadata(file).map_or(0, |found| found.blocks() * 512);
+        let mut total = guest.disks.iter().map(|disk| allocated(&disk.file)).sum();
+        match number {
+            None => command.args(["--level", "copy", "--raw"]),
+            Some(0) => command.args(["--level", "full"]),
+            Some(_) => {
+                total = 0;
+                let has_option = run.ask(Command::new("virtnbdbackup").arg("--help"))?.contains(ALL_CHANGES);
+                command.args(["--level", "inc"]).args(has_option.then_some(ALL_CHANGES))
+            }
+        };
+        let before = bytes_in(folder);
+        Guard::during(self.domain, &guest.sizes, run, |guard| {
+            let ended = run.watched(&mut command, &mut |_| {}, &mut || {
+                guard.look(run)?;
+                run.count(SAVING, bytes_in(folder).saturating_sub(before), total);
+                Ok(())
+            })?;
+            Ok(in_own_words(ended).succeeded()?)
+        })
+    }
+}
+
+/// Shortens the log of a failed run to its messages.
+fn in_own_words(mut ended: program::Ended) -> program::Ended {
+    let has_level = |line: &String| ["ERROR", "CRITICAL"].iter().any(|level| line.contains(level));
+    if ended.errors.iter().any(has_level) {
+        ended.errors.retain(has_level);
+    }
+    for line in &mut ended.errors {
+        *line = line.split_once("]: ").map_or(line.as_str(), |(_, words)| words).replace("[0m", "");
+    }
+    ended
+}
+
+impl Next {
+    /// Reads the new files, and notes them in the point.
+    fn read_back(
+        &mut self,
+        guest: &Guest<'_>,
+        folder: &Path,
+        intact: &mut Intact,
+        run: &Run<'_>,
+    ) -> Result<(), Stopped> {
+        let point = &mut self.point;
+        point.description = names::description(self.number);
+        let path = folder.join(&point.description);
+        let xml = fs::read_to_string(&path).map_err(at(&path))?;
+        if description::disks(&xml)?.0 != guest.disks {
+            return Err(format!(
+                "the backup is incomplete: {} names other disks than the guest has",
+                path.display()
+            )
+            .into());
+        }
+        let mut sums = BTreeMap::new();
+        for disk in &guest.disks {
+            let (layer, target) = (names::layer(disk, self.number), &disk.target);
+            let (path, bytes) = (folder.join(&layer.name), guest.sizes.get(target).copied().unwrap_or(0));
+            let reader =
+                Reader::open(&path, &layer).map_err(|why| format!("the backup is incomplete: {why}"))?;
+            if reader.disk_bytes != bytes
+                || self.changed.get(target).is_some_and(|least| reader.data_bytes < *least)
+            {
+                return Err(format!(
+                    "the backup is incomplete: virtnbdbackup has saved only a part of disk {target}"
+                )
+                .into());
+            }
+            let mut progress = intact::progress(&path, run);
+            let sum = reader.read(&mut |piece| {
+                if let Piece::Data(offset, data) = piece {
+                    self.blocks.write(target, offset, data);
+                }
+                progress()
+            })?;
+            sums.insert(layer.name, sum);
+            let live = fs::metadata(&disk.file).map_err(at(&disk.file))?;
+            let image = LiveImage { bytes, user: live.uid(), group: live.gid(), mode: live.mode() & 0o777 };
+            point.images.insert(target.clone(), image);
+            point.disks.insert(target.clone(), disk.file.clone());
+        }
+        let settings = guest.disks.iter().map(|disk| names::image_settings(&disk.target, self.number));
+        let boot_files =
+            description::boot_files(&xml).into_iter().map(|name| names::boot_file(&name, self.number));
+        for name in settings
+            .chain(boot_files)
+            .chain([point.description.clone()])
+            .filter(|name| folder.join(name).is_file())
+        {
+            sums.insert(name.clone(), sum_of(&folder.join(name), run)?);
+        }
+        sums.iter().for_each(|(name, sum)| intact.add(&folder.join(name), sum));
+        point.files.extend(sums.keys().cloned());
+        point.sums.extend(sums);
+        point.bytes = self.blocks.bytes();
+        Ok(())
+    }
+}

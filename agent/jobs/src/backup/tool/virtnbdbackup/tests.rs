@@ -1,0 +1,123 @@
+use std::collections::BTreeMap;
+
+use super::point::{Point, sum_of};
+use super::stream::tests::stream;
+use super::*;
+use crate::backup::Maker;
+
+const MIB: u64 = 1 << 20;
+const XML: &str = "<domain><os><nvram>/live/vars.fd</nvram></os><devices>\
+    <disk><driver type='qcow2'/><source file='/live/disk'/><target dev='vda'/></disk></devices></domain>";
+
+fn maker(cluster: &str) -> Maker {
+    Maker { cluster: cluster.to_owned(), machine: "1".to_owned() }
+}
+
+fn chains<'a>(root: &Path, own: &'a Maker) -> Chains<'a> {
+    Chains { root: root.join("vm"), backup: "vm", domain: "vm", own }
+}
+
+/// A chain as release 0.3.0 has stored it. The disk shrinks and grows, and its first MiB is zeroed.
+fn old_chain(chains: &Chains<'_>, chain: &str) -> Point {
+    let (folder, mut point) = (chains.folder(chain), Point::default());
+    fs::create_dir_all(&folder).unwrap();
+    let disk = description::disks(XML).unwrap().0.remove(0);
+    for (number, bytes, runs) in [
+        (0, 4 * MIB, vec![(0, 4 << 20, 1)]),
+        (1, 3 * MIB, vec![(0, 1 << 20, 0), (MIB, 512, 2)]),
+        (2, 8 * MIB, vec![(MIB, 512, 3), (7 * MIB, 512, 4)]),
+    ] {
+        let (layer, description) = (names::layer(&disk, Some(number)).name, names::description(Some(number)));
+        fs::write(folder.join(&layer), stream(number, bytes, &runs)).unwrap();
+        fs::write(folder.join(&description), XML).unwrap();
+        point.files.extend([layer, description.clone()]);
+        let note = serde_json::json!({
+            "time": "2026-01-01T00:00:00.000Z", "bytes": 1, "disks": { "vda": "/live/disk" }, "files": point.files, "description": description,
+        });
+        fs::write(folder.join(format!("palisade-{number}.json")), note.to_string()).unwrap();
+    }
+    chains.point(chain, 2).unwrap()
+}
+
+fn files_in(folder: &Path) -> Vec<String> {
+    let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+#[test]
+fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
+    use std::os::unix::fs::MetadataExt;
+    let (root, own, run) = (tempfile::tempdir().unwrap(), maker("one"), Run::for_questions());
+    let chains = chains(root.path(), &own);
+    let (mut point, folder) = (old_chain(&chains, "old"), chains.folder("old"));
+    let [image, raw] = ["image", "raw"].map(|name| root.path().join(name));
+    let restore = |point: &Point| {
+        let disk = point.disk(&folder, "vda", &run).unwrap();
+        restore::disk(&folder, point, &disk, &image, root.path().join("socket"), &run)
+            .map_err(|why| why.to_string())
+    };
+    restore(&point).unwrap();
+    run.does(std::process::Command::new("qemu-img").args(["convert", "-O", "raw"]).arg(&image).arg(&raw))
+        .unwrap();
+    let mut expected = vec![0; 8 << 20];
+    expected[1 << 20..3 << 20].fill(1);
+    expected[1 << 20..][..512].fill(3);
+    expected[7 << 20..][..512].fill(4);
+    assert!(fs::read(&raw).unwrap() == expected);
+    let made = fs::metadata(&image).unwrap();
+    assert!(made.blocks() * 512 < 3 * MIB && made.mode() & 0o777 == 0o600, "{made:?}");
+
+    let sum = |name: &String| (name.clone(), sum_of(&folder.join(name), &run).unwrap());
+    let (old, middle) = (point.clone(), folder.join("vda.inc.virtnbdbackup.1.data"));
+    point.sums = point.files.iter().map(sum).collect::<BTreeMap<_, _>>();
+    let mut bytes = fs::read(&middle).unwrap();
+    bytes[4096] = 9;
+    fs::write(&middle, &bytes).unwrap();
+    assert!(restore(&point).unwrap_err().ends_with("is damaged: its checksum has changed"));
+    fs::write(&middle, &bytes[..bytes.len() - 8]).unwrap();
+    assert!(restore(&old).unwrap_err().ends_with("is damaged: its end is missing"));
+    // Release 0.3.0 has left a missing file out of the later notes.
+    fs::remove_file(&middle).unwrap();
+    let lacking = Point { files: BTreeSet::new(), ..old };
+    assert!(restore(&lacking).unwrap_err().contains("virtnbdbackup.1.data is damaged"));
+}
+
+#[test]
+fn only_the_files_of_this_cluster_are_deleted() {
+    let (root, own, other) = (tempfile::tempdir().unwrap(), maker("one"), maker("two"));
+    let (chains, others) = (chains(root.path(), &own), chains(root.path(), &other));
+    fs::create_dir(&chains.root).unwrap();
+    assert_eq!(chains.identity(), Ok(Identity::Missing));
+    old_chain(&chains, "old");
+    assert_eq!(chains.identity(), Ok(Identity::Unnamed));
+    chains.create().unwrap();
+    let id = chains.identity();
+    others.create().unwrap();
+    assert!(matches!(id, Ok(Identity::Id(_))) && chains.identity() == id);
+
+    chains.begin("failed").unwrap();
+    others.begin("running").unwrap();
+    for chain in ["2026-01-01T000000Z-1", "copied"] {
+        fs::create_dir(chains.folder(chain)).unwrap();
+    }
+    fs::copy(chains.folder("failed/palisade-maker"), chains.folder("copied/palisade-maker")).unwrap();
+    fs::write(chains.folder("failed/vda.full.data.partial"), "").unwrap();
+    chains.remove_unfinished().unwrap();
+    assert!(
+        chains.remove("old").is_err()
+            && chains.remove("running").is_err()
+            && chains.begin("running").is_err()
+    );
+    assert_eq!(
+        files_in(&chains.root),
+        ["2026-01-01T000000Z-1", "copied", "old", "palisade-repository", "running"]
+    );
+
+    let by_hand = ["README", "backup.log", "old.full.data", "vda.diff.17.data", "vda.full.data.kept"];
+    let of_tool =
+        ["backup.inc.01012026000000.log", "vars.fd.virtnbdbackup.1", "vda.full.data.chksum", "vm.cpt"];
+    by_hand.iter().chain(&of_tool).for_each(|name| fs::write(chains.folder("old").join(name), "").unwrap());
+    chains.stamp("old").unwrap();
+    chains.remove("old").unwrap();
+    assert_eq!(files_in(&chains.folder("old")), by_hand);
+}
