@@ -32,7 +32,8 @@ const QEMU: &str = "user = \"+0\"\ngroup = \"+0\"\nsecurity_driver = \"none\"\nd
 const DAEMON: &str =
     "auth_unix_ro = \"none\"\nauth_unix_rw = \"none\"\naudit_level = 0\nlog_outputs = \"3:stderr\"\n";
 /// The host's AppArmor profile belongs to the daemon's path. In a sandbox, the kernel forbids that profile's change into QEMU.
-const START_COPY: &str = r#"cp -- "$0" "$TMPDIR/libvirtd" && exec "$TMPDIR/libvirtd""#;
+const START_COPY: &str =
+    r#"cp -- "$0" "$TMPDIR/libvirtd" && exec "$TMPDIR/libvirtd" --pid-file "$TMPDIR/pid""#;
 /// The daemon opens its socket within this time, and ends within the other.
 const START: Duration = Duration::from_secs(90);
 const END: Duration = Duration::from_secs(5);

@@ -186,19 +186,23 @@ impl Tool for VirtNbdBackup<'_> {
         let (chains, mut snapshots) = (self.chains(), Vec::new());
         for chain in chains.all()? {
             let maker = chains.maker(&chain);
-            // The job `verify` reports a damaged note. The other backups of its chain do not need it.
-            snapshots.extend(chains.numbers(&chain).into_iter().filter_map(|number| {
-                let point = chains.point(&chain, number).ok()?;
-                let paths = point.disks.values().cloned().collect();
-                let snapshot =
-                    Snapshot::new(format!("{chain}/{number}"), point.time()?, paths, self.repository);
-                Some(Snapshot {
-                    bytes: Some(point.bytes),
+            for number in chains.numbers(&chain) {
+                let new = |time, paths| Snapshot {
                     chain: Some(chain.clone()),
                     maker: maker.clone(),
-                    ..snapshot
-                })
-            }));
+                    ..Snapshot::new(format!("{chain}/{number}"), time, paths, self.repository)
+                };
+                snapshots.extend(match chains.point(&chain, number) {
+                    Ok(point) => point.time().map(|time| Snapshot {
+                        bytes: Some(point.bytes),
+                        ..new(time, point.disks.values().cloned().collect())
+                    }),
+                    // The other backups of the chain do not need this note. The job `verify` reports it.
+                    Err(_) => chains
+                        .without_note(&chain, number)
+                        .map(|(time, paths)| Snapshot { complete: false, ..new(time, paths) }),
+                });
+            }
         }
         snapshots.sort_by_key(|snapshot| snapshot.time);
         Ok(snapshots)

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::point::Point;
+use super::point::{Point, is_plain};
 use super::{blocks, names};
 use crate::backup::Maker;
 use crate::backup::guest::description;
@@ -123,6 +123,16 @@ impl Chains<'_> {
 
     pub(super) fn point(&self, chain: &str, number: u32) -> Result<Point, String> {
         Point::load(&self.folder(chain).join(note(number)))
+    }
+
+    /// The time and the disks of a backup whose note is damaged, by its description of the guest.
+    pub(super) fn without_note(&self, chain: &str, number: u32) -> Option<(SystemTime, Vec<PathBuf>)> {
+        let paths = [Some(number), None].map(|number| self.folder(chain).join(names::description(number)));
+        let path = paths.iter().find(|path| path.exists())?;
+        let disks = description::disks(&fs::read_to_string(path).ok()?).ok()?.0;
+        let files: Vec<_> = disks.into_iter().map(|disk| disk.file).collect();
+        let is_sound = !files.is_empty() && files.iter().all(|file| is_plain(file));
+        fs::metadata(path).ok()?.modified().ok().filter(|_| is_sound).map(|time| (time, files))
     }
 
     /// A backup such as `CHAIN/2`, and its folder.

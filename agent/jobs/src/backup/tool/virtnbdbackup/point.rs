@@ -59,10 +59,7 @@ impl Point {
                 .chain(point.disks.keys())
                 .chain([&point.description]);
             names.all(|name| !name.contains('/'))
-                && point
-                    .disks
-                    .values()
-                    .all(|file| file.is_absolute() && !file.iter().any(|name| name == ".."))
+                && point.disks.values().all(|file| is_plain(file))
                 && !point.disks.is_empty()
                 && point.time().is_some()
                 && point.number() < CHAIN_MAX
@@ -132,6 +129,11 @@ impl Point {
             Some(_) | None => Ok(()),
         }
     }
+}
+
+/// Whether a path stays below the folder into which it is restored.
+pub(super) fn is_plain(file: &Path) -> bool {
+    file.is_absolute() && !file.iter().any(|name| name == "..")
 }
 
 /// Reads a whole file.
