@@ -30,8 +30,8 @@ const LOOK: Duration = Duration::from_millis(50);
 const AHEAD: u64 = 512 << 20;
 /// A reservation leaves so much to other programs, or a twentieth of a small file system.
 const SPARE: u64 = 256 << 20;
-/// A backup that has waited so long for the repository no longer holds libvirt's job.
-const SILENCE_MAX: Duration = Duration::from_secs(90);
+/// A backup that has waited so long for the repository no longer holds libvirt's job. Over a slow link, NFS takes minutes to empty its cache.
+const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
 /// How often the guest's agent is asked, until the backup has begun.
 const ASK: Duration = Duration::from_secs(1);
 /// A backup begins within a second. Windows ends a freeze after 10 s.

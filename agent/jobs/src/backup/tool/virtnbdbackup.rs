@@ -7,6 +7,7 @@ mod copy;
 mod image;
 mod intact;
 mod names;
+mod next;
 mod point;
 mod restore;
 mod save;
@@ -102,6 +103,16 @@ impl<'a> VirtNbdBackup<'a> {
     fn distrust(&self) {
         // A host that has made no backup has no such file.
         drop(fs::remove_file(self.intact_file()));
+    }
+
+    /// No later increment builds on a file that a restore or a verification has found damaged.
+    fn after_damage(&self, stopped: Stopped, advice: &str) -> Stopped {
+        let Stopped::Failed(why) = &stopped else { return stopped };
+        if !why.contains(stream::DAMAGED) {
+            return stopped;
+        }
+        self.distrust();
+        format!("{why}. {advice}").into()
     }
 
     /// After a snapshot or a block copy, the running guest has other files than the XML from which it starts the next time.
@@ -235,7 +246,8 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
-        self.fetch_disk(fetch, run).inspect_err(|_| self.distrust()).map(|()| fetch.done())
+        let advice = "Restore an earlier backup, or use the other repository";
+        self.fetch_disk(fetch, run).map_err(|why| self.after_damage(why, advice)).map(|()| fetch.done())
     }
 
     fn try_out(
@@ -250,7 +262,9 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
-        intact::verify(&self.chains(), part, run).inspect_err(|_| self.distrust())
+        let advice =
+            "Make a new backup, and remove the damaged chain when you no longer need its earlier backups";
+        intact::verify(&self.chains(), part, run).map_err(|why| self.after_damage(why, advice))
     }
 }
 

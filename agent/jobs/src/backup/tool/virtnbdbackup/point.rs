@@ -65,9 +65,7 @@ impl Point {
                 && point.number() < CHAIN_MAX
         };
         let point = serde_json::from_slice(&text).ok().filter(is_sound);
-        point.ok_or_else(|| {
-            damaged(path, "it is not the note of a backup. Remove this file, and make a new backup")
-        })
+        point.ok_or_else(|| damaged(path, "it is not the note of a backup"))
     }
 
     pub(super) fn time(&self) -> Option<SystemTime> {

@@ -1,43 +1,38 @@
 //! Makes a backup of the running guest. An increment is made only if the guest's bitmaps provably count from the last backup of an intact chain.
-//! A backup is complete only after its files were read back.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
+use nix::sys::statvfs::statvfs;
+
+use super::VirtNbdBackup;
 use super::blocks::Blocks;
 use super::chains::{self, Chains};
-use super::intact::{self, Intact};
-use super::point::{LiveImage, Point, sum_of};
-use super::stream::{Piece, Reader};
-use super::{VirtNbdBackup, names};
+use super::intact::Intact;
+use super::next::Next;
+use super::point::Point;
+use crate::backup::guest;
 use crate::backup::guest::bitmaps::{Guest, checkpoint};
 use crate::backup::guest::guard::Guard;
-use crate::backup::guest::{self, description};
 use crate::backup::save::SAVING;
 use crate::backup::tool::{Saved, Snapshot, needs_full};
 use crate::disks::bytes_in;
 use crate::job::Stopped;
+use crate::one_line;
 use crate::run::Run;
-use crate::{at, program};
 
 /// From version 2.21 on, an increment leaves out the blocks that the guest has discarded or zeroed. A restore would bring back their old data.
 const ALL_CHANGES: &str = "--no-sparse-detection";
-
-/// The backup that is to be made.
-struct Next {
-    chain: String,
-    /// Of its checkpoint. `None`: it has none, so no increment can follow.
-    number: Option<u32>,
-    /// The backup that it builds on, which is empty for a full one.
-    point: Point,
-    blocks: Blocks,
-    /// At least so many bytes of each disk have changed.
-    changed: BTreeMap<String, u64>,
-}
+/// A file system with fewer free blocks is full.
+const FULL_BLOCKS: nix::libc::fsblkcnt_t = 256;
+/// So much of the tool's log is read (SAFE-12), and so much of it is shown.
+const LOG_MAX: u64 = 1 << 20;
+const REASON_MAX: usize = 400;
 
 impl VirtNbdBackup<'_> {
     pub(super) fn save_guest(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
@@ -174,87 +169,27 @@ impl VirtNbdBackup<'_> {
         Guard::during(self.domain, &guest.sizes, run, |guard| {
             let ended = run.watched(&mut command, &mut |_| {}, &mut || {
                 guard.look(run)?;
+                // This waits while the repository takes no writes, which the guard notices. The tool reports an error itself.
+                drop(File::open(folder).and_then(|folder| folder.set_modified(SystemTime::now())));
                 run.count(SAVING, bytes_in(folder).saturating_sub(before), total);
                 Ok(())
             })?;
-            Ok(in_own_words(ended).succeeded()?)
-        })
+            Ok(ended.succeeded())
+        })?
+        .map_err(|why| reason(folder).unwrap_or(why).into())
     }
 }
 
-/// Shortens the log of a failed run to its messages.
-fn in_own_words(mut ended: program::Ended) -> program::Ended {
-    let has_level = |line: &String| ["ERROR", "CRITICAL"].iter().any(|level| line.contains(level));
-    if ended.errors.iter().any(has_level) {
-        ended.errors.retain(has_level);
+/// Why the tool has failed. The last lines of its output seldom tell.
+fn reason(folder: &Path) -> Option<String> {
+    if statvfs(folder).is_ok_and(|disk| disk.blocks_available() < FULL_BLOCKS) {
+        return Some(format!("no room in {}. Free some space, or keep fewer backups", folder.display()));
     }
-    for line in &mut ended.errors {
-        *line = line.split_once("]: ").map_or(line.as_str(), |(_, words)| words).replace("[0m", "");
-    }
-    ended
-}
-
-impl Next {
-    /// Reads the new files, and notes them in the point.
-    fn read_back(
-        &mut self,
-        guest: &Guest<'_>,
-        folder: &Path,
-        intact: &mut Intact,
-        run: &Run<'_>,
-    ) -> Result<(), Stopped> {
-        let point = &mut self.point;
-        point.description = names::description(self.number);
-        let path = folder.join(&point.description);
-        let xml = fs::read_to_string(&path).map_err(at(&path))?;
-        if description::disks(&xml)?.0 != guest.disks {
-            return Err(format!(
-                "the backup is incomplete: {} names other disks than the guest has",
-                path.display()
-            )
-            .into());
-        }
-        let mut sums = BTreeMap::new();
-        for disk in &guest.disks {
-            let (layer, target) = (names::layer(disk, self.number), &disk.target);
-            let (path, bytes) = (folder.join(&layer.name), guest.sizes.get(target).copied().unwrap_or(0));
-            let reader =
-                Reader::open(&path, &layer).map_err(|why| format!("the backup is incomplete: {why}"))?;
-            if reader.disk_bytes != bytes
-                || self.changed.get(target).is_some_and(|least| reader.data_bytes < *least)
-            {
-                return Err(format!(
-                    "the backup is incomplete: virtnbdbackup has saved only a part of disk {target}"
-                )
-                .into());
-            }
-            let mut progress = intact::progress(&path, run);
-            let sum = reader.read(&mut |piece| {
-                if let Piece::Data(offset, data) = piece {
-                    self.blocks.write(target, offset, data);
-                }
-                progress()
-            })?;
-            sums.insert(layer.name, sum);
-            let live = fs::metadata(&disk.file).map_err(at(&disk.file))?;
-            let image = LiveImage { bytes, user: live.uid(), group: live.gid(), mode: live.mode() & 0o777 };
-            point.images.insert(target.clone(), image);
-            point.disks.insert(target.clone(), disk.file.clone());
-        }
-        let settings = guest.disks.iter().map(|disk| names::image_settings(&disk.target, self.number));
-        let boot_files =
-            description::boot_files(&xml).into_iter().map(|name| names::boot_file(&name, self.number));
-        for name in settings
-            .chain(boot_files)
-            .chain([point.description.clone()])
-            .filter(|name| folder.join(name).is_file())
-        {
-            sums.insert(name.clone(), sum_of(&folder.join(name), run)?);
-        }
-        sums.iter().for_each(|(name, sum)| intact.add(&folder.join(name), sum));
-        point.files.extend(sums.keys().cloned());
-        point.sums.extend(sums);
-        point.bytes = self.blocks.bytes();
-        Ok(())
-    }
+    let files = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+    let logs = files.filter(|file| file.extension().is_some_and(|end| end == "log"));
+    let log =
+        File::open(logs.max_by_key(|log| fs::metadata(log).and_then(|log| log.modified()).ok())?).ok()?;
+    let mut lines = BufReader::new(log.take(LOG_MAX)).lines().map_while(Result::ok);
+    let line = lines.find(|line| [" ERROR ", " CRITICAL "].iter().any(|level| line.contains(level)))?;
+    Some(format!("virtnbdbackup: {}", one_line(line.split_once("]: ")?.1, REASON_MAX)))
 }

@@ -11,6 +11,8 @@ use sha2::{Digest, Sha256};
 use crate::backup::guest::bitmaps::checkpoint;
 use crate::job::Stopped;
 
+/// Each message about a damaged file has these words.
+pub(super) const DAMAGED: &str = "is damaged";
 /// So much data is read at a time.
 const PIECE: usize = 1 << 20;
 /// The header of a stream has about 400 bytes (SAFE-12).
@@ -70,7 +72,7 @@ pub(super) struct Reader<'a> {
 }
 
 pub(super) fn damaged(path: &Path, why: &str) -> String {
-    format!("{} is damaged: {why}", path.display())
+    format!("{} {DAMAGED}: {why}", path.display())
 }
 
 impl<'a> Reader<'a> {
