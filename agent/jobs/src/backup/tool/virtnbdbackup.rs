@@ -87,6 +87,7 @@ impl<'a> VirtNbdBackup<'a> {
             backup,
             domain: self.domain,
             own: &self.backup.maker,
+            machines: &self.backup.machines,
         }
     }
 
@@ -238,6 +239,7 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn adopt(&self, snapshots: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+        self.chains().create()?;
         Ok(chains_of(snapshots).into_iter().try_for_each(|chain| self.chains().stamp(chain))?)
     }
 

@@ -1,6 +1,7 @@
 //! The repository of a virtual machine: a folder for each full backup with its increments, as virtnbdbackup writes them. A chain belongs to the
 //! cluster that its file `palisade-maker` names. No other chain is ever changed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -11,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
 use super::{blocks, names};
-use crate::backup::Maker;
 use crate::backup::guest::description;
 use crate::backup::tool::Identity;
+use crate::backup::{Maker, Owner};
 use crate::{at, time};
 
 /// Has the id of the repository.
@@ -33,6 +34,8 @@ pub(super) struct Chains<'a> {
     pub(super) domain: &'a str,
     /// This cluster and host.
     pub(super) own: &'a Maker,
+    /// The machines of this cluster's hosts.
+    pub(super) machines: &'a BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,8 +95,9 @@ impl Chains<'_> {
         (stamp.chain == chain).then_some(stamp.maker)
     }
 
+    /// Whether a present host of this cluster has begun the chain. A copy of the cluster with the same name may be writing to another one.
     pub(super) fn is_own(&self, chain: &str) -> bool {
-        self.maker(chain).is_some_and(|maker| maker.cluster == self.own.cluster)
+        self.maker(chain).is_some_and(|maker| maker.owner(&self.own.cluster, self.machines) == Owner::Own)
     }
 
     pub(super) fn stamp(&self, chain: &str) -> Result<(), String> {
@@ -155,7 +159,7 @@ impl Chains<'_> {
     /// backups are still whole, or the rest counts as unfinished.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
-        if !self.is_own(chain) {
+        if self.maker(chain).is_none_or(|maker| maker.cluster != self.own.cluster) {
             return Err(format!("{} does not name this cluster, so it was not deleted", folder.display()));
         }
         let names = listed(&folder).map_err(at(&folder))?;

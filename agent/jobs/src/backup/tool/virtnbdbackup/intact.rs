@@ -99,7 +99,11 @@ pub(super) fn progress<'a>(path: &Path, run: &'a Run<'_>) -> impl FnMut() -> Res
 pub(super) fn verify(chains: &Chains<'_>, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
     let mut has_read = false;
     // The other cluster verifies its own chains.
-    for chain in chains.all()?.iter().filter(|chain| chains.is_own(chain) || chains.maker(chain).is_none()) {
+    for chain in chains
+        .all()?
+        .iter()
+        .filter(|chain| chains.maker(chain).is_none_or(|maker| maker.cluster == chains.own.cluster))
+    {
         let (folder, mut seen) = (chains.folder(chain), BTreeSet::new());
         for number in chains.numbers(chain) {
             let point = chains.point(chain, number)?;

@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use super::point::{Point, sum_of};
 use super::stream::tests::stream;
@@ -8,13 +9,14 @@ use crate::backup::Maker;
 const MIB: u64 = 1 << 20;
 const XML: &str = "<domain><os><nvram>/live/vars.fd</nvram></os><devices>\
     <disk><driver type='qcow2'/><source file='/live/disk'/><target dev='vda'/></disk></devices></domain>";
+static MACHINES: LazyLock<BTreeSet<String>> = LazyLock::new(|| ["1".to_owned()].into());
 
 fn maker(cluster: &str) -> Maker {
     Maker { cluster: cluster.to_owned(), machine: "1".to_owned() }
 }
 
 fn chains<'a>(root: &Path, own: &'a Maker) -> Chains<'a> {
-    Chains { root: root.join("vm"), backup: "vm", domain: "vm", own }
+    Chains { root: root.join("vm"), backup: "vm", domain: "vm", own, machines: &MACHINES }
 }
 
 /// A chain as release 0.3.0 has stored it. The disk shrinks and grows, and its first MiB is zeroed.
@@ -97,6 +99,8 @@ fn only_the_files_of_this_cluster_are_deleted() {
 
     chains.begin("failed").unwrap();
     others.begin("running").unwrap();
+    let namesake = Maker { machine: "2".to_owned(), ..own.clone() };
+    Chains { own: &namesake, ..others }.begin("namesake").unwrap();
     for chain in ["2026-01-01T000000Z-1", "copied"] {
         fs::create_dir(chains.folder(chain)).unwrap();
     }
@@ -110,7 +114,7 @@ fn only_the_files_of_this_cluster_are_deleted() {
     );
     assert_eq!(
         files_in(&chains.root),
-        ["2026-01-01T000000Z-1", "copied", "old", "palisade-repository", "running"]
+        ["2026-01-01T000000Z-1", "copied", "namesake", "old", "palisade-repository", "running"]
     );
 
     let by_hand = ["README", "backup.log", "old.full.data", "vda.diff.17.data", "vda.full.data.kept"];
