@@ -98,16 +98,13 @@ impl Backups {
 
 /// Who gives a command and why, for the journal.
 pub(crate) fn by_operator(reason: Option<&str>) -> String {
-    /// The most letters of a reason (SAFE-12).
-    const REASON_MAX: usize = 500;
-    let plain = |text: &str| {
-        text.chars()
-            .map(|letter| if letter.is_control() { ' ' } else { letter })
-            .take(REASON_MAX)
-            .collect::<String>()
-    };
-    let user = std::env::var("SUDO_USER").map_or_else(|_| "root".to_owned(), |user| plain(&user));
-    format!("by {user}{}", reason.map(|reason| format!(" ({})", plain(reason))).unwrap_or_default())
+    let user = std::env::var("SUDO_USER").map_or_else(|_| "root".to_owned(), |user| for_journal(&user));
+    format!("by {user}{}", reason.map(|reason| format!(" ({})", for_journal(reason))).unwrap_or_default())
+}
+
+/// An operator's words in one line that fits into the reason of an order.
+pub(crate) fn for_journal(text: &str) -> String {
+    palisade_jobs::one_line(text, palisade_agent::order::REASON_MAX - 100)
 }
 
 /// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.

@@ -81,7 +81,8 @@ fn configuration() -> Result<Cluster, String> {
 }
 
 /// At most `max` bytes of a text, in one line. Texts of devices, programs and servers go through this before they are stored or sent.
-fn one_line(text: &str, max: usize) -> String {
+#[must_use]
+pub fn one_line(text: &str, max: usize) -> String {
     let words: Vec<&str> = text
         .split(|letter: char| letter.is_whitespace() || letter.is_control())
         .filter(|word| !word.is_empty())

@@ -59,7 +59,7 @@ impl Sandbox {
 
     /// The program runs as this user and group, without other groups.
     #[must_use]
-    pub(crate) fn as_user(self, user: u32, group: u32) -> Self {
+    pub(crate) fn for_user(self, user: u32, group: u32) -> Self {
         Self { user: Some((user, group)), ..self }
     }
 

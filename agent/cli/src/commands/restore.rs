@@ -116,7 +116,11 @@ impl Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let backups = Backups::of_this_host()?;
     let backup = backups.named(&options.name)?;
-    let live = if options.other.is_none() { LiveWorkload::of(&backups, &backup)? } else { None };
+    let live = if options.other.is_none() {
+        LiveWorkload::of(&backups, &backup, options.reason.as_deref())?
+    } else {
+        None
+    };
     let run = Run::begin(RESTORE).map_err(Failure::failed)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
     run.clean_up_earlier().map_err(Failure::failed)?.iter().for_each(|left| eprintln!("warning: {left}"));
@@ -224,6 +228,7 @@ fn agree(
     let log = match wanted.at {
         _ if !backup.settings.archives() => String::new(),
         Some(at) => format!(", with the writes until {}", time::shown(at)),
+        None if wanted.which.snapshot.is_some() => ", without later writes".to_owned(),
         None => ", with all later writes that the archive has".to_owned(),
     };
     print(&format!("The backup of {time} will be restored from {}{log}:\n", restore.snapshot.repository));

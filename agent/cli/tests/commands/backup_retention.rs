@@ -118,7 +118,7 @@ fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
 fn a_repository_is_known_by_its_id() {
     let host = host();
     let ready = format!("{} run ready-for-backups 2>&1 || true", env!("CARGO_BIN_EXE_palisade-jobs"));
-    host.shell("chown nobody /run/shop");
+    host.shell("chown nobody /run/shop; mv DIR/second DIR/share; cp -r DIR/share DIR/second; mount --bind DIR/share DIR/second");
     host.palisade("backup run shop");
     has(&host.shell(&ready), "this host could make and restore its backups");
     host.shell("mv DIR/first DIR/away; echo second >/run/shop/orders; sed 's/^nobody:x:/&1/' /etc/passwd >/run/passwd; mount --bind /run/passwd /etc/passwd");
@@ -128,7 +128,10 @@ fn a_repository_is_known_by_its_id() {
     has(&host.refused("backup run shop"), "If it is on a share or a disk, mount it");
     has(&host.refused("backup run shop --init"), "nothing was created");
     host.shell("! test -e DIR/first; restic -r DIR/first init");
-    has(&host.refused("backup run shop"), "is not the one that has the earlier backups");
+    for _ in 0..2 {
+        has(&host.refused("backup run shop"), "is not the one that has the earlier backups");
+    }
+    assert_eq!(listed(&host, "first", ""), "own own");
     has(&host.palisade("backup adopt shop --yes"), "This repository is not one that was here before");
     has(&host.shell(&ready), "backup shop: the saved files belong to nobody");
 
@@ -138,4 +141,12 @@ fn a_repository_is_known_by_its_id() {
         host.shell("restic -r DIR/second snapshots --json --latest 1 | sed 's/.*short_id...//; s/\".*//'");
     host.palisade(&format!("restore shop --as /run/new --yes --at {newest}"));
     assert_eq!(host.shell("cat /run/old/run/shop/orders /run/new/run/shop/orders"), "first\nsecond\n");
+
+    // An earlier version has created a repository below the mount point.
+    host.shell("umount DIR/second; rm -r DIR/second; restic -r DIR/second init");
+    has(
+        &host.refused("backup run shop"),
+        "/second, which has the earlier backups, is not there on this host",
+    );
+    assert_eq!(listed(&host, "second", ""), "");
 }

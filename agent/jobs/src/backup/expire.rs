@@ -31,16 +31,18 @@ pub(super) fn run(
             compare(all, &outdated, &tool.snapshots(run)?)?;
         }
     }
-    let Some(future) = all.iter().rfind(|one| one.owner != Owner::OtherCluster && one.age().is_none()) else {
-        return Ok(());
-    };
+    Ok(())
+}
+
+/// The warning about a backup that is dated in the future.
+pub(super) fn future(all: &[Snapshot]) -> Option<String> {
+    let future = all.iter().rfind(|one| one.owner != Owner::OtherCluster && one.age().is_none())?;
     let effect = if future.owner == Owner::Own { ", so no old backups are deleted" } else { "" };
-    Err(format!(
+    Some(format!(
         "backup {} is dated {}, in the future{effect}. Correct the clock of this host, or delete that backup",
         future.short_id(),
         time::shown(future.time)
-    )
-    .into())
+    ))
 }
 
 fn compare(before: &[Snapshot], outdated: &[Snapshot], after: &[Snapshot]) -> Result<(), String> {

@@ -2,7 +2,7 @@
 //! a note, so every member has it, and it goes on with the workload on the next host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
@@ -52,6 +52,8 @@ pub(super) struct Series {
 pub(super) struct Stored {
     /// The repositories that may be there: disks can take turns.
     pub(super) ids: BTreeSet<String>,
+    /// The mount point on which a directory was last.
+    pub(super) mount: Option<PathBuf>,
     /// The newest backup, and the begin of the run that has made it.
     pub(super) last_ms: Option<(u64, u64)>,
     proven_ms: BTreeSet<u64>,

@@ -1,5 +1,7 @@
 //! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the same place.
 
+use std::path::PathBuf;
+
 use palisade_client::jobs::JobFiles;
 use palisade_core::config::{BackupTask, Repository};
 
@@ -7,27 +9,56 @@ use super::ledger::Ledger;
 use super::tool::{self, Identity, Tool};
 use super::{BackupHere, Owner, Snapshot, sources};
 use crate::job::Stopped;
+use crate::layout::{Layout, resolved};
 use crate::mounts;
 use crate::run::Run;
 
-/// Checks that the repository at its place is the one that has this cluster's backups.
+/// Checks that the repository at its place is one that has this cluster's backups.
 pub(super) fn open(
+    backup: &BackupHere,
+    tool: &dyn Tool,
+    ledger: &Ledger,
+    run: &Run<'_>,
+) -> Result<(), Stopped> {
+    let found = find(backup, tool, ledger, run)?;
+    Ok(unknown(&found, backup, tool.repository(), ledger).map_or(Ok(()), Err)?)
+}
+
+/// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing share counts as missing.
+pub(super) fn find(
     backup: &BackupHere,
     tool: &dyn Tool,
     ledger: &Ledger,
     run: &Run<'_>,
 ) -> Result<Identity, Stopped> {
     let (found, repository) = (tool.identity(run)?, tool.repository());
-    if found == Identity::Missing {
-        return Err(missing(backup, repository, ledger).into());
+    let earlier =
+        ledger.series(backup).repositories.remove(&repository.place).and_then(|stored| stored.mount);
+    let has_moved = || earlier.is_some() && earlier != mount(repository);
+    match found == Identity::Missing || (!is_known(&found, backup, repository, ledger) && has_moved()) {
+        true => Err(missing(backup, repository, ledger).into()),
+        false => Ok(found),
     }
-    match is_known(&found, backup, repository, ledger) {
-        true => Ok(found),
-        false => Err(format!(
+}
+
+/// The mount point of a repository's directory.
+pub(super) fn mount(repository: &Repository) -> Option<PathBuf> {
+    Some(Layout::read().ok()?.point_of(&resolved(repository.directory()?)))
+}
+
+/// Why a repository that was found does not count.
+pub(super) fn unknown(
+    found: &Identity,
+    backup: &BackupHere,
+    repository: &Repository,
+    ledger: &Ledger,
+) -> Option<String> {
+    (!is_known(found, backup, repository, ledger)).then(|| {
+        format!(
             "the repository at {} is not the one that has the earlier backups. Check that the right share or disk is mounted there. To use this repository too, run `palisade backup adopt {}`",
             repository.place, backup.settings.name
-        ).into()),
-    }
+        )
+    })
 }
 
 /// The first repository that is found at a place is the right one.

@@ -96,6 +96,8 @@ impl<'a> Restore<'a> {
     ) -> Result<Self, Stopped> {
         let Chosen { snapshot, mut remarks } =
             choice::for_restore(backup, tool.as_ref(), wanted.at, wanted.which, run)?;
+        // An operator who names a backup wants its data, and not the later writes that the log has.
+        let wanted = Wanted { at: wanted.at.or(wanted.which.snapshot.map(|_| snapshot.time)), ..wanted };
         let time = wanted.at.filter(|_| backup.settings.archives()).unwrap_or(snapshot.time);
         let (paths, left_out) = places::of(backup, &snapshot, &wanted, time)?;
         remarks.extend(left_out.iter().map(|path| {

@@ -1,6 +1,6 @@
 //! The job `backup-NAME`: makes a backup in each repository, and then has the old ones deleted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::ms;
@@ -40,12 +40,22 @@ struct Saving<'a> {
     run: &'a Run<'a>,
     ledger: Ledger,
     begun_ms: u64,
+    /// Why a repository does not count, by its place. It gets its backup, which is better than none, but nothing is deleted there.
+    unknown: BTreeMap<String, String>,
 }
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     run.step("asking the repository");
-    let (tools, mut saving) =
-        (tool::all(backup), Saving { backup, run, ledger: Ledger::read(backup), begun_ms: time::now_ms() });
+    let (tools, mut saving) = (
+        tool::all(backup),
+        Saving {
+            backup,
+            run,
+            ledger: Ledger::read(backup),
+            begun_ms: time::now_ms(),
+            unknown: BTreeMap::new(),
+        },
+    );
     let mut turns =
         tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
     let mut warnings = Vec::new();
@@ -72,7 +82,12 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     }
     saving.expire(&tools, &mut turns);
     let mut turns = turns.into_iter();
-    let ended = backup.with_each(|_| match turns.next() {
+    let ended = backup.with_each(|tool| match turns.next() {
+        Some(Turn::Ended(Ok(Succeeded { result, warning, .. })))
+            if let Some(why) = saving.unknown.get(&tool.repository().place) =>
+        {
+            Err([why.clone(), result].into_iter().chain(warning).collect::<Vec<_>>().join(". ").into())
+        }
         Some(Turn::Ended(ended)) => ended,
         Some(Turn::Due(..) | Turn::Saved(..)) | None => Err("nothing was saved".to_owned().into()),
     });
@@ -96,9 +111,12 @@ fn or_ended(turn: Result<Turn, Stopped>) -> Result<Turn, Stopped> {
 }
 
 impl Saving<'_> {
-    fn look(&self, tool: &dyn Tool) -> Result<Turn, Stopped> {
-        let Self { backup, run, ledger, .. } = self;
-        let identity = repository::open(backup, tool, ledger, run)?;
+    fn look(&mut self, tool: &dyn Tool) -> Result<Turn, Stopped> {
+        let Self { backup, run, ledger, unknown, .. } = self;
+        let (identity, place) = (repository::find(backup, tool, ledger, run)?, &tool.repository().place);
+        unknown.extend(
+            repository::unknown(&identity, backup, tool.repository(), ledger).map(|why| (place.clone(), why)),
+        );
         let earlier = repository::list(backup, tool, ledger, run)?;
         // The repository tells also if the last host died before it could tell the others.
         let last = earlier.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
@@ -151,8 +169,9 @@ impl Saving<'_> {
             series.users = sources::users(backup.settings.tool.paths());
             let stored = ledger.stored_mut(backup, place);
             stored.last_ms = Some((new.time_ms(), self.begun_ms));
-            if let Identity::Id(id) = &identity {
+            if let (Identity::Id(id), false) = (&identity, self.unknown.contains_key(place)) {
                 stored.ids.insert(id.clone());
+                stored.mount = repository::mount(tool.repository());
             }
             if new.maker.as_ref() != Some(&backup.maker) {
                 ledger.claim(backup, place, std::slice::from_ref(new), &all);
@@ -170,9 +189,11 @@ impl Saving<'_> {
     fn expire(&self, tools: &[Box<dyn Tool + '_>], turns: &mut [Turn]) {
         for (tool, turn) in tools.iter().zip(turns) {
             let Turn::Saved(all, result) = turn else { continue };
-            let warning = expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run)
-                .err()
-                .map(|why| why.to_string());
+            let deletes = !self.unknown.contains_key(&tool.repository().place);
+            let deleted =
+                deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run));
+            let warning =
+                deleted.and_then(Result::err).map(|why| why.to_string()).or_else(|| expire::future(all));
             let result = format!("{result}{}", expire::unclaimed(self.backup, all));
             *turn = Turn::Ended(Ok(Succeeded { warning, ..result.into() }));
         }

@@ -13,7 +13,7 @@ use palisade_jobs::backup::BackupHere;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
 
 use super::unmounts;
-use crate::backups::Backups;
+use crate::backups::{Backups, for_journal};
 use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
 use crate::{orders, socket};
@@ -30,6 +30,8 @@ pub(super) struct LiveWorkload<'a> {
     backups: &'a Backups,
     backup: &'a BackupHere,
     workload: &'a Workload,
+    /// Of the orders that stop and start it.
+    reason: String,
     was_running: bool,
     /// No host has a usable copy of the database, so the restored one becomes the origin of all copies.
     is_origin: bool,
@@ -37,7 +39,11 @@ pub(super) struct LiveWorkload<'a> {
 
 impl<'a> LiveWorkload<'a> {
     /// `None` if the backup has no workload, or no agent runs here.
-    pub(super) fn of(backups: &'a Backups, backup: &'a BackupHere) -> Result<Option<Self>, Failure> {
+    pub(super) fn of(
+        backups: &'a Backups,
+        backup: &'a BackupHere,
+        reason: Option<&str>,
+    ) -> Result<Option<Self>, Failure> {
         let Some(workload) = backup.settings.workload.and_then(|id| backups.cluster.workload(id)) else {
             return Ok(None);
         };
@@ -54,7 +60,16 @@ impl<'a> LiveWorkload<'a> {
             return Ok(None);
         };
         let is_origin = check_host(backups, backup, state)?;
-        Ok(Some(Self { backups, backup, workload, was_running: state.desired == "running", is_origin }))
+        let reason = reason.map(|reason| format!(": {}", for_journal(reason))).unwrap_or_default();
+        let reason = format!("palisade restore {}{reason}", backup.settings.name);
+        Ok(Some(Self {
+            backups,
+            backup,
+            workload,
+            reason,
+            was_running: state.desired == "running",
+            is_origin,
+        }))
     }
 
     fn goes_on(&self, restore: &Restore<'_>, starts: bool) -> bool {
@@ -172,8 +187,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     fn order(&self, verb: Verb) -> Result<(), Failure> {
-        let body =
-            OrderBody::new(&self.workload.name, &format!("palisade restore {}", self.backup.settings.name));
+        let body = OrderBody::new(&self.workload.name, &self.reason);
         socket::give(Path::new(SOCKET), verb.path, &body, |name, known| {
             orders::unknown_name("workload", name, known)
         })

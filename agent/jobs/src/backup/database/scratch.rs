@@ -166,7 +166,7 @@ impl<'a> Scratch<'a> {
 
     fn sandbox(&self) -> Result<Sandbox, String> {
         let user = user()?;
-        Ok(self.with_socket(&self.data).as_user(user.uid.as_raw(), user.gid.as_raw()))
+        Ok(self.with_socket(&self.data).for_user(user.uid.as_raw(), user.gid.as_raw()))
     }
 
     /// The server can read this file, and can change neither it nor its folder.

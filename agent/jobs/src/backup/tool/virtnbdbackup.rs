@@ -145,7 +145,7 @@ impl<'a> VirtNbdBackup<'a> {
         let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
         let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
         let (disk, target) = (point.disk(&folder, name, run)?, fetch.target());
-        if fetch.destination == fetch.path {
+        if fetch.destination == crate::layout::resolved(fetch.path) {
             self.check_is_used(&disk)?;
         }
         // Other users can pass the folders of a stage.

@@ -23,7 +23,15 @@ impl Restic<'_> {
     pub(super) fn forget(&self, outdated: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
         let settings = &self.backup.settings;
         let for_server = settings.keep.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
+        // Unused data is removed once a day, since that reads the whole index.
+        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.place);
+        let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
         if self.repository.append_only {
+            if prunes {
+                // The lock of a host that has died in a backup would keep the server's command from running for ever.
+                self.ask(&["unlock"], run)?;
+                run.memory.borrow_mut().pruned_day.insert(place.clone(), today);
+            }
             // The server's own job runs once a day, and may be a day late.
             let late = 2 * DAY_S * 1000 / interval_ms(&settings.schedule) + 2;
             return match outdated
@@ -38,9 +46,6 @@ impl Restic<'_> {
                 .into()),
             };
         }
-        // Unused data is removed once a day, since that reads the whole index.
-        let (today, place) = (time::seconds(SystemTime::now()) / DAY_S, &self.repository.place);
-        let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
         for some in outdated.chunks(IDS_MAX) {
             let mut forget = self.command(&["forget"])?;
             forget.args(prunes.then_some("--prune")).args(some.iter().map(|one| &one.id));
