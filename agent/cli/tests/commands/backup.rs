@@ -118,8 +118,16 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
     host.palisade("backup verify shop");
 
-    write("/run/check", "setsid flock lock sh -c 'touch begun; sleep 1000' & wait");
+    // A file system that the host unmounts does not stay mounted in the sandbox, and a new one is read-only there.
+    host.shell("mount --make-shared /run; mkdir /run/old /run/new; mount -t tmpfs tmpfs /run/old; mkfifo /run/old/pipe");
+    write(
+        "/run/check",
+        "touch ready; while grep -q /run/old /proc/mounts || ! grep -q '/run/new tmpfs ro' /proc/mounts; do sleep 0.05; done\n\
+         setsid flock lock sh -c 'touch begun; sleep 1000' & wait",
+    );
     let mut proof = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "run prove-shop").spawn().unwrap();
+    host.waits("shop", |_| host.path("/run/scratch/prove-shop/ready").exists());
+    host.shell("umount /run/old; mount -t tmpfs tmpfs /run/new");
     host.waits("shop", |_| host.path("/run/scratch/prove-shop/begun").exists());
     let lock = std::fs::File::open(host.path("/run/scratch/prove-shop/lock")).unwrap();
     proof.kill().unwrap();

@@ -43,7 +43,7 @@ impl Watch {
             has_changed |= self.seen.get(&name).is_none_or(|(_, seen)| *seen != needs);
             self.seen.insert(name, (head.clone(), needs));
         }
-        if has_changed {
+        if has_changed && !cluster.backups.is_empty() {
             self.settings = Some(cluster.backups.clone());
             // Otherwise, the job runs within a day.
             drop(JobFiles(READY_FOR_BACKUPS).ask());

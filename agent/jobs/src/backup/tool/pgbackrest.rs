@@ -139,7 +139,7 @@ impl Tool for PgBackRest<'_> {
             return Err(elsewhere);
         }
         let (before, live) = (self.info(run)?, self.live(run)?);
-        // pgBackRest builds on the last backup of the stanza, whoever has made it, and also if a restore has given up its data.
+        // pgBackRest builds on the last backup of the stanza, also if another cluster has made it, or if a restore has given up its data.
         let builds_on_last = before.backup.last().is_some_and(|last| {
             earlier.iter().any(|own| own.id == last.label && own.complete)
                 && last.maker().is_some()

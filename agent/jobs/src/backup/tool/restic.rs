@@ -111,8 +111,8 @@ impl Restic<'_> {
         }
         let way_out = match &self.repository.password {
             Some(password) if said.contains("wrong password") => format!("Check the password in {password}"),
-            _ if said.contains("Host key verification failed") => {
-                "Log in to the server once as root with `ssh`, so that /root/.ssh/known_hosts has its key"
+            _ if said.contains("unable to start the sftp session") => {
+                "Check that root on this host can log in there with `ssh` without a question, and that /root/.ssh/known_hosts has the server"
                     .to_owned()
             }
             _ => format!("Check the repository {}", self.repository.place),

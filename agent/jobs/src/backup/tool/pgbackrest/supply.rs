@@ -55,7 +55,7 @@ impl Supply<'_> {
             Stopped::Failed(_) => self.tool.info(run).map(|_| get()),
             elsewhere @ Stopped::NotHere(_) => Err(elsewhere),
         };
-        // A repository that fails is no gap. So a segment counts as damaged only if the repository answers before and after the second attempt.
+        // A failure of the repository is not a gap. So a segment counts as damaged only if the repository answers before and after the second attempt.
         match get().map_or_else(again, |()| Ok(Ok(())))? {
             Ok(()) => Ok(true),
             Err(Stopped::Failed(why)) => {
