@@ -101,6 +101,7 @@ impl History {
         let last = self.stored[at].last().filter(|_| !begins_chain);
         let new = Snapshot {
             maker,
+            owner: Owner::Unclaimed,
             complete: !matches!(event, Event::Incomplete),
             chain: Some(last.map_or(id.as_str(), chain).to_owned()),
             repository: self.backup.settings.repositories[at].place.clone(),
