@@ -141,7 +141,7 @@ impl History {
         let guarded = [
             ("complete", self.newest(at, |one| one.complete)),
             ("proven", self.newest(at, |one| self.proven.contains(&one.id))),
-            ("with data", self.newest(at, |one| self.expected > 0 && self.with_data.contains(&one.id))),
+            ("with data", self.newest(at, |one| self.with_data.contains(&one.id))),
         ];
         for (kind, newest) in guarded {
             assert!(newest.is_none_or(|one| !gone.contains(&one.id)), "the newest backup that is {kind}");
@@ -193,6 +193,8 @@ proptest! {
             if matches!(event, Event::Accepted) && history.is_held {
                 history.ledger.series_mut(&history.backup).sizes.accept();
                 (history.expected, history.is_held) = (history.last, false);
+                // An operator who accepts an empty backup gives up the data.
+                history.with_data.retain(|_| history.last > 0);
             }
             let there = || (0..2).filter(|at| are_there[*at]);
             there().for_each(|at| history.add(at, event, now, begins_chain));
