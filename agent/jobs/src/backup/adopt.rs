@@ -47,11 +47,11 @@ impl<'a> Adoption<'a> {
                 snapshots.push(one.clone());
                 one.owner = Owner::Own;
             }
-            let sizes = ledger.series(backup).sizes;
+            let series = ledger.series(backup);
             let outdated = backup
                 .settings
                 .keep
-                .map_or(0, |keep| keep::outdated(&all, &keep, &sizes, SystemTime::now()).len());
+                .map_or(0, |keep| keep::outdated(&all, &keep, &series, SystemTime::now()).len());
             let is_new_repository = !repository::is_known(&identity, backup, tool.repository(), &ledger);
             Ok(Self { backup, tool, identity, is_new_repository, snapshots, outdated })
         })

@@ -22,10 +22,12 @@ pub(super) fn run(
     ledger: &Ledger,
     run: &Run<'_>,
 ) -> Result<(), Stopped> {
-    let sizes = ledger.series(backup).sizes;
-    if let Some(keep) = backup.settings.keep.filter(|_| sizes.hold().is_none() && !is_being_read(backup)) {
+    let series = ledger.series(backup);
+    if let Some(keep) =
+        backup.settings.keep.filter(|_| series.sizes.hold().is_none() && !is_being_read(backup))
+    {
         run.step("deleting old backups");
-        let outdated = keep::outdated(all, &keep, &sizes, SystemTime::now());
+        let outdated = keep::outdated(all, &keep, &series, SystemTime::now());
         tool.delete(&outdated, run).map_err(|why| why.beginning_with("old backups were not deleted"))?;
         if !outdated.is_empty() && !tool.repository().append_only {
             compare(all, &outdated, &tool.snapshots(run)?)?;

@@ -7,22 +7,34 @@ use std::time::SystemTime;
 
 use palisade_core::config::Keep;
 
-use super::shrink::Sizes;
+use super::ledger::Series;
 use super::{Owner, Snapshot};
 use crate::time;
 
 const DAY_S: u64 = 24 * 3600;
 
 /// The backups of one repository to delete, the oldest first. A chain goes only when none of its backups is wanted.
-pub(super) fn outdated(snapshots: &[Snapshot], keep: &Keep, sizes: &Sizes, now: SystemTime) -> Vec<Snapshot> {
+pub(super) fn outdated(
+    snapshots: &[Snapshot],
+    keep: &Keep,
+    series: &Series,
+    now: SystemTime,
+) -> Vec<Snapshot> {
     let (mut own, others): (Vec<_>, Vec<_>) = snapshots.iter().partition(|one| one.owner == Owner::Own);
     own.sort_by_key(|one| one.time);
     // With a wrong clock, the order of the backups is not known.
-    if sizes.hold().is_some() || own.iter().any(|one| one.age_at(now).is_none()) {
+    if series.sizes.hold().is_some() || own.iter().any(|one| one.age_at(now).is_none()) {
         return Vec::new();
     }
     let newest = |is_wanted: fn(&Snapshot) -> bool| own.iter().rfind(|one| is_wanted(one)).copied();
-    let guarded = [newest(Snapshot::is_good), newest(|one| one.complete), newest(|one| one.proven)];
+    // An earlier backup has a later time if the clock of its host was ahead.
+    let is_last_made = |one: &&Snapshot| {
+        let last = series.repositories.get(&one.repository).and_then(|stored| stored.last_ms);
+        last.is_some_and(|(time_ms, _)| time_ms == one.time_ms())
+    };
+    let last_made = own.iter().copied().rfind(is_last_made);
+    let guarded =
+        [last_made, newest(Snapshot::is_good), newest(|one| one.complete), newest(|one| one.proven)];
     let by_rules = keep.counts.iter().flat_map(|(rule, count)| kept_by(rule, *count as usize, &own));
     let wanted: BTreeSet<&str> =
         by_rules.chain(guarded.into_iter().flatten()).chain(others).map(chain).collect();

@@ -46,7 +46,7 @@ fn the_last_good_backup_of_each_period_stays_with_its_chain() {
         };
         let snapshots: Vec<Snapshot> = times.into_iter().enumerate().map(marked).collect();
         let now = time::parse("2026-12-24T00:00Z").unwrap();
-        let outdated = outdated(&snapshots, &backup.settings.keep.unwrap(), &Sizes::default(), now);
+        let outdated = outdated(&snapshots, &backup.settings.keep.unwrap(), &Series::default(), now);
         assert_eq!(
             outdated.iter().map(|one| &*one.id).collect::<String>(),
             expected,
@@ -114,6 +114,7 @@ impl History {
             self.is_held |= self.last < self.expected;
             self.expected = self.expected.max(self.last);
             self.with_data.extend((self.last > 0).then_some(id));
+            self.ledger.stored_mut(&self.backup, &new.repository).last_ms = Some((new.time_ms(), 0));
             self.ledger.series_mut(&self.backup).sizes.note(Measured::of(&new, self.last, Vec::new()), &[]);
         }
         self.stored[at].push(new);
@@ -133,8 +134,8 @@ impl History {
 
     fn apply_keep(&mut self, at: usize, now: SystemTime) {
         let listed = self.ledger.marked(&self.backup, self.stored[at].clone());
-        let sizes = self.ledger.series(&self.backup).sizes;
-        let outdated = outdated(&listed, &self.backup.settings.keep.unwrap(), &sizes, now);
+        let series = self.ledger.series(&self.backup);
+        let outdated = outdated(&listed, &self.backup.settings.keep.unwrap(), &series, now);
         let gone: BTreeSet<String> = outdated.into_iter().map(|one| one.id).collect();
         assert!(gone.is_empty() || !self.is_held, "deleted after a shrink");
         assert!(gone.is_disjoint(&self.foreign), "a foreign backup");
