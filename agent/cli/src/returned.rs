@@ -28,7 +28,7 @@ fn command(part: &PartKind) -> String {
             format!("virsh define {xml} && virsh autostart {domain} && virsh start {domain}")
         }
         PartKind::Podman(Podman { container }) => format!("podman start {container}"),
-        PartKind::Postgres(Postgres { version, name }) => format!(
+        PartKind::Postgres(Postgres { version, name, .. }) => format!(
             "rm /etc/postgresql/{version}/{name}/conf.d/palisade.conf /etc/postgresql/{version}/{name}/palisade.pass && pg_ctlcluster {version} {name} start && pg_ctlcluster {version} {name} promote"
         ),
         PartKind::Drbd(Drbd { resource }) => format!("drbdadm up {resource} && drbdadm primary {resource}"),

@@ -42,6 +42,9 @@ pub struct CopySettings {
     /// The `machine` of this host, which the repository must know before it takes the log.
     #[serde(default)]
     pub machine: Option<String>,
+    /// Whether writes wait whenever no other host can store them.
+    #[serde(default)]
+    pub is_strict: bool,
 }
 
 /// The script beside `postgresql.conf` that archives a file of the log. `palisade-jobs` writes it when it has seen whose the repository is.
@@ -100,6 +103,21 @@ pub struct CopyDetails {
     pub newest_write_ms: Option<u64>,
     /// Folders with data that only this host had, and that no copy has now.
     pub kept_aside: Vec<String>,
+    /// On a standby: how many bytes it has received, and not applied yet.
+    #[serde(default)]
+    pub replay_behind_bytes: Option<u64>,
+    /// On a standby: how long a takeover would take at most, from the loss of the primary's host.
+    #[serde(default)]
+    pub takeover_ms: Option<u64>,
+    /// On a standby: why a takeover would fail now, even if the copy has all data.
+    #[serde(default)]
+    pub cannot_take_over: Option<String>,
+    /// What takes effect only with a restart, such as a setting or a new program.
+    #[serde(default)]
+    pub restart_pending: Vec<String>,
+    /// What an operator should know, and what is not a fault.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 /// The value of a setting in `postgresql.conf`. The last line about it counts.

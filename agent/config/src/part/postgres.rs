@@ -14,12 +14,16 @@ pub struct Postgres {
     pub version: u32,
     /// The name, such as `main`.
     pub name: String,
+    /// Whether writes wait whenever no other host can store them.
+    pub synchronous_strict: bool,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
     cluster: Text,
+    #[serde(default)]
+    synchronous_strict: bool,
 }
 
 /// The oldest version of a supported Debian.
@@ -29,7 +33,7 @@ impl Kind for Postgres {
     const NAME: &'static str = "postgres";
     const SHORT: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "\"15/main\"";
-    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a copy of the data. The database accepts writes on the host that runs the workload";
+    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a copy of the data. The database accepts writes on the host that runs the workload. With `{ cluster = \"15/main\", synchronous_strict = true }`, writes wait whenever there is no second copy";
     /// A database that recovers after a crash needs minutes.
     const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
@@ -45,7 +49,7 @@ impl Kind for Postgres {
         };
         match parts {
             Some((version, name)) if version >= OLDEST && is_name(name) => {
-                Ok(Self { version, name: name.to_owned() })
+                Ok(Self { version, name: name.to_owned(), synchronous_strict: raw.synchronous_strict })
             }
             Some((version, name)) if is_name(name) => {
                 let what =

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data};
 use palisade_core::action::CopyOrder;
-use palisade_core::config::{Cluster, Workload, part};
+use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_proto::HostId;
 use ring::hkdf;
 use tokio::sync::{Notify, mpsc};
@@ -208,6 +208,8 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
         reports_age,
         archive,
         machine: cluster.host(me).map(|host| host.machine.to_string()),
+        is_strict: part
+            .is_some_and(|part| matches!(&part.kind, PartKind::Postgres(own) if own.synchronous_strict)),
     })
 }
 

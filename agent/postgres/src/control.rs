@@ -1,0 +1,68 @@
+//! What `pg_controldata` says about a data directory.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::{Cluster, output};
+
+/// A standby that answers queries needs at least the primary's values of these settings (PostgreSQL's manual, "Hot Standby"). Each comes with
+/// its name in the output of `pg_controldata`.
+pub const STANDBY_MINIMUMS: [(&str, &str); 5] = [
+    ("max_connections", "max_connections"),
+    ("max_worker_processes", "max_worker_processes"),
+    ("max_wal_senders", "max_wal_senders"),
+    ("max_prepared_transactions", "max_prepared_xacts"),
+    ("max_locks_per_transaction", "max_locks_per_xact"),
+];
+
+/// What the last server has done with the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// A primary has stopped cleanly.
+    StoppedPrimary,
+    /// A primary runs, has crashed, or recovers from a crash.
+    Primary,
+    /// A standby runs, has stopped, or has crashed.
+    Standby,
+}
+
+/// The control file of a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Control {
+    /// All copies of a database have the same number.
+    pub system: String,
+    /// What the last server has done.
+    pub state: State,
+    /// The values of [`STANDBY_MINIMUMS`] on the primary that wrote this data.
+    pub minimums: BTreeMap<&'static str, u32>,
+    /// The size of a file of the WAL.
+    pub segment_bytes: u64,
+}
+
+impl Cluster {
+    /// Reads the control file in a data directory of this version.
+    ///
+    /// # Errors
+    /// The words of `pg_controldata`.
+    pub fn control(&self, data: &Path) -> Result<Control, String> {
+        let text = output(self.program("pg_controldata")?.arg("--pgdata").arg(data))?;
+        read(&text)
+            .ok_or_else(|| format!("pg_controldata has printed unknown lines about {}", data.display()))
+    }
+}
+
+fn read(text: &str) -> Option<Control> {
+    let value =
+        |name: &str| text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()));
+    let minimum = |(setting, shown)| Some((setting, value(&format!("{shown} setting"))?.parse().ok()?));
+    Some(Control {
+        system: value("Database system identifier")?.to_owned(),
+        state: match value("Database cluster state")? {
+            "shut down" => State::StoppedPrimary,
+            "shut down in recovery" | "in archive recovery" => State::Standby,
+            _ => State::Primary,
+        },
+        minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,
+        segment_bytes: value("Bytes per WAL segment")?.parse().ok()?,
+    })
+}

@@ -1,0 +1,199 @@
+//! One PostgreSQL cluster as Debian installs it, for every program that works with it.
+//!
+//! PostgreSQL itself is asked for each setting. Its configuration files are never parsed here, because includes, `ALTER SYSTEM` and the
+//! command line all have a say.
+
+mod control;
+mod log;
+mod lsn;
+mod running;
+
+use std::ffi::OsStr;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::str::FromStr;
+use std::{fmt, fs};
+
+use nix::unistd::{User, geteuid};
+use serde::{Deserialize, Serialize};
+
+pub use control::{Control, STANDBY_MINIMUMS, State};
+pub use lsn::Lsn;
+pub use running::Running;
+
+/// The user who owns the data, and the superuser who logs in without a password.
+pub const OWNER: &str = "postgres";
+const CONFIGURATIONS: &str = "/etc/postgresql";
+
+/// A cluster such as `15/main`, whether or not it exists on this host.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Cluster {
+    /// The major version.
+    pub version: u32,
+    /// The name, such as `main`.
+    pub name: String,
+}
+
+impl FromStr for Cluster {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && !name.starts_with(['-', '.'])
+                && name.chars().all(|one| one.is_ascii_alphanumeric() || "._-".contains(one))
+        };
+        let parts = text.split_once('/').filter(|(_, name)| is_name(name));
+        parts.and_then(|(version, name)| Some(Self { version: version.parse().ok()?, name: name.to_owned() })).ok_or_else(|| {
+            format!("`{text}` is not a PostgreSQL cluster. Write the version and the name that `pg_lsclusters` prints, such as `15/main`")
+        })
+    }
+}
+
+impl fmt::Display for Cluster {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{}/{}", self.version, self.name)
+    }
+}
+
+impl Cluster {
+    /// The clusters of this host.
+    #[must_use]
+    pub fn all() -> Vec<Self> {
+        let names = |folder: PathBuf| {
+            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+            entries.filter_map(|entry| entry.file_name().into_string().ok())
+        };
+        let of_version = |version: String| {
+            names(Path::new(CONFIGURATIONS).join(&version))
+                .filter_map(move |name| format!("{version}/{name}").parse().ok())
+        };
+        let mut all: Vec<Self> =
+            names(CONFIGURATIONS.into()).flat_map(of_version).filter(Self::exists).collect();
+        all.sort();
+        all
+    }
+
+    /// Whether this host has the cluster's configuration.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        self.config_file().exists()
+    }
+
+    /// The folder of `postgresql.conf`.
+    #[must_use]
+    pub fn config_folder(&self) -> PathBuf {
+        Path::new(CONFIGURATIONS).join(self.to_string())
+    }
+
+    /// `postgresql.conf`.
+    #[must_use]
+    pub fn config_file(&self) -> PathBuf {
+        self.config_folder().join("postgresql.conf")
+    }
+
+    /// Where Debian puts the data of a new cluster.
+    #[must_use]
+    pub fn usual_data(&self) -> PathBuf {
+        Path::new("/var/lib/postgresql").join(self.to_string())
+    }
+
+    /// The file of one of this version's programs.
+    #[must_use]
+    pub fn program_file(&self, name: &str) -> PathBuf {
+        format!("/usr/lib/postgresql/{}/bin/{name}", self.version).into()
+    }
+
+    /// One of this version's programs, run by [`as_owner`].
+    ///
+    /// # Errors
+    /// The user does not exist.
+    pub fn program(&self, name: &str) -> Result<Command, String> {
+        as_owner(self.program_file(name))
+    }
+
+    /// The value that the files give a setting now, which a running server may not have read yet. Sizes and times come without their unit.
+    ///
+    /// # Errors
+    /// The cluster does not exist, or PostgreSQL's own words about a fault in its files.
+    pub fn setting(&self, name: &str) -> Result<String, String> {
+        let Self { version, name: cluster } = self;
+        if !self.exists() {
+            return Err(format!(
+                "PostgreSQL cluster {self} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {version} {cluster}`"
+            ));
+        }
+        let mut postgres = self.program("postgres")?;
+        postgres.args(["-C", name, "-c", "log_line_prefix=", "-D"]).arg(self.config_folder());
+        let value = output(&mut postgres)
+            .map_err(|why| format!("cannot read the settings of PostgreSQL {self}: {why}"))?;
+        Ok(value.trim_end_matches('\n').to_owned())
+    }
+
+    /// The data directory. A running server keeps its own, whatever has happened to its files since.
+    ///
+    /// # Errors
+    /// As for [`Cluster::setting`].
+    pub fn data(&self) -> Result<PathBuf, String> {
+        match self.running() {
+            Some(running) => Ok(running.data),
+            None => self.setting("data_directory").map(PathBuf::from),
+        }
+    }
+
+    /// The port of the running server, or that of the next start.
+    ///
+    /// # Errors
+    /// As for [`Cluster::setting`].
+    pub fn port(&self) -> Result<u16, String> {
+        match self.running() {
+            Some(running) => Ok(running.port),
+            None => self
+                .setting("port")?
+                .parse()
+                .map_err(|error| format!("the port of PostgreSQL {self}: {error}")),
+        }
+    }
+
+    /// A command that prints the answer of the running server to a query. The columns are separated by `|`.
+    ///
+    /// # Errors
+    /// The server does not run.
+    pub fn psql(&self, query: &str) -> Result<Command, String> {
+        let running =
+            self.running().ok_or_else(|| format!("PostgreSQL {self} is not running on this host"))?;
+        let mut psql = self.program("psql")?;
+        psql.args(["--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--dbname", "postgres"]);
+        psql.args(["--port", &running.port.to_string(), "--command", query, "--host"]).arg(running.sockets);
+        Ok(psql)
+    }
+}
+
+/// A program that runs as PostgreSQL's user, and speaks English.
+///
+/// # Errors
+/// The user does not exist.
+pub fn as_owner(program: impl AsRef<OsStr>) -> Result<Command, String> {
+    let mut command = Command::new(program);
+    command.current_dir("/").env_remove("LC_ALL").env_remove("LANGUAGE").env("LC_MESSAGES", "C");
+    if geteuid().is_root() {
+        let user = User::from_name(OWNER)
+            .ok()
+            .flatten()
+            .ok_or("the user postgres does not exist. Install PostgreSQL")?;
+        command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).env("HOME", user.dir);
+    }
+    Ok(command)
+}
+
+/// What a program has printed. The error has the program's own words.
+fn output(command: &mut Command) -> Result<String, String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let ended = command.stdin(Stdio::null()).output().map_err(|error| format!("{program}: {error}"))?;
+    if ended.status.success() {
+        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+    }
+    let errors = String::from_utf8_lossy(&ended.stderr);
+    Err(log::last_error(&errors).unwrap_or_else(|| errors.trim().replace('\n', "; ")))
+}

@@ -1,0 +1,79 @@
+//! The running server, as it describes itself in `postmaster.pid` (`pidfile.h` in PostgreSQL's sources).
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::Pid;
+
+use crate::Cluster;
+
+/// Where Debian's servers have their sockets.
+const SOCKETS: &str = "/var/run/postgresql";
+
+/// A server whose process exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Running {
+    /// The first process, from which the others descend.
+    pub pid: Pid,
+    /// The data directory.
+    pub data: PathBuf,
+    /// The port that it has started with.
+    pub port: u16,
+    /// The folder of its socket.
+    pub sockets: PathBuf,
+}
+
+impl Running {
+    /// The server that runs in this data directory.
+    #[must_use]
+    pub fn in_folder(data: &Path) -> Option<Self> {
+        let file = fs::read_to_string(data.join("postmaster.pid")).ok()?;
+        let line = |at| file.lines().nth(at).map(str::trim).filter(|line| !line.is_empty());
+        let pid = Pid::from_raw(line(0)?.parse().ok()?);
+        // The file stays after a crash, and its number may then belong to another program, or to another cluster.
+        let is_elsewhere = fs::read_link(format!("/proc/{pid}/cwd"))
+            .is_ok_and(|folder| data.canonicalize().is_ok_and(|data| data != folder));
+        (is_postgres(pid) && !is_elsewhere).then(|| Self {
+            pid,
+            data: data.to_owned(),
+            port: line(3).and_then(|port| port.parse().ok()).unwrap_or_default(),
+            sockets: line(4).unwrap_or(SOCKETS).into(),
+        })
+    }
+
+    /// All processes of PostgreSQL that work in this data directory, also those of a server that was killed.
+    pub fn processes(data: &Path) -> impl Iterator<Item = Pid> {
+        let data = data.canonicalize().ok();
+        all_of_postgres()
+            .filter(move |pid| data.is_some() && fs::read_link(format!("/proc/{pid}/cwd")).ok() == data)
+    }
+}
+
+impl Cluster {
+    /// The running server. It is found even if its configuration has been broken since its start.
+    #[must_use]
+    pub fn running(&self) -> Option<Running> {
+        let option = [b"config_file=", self.config_file().as_os_str().as_bytes()].concat();
+        let data_of = |pid| {
+            let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+            let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+            // As `pg_ctlcluster` starts it.
+            let data = words.iter().skip_while(|word| **word != b"-D").nth(1)?;
+            words.contains(&option.as_slice()).then(|| PathBuf::from(std::ffi::OsStr::from_bytes(data)))
+        };
+        let started = all_of_postgres().filter_map(data_of).find_map(|data| Running::in_folder(&data));
+        started.or_else(|| Running::in_folder(Path::new(&self.setting("data_directory").ok()?)))
+    }
+}
+
+fn all_of_postgres() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(Pid::from_raw))
+        .filter(|pid| is_postgres(*pid))
+}
+
+fn is_postgres(pid: Pid) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|program| program.starts_with("postgres"))
+}
