@@ -183,7 +183,12 @@ fn render(rows: &[Row]) -> String {
     let others = rows.iter().flat_map(|row| row.jobs.iter().map(|job| (job, row.queued.contains(&job.name))));
     let others = others.chain(ready.iter().map(|job| (job, false))).filter(|(job, _)| job.not_here.is_none());
     let others: Vec<_> = others
-        .map(|(job, is_queued)| vec![job.name.clone(), ago(job.succeeded_ms), state(job, is_queued)])
+        .map(|(job, is_queued)| {
+            // "never" would read as a failure.
+            let is_new = job.succeeded_ms.is_none() && job.failure.is_none();
+            let success = if is_new { "-".to_owned() } else { ago(job.succeeded_ms) };
+            vec![job.name.clone(), success, state(job, is_queued)]
+        })
         .collect();
     let heads = ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec();
     table(&lines) + &if others.is_empty() { String::new() } else { table(&[vec![heads], others].concat()) }
