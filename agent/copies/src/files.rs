@@ -6,17 +6,21 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Replaces a file as a whole, so that a power failure leaves the old or the new one.
 pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     if fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
+    replace(path, text.as_bytes(), mode)
+}
+
+/// Replaces a file as a whole, so that a power failure leaves the old or the new one.
+pub(crate) fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), String> {
     let mut new = path.as_os_str().to_owned();
     new.push(".palisade-new");
     let new = Path::new(&new);
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(new)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(content)?;
         file.sync_all()?;
         fs::rename(new, path)
     };
@@ -47,7 +51,12 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
 
 /// The room on the disk of this folder.
 pub(crate) fn free_bytes(folder: &Path) -> Result<u64, String> {
+    Ok(disk_bytes(folder)?.0)
+}
+
+/// The room on the disk of this folder, and the size of this disk.
+pub(crate) fn disk_bytes(folder: &Path) -> Result<(u64, u64), String> {
     let disk =
         nix::sys::statvfs::statvfs(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    Ok(disk.blocks_available() * disk.fragment_size())
+    Ok((disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()))
 }

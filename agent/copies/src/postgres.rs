@@ -1,10 +1,20 @@
-//! PostgreSQL clusters as Debian installs them. The server always starts as a standby, and only an order of the agent promotes it.
+//! PostgreSQL clusters as Debian installs them. Only an order of the agent lets the server accept writes.
 
+mod followers;
+mod gate;
+mod guard;
+mod lineage;
 mod primary;
 mod probe;
+mod problems;
+mod promotion;
 mod remake;
+mod replay;
+mod retention;
 mod server;
 mod session;
+mod settings;
+mod standby;
 mod tablespaces;
 
 use std::path::Path;
@@ -13,33 +23,27 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CORRUPT_FILE, CopyDetails, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_postgres::State;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyRegister, CopyState};
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
 use crate::link::Agent;
-use crate::pause;
+use guard::Guard;
 use primary::Primary;
+use probe::Health;
+use problems::{Problem, Problems};
+use promotion::Crash;
 use remake::{Old, Source};
-use server::{Server, WaitsFor};
-use session::{Session, is_primary_there};
+use server::Server;
+use session::Session;
+use settings::WaitsFor;
+use standby::{RETRY_DELAYS, Standby};
 
 /// How often a standby is looked at, which nobody waits for.
-const LOOK_AT_STANDBY: Duration = Duration::from_secs(1);
-/// A standby that can reach the primary and receives nothing for so long cannot follow it as it is.
-const UNABLE: Duration = Duration::from_secs(8);
-/// The time between two attempts to make a copy anew, or to start a server that does not start.
-const AGAIN: Duration = Duration::from_secs(20);
-/// How long a promotion may take. The agent has a limit of its own.
-const PROMOTION: Duration = Duration::from_secs(3600);
-
-/// A promotion fails after so many starts of the server, so that another host takes over from damaged data. The first one may still meet
-/// processes of a server that was killed.
-const STARTS: u32 = 2;
-
-/// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
-const OTHER_COLLATIONS: &str = "palisade-other-collations";
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the source of a new copy is asked for, until the copy answers.
+const SOURCE_POLL_INTERVAL: Duration = Duration::from_secs(8);
 
 /// One PostgreSQL cluster.
 pub(crate) struct Postgres {
@@ -47,8 +51,11 @@ pub(crate) struct Postgres {
     settings: Option<CopySettings>,
     /// The file beside the data as the agent knows it.
     reported: Option<CopyFile>,
-    /// The connection of the last look at the standby. A new one costs PostgreSQL a new process.
+    /// The keeper's own connection to the standby. The server may accept no new one when it is to take over.
     session: Option<Session>,
+    standby: Standby,
+    guard: Guard,
+    crash: Option<Crash>,
     /// The server accepts writes.
     primary: Option<Primary>,
     /// The hosts that the server is to wait for, also after a restart. `None`: the agent has not said it yet.
@@ -65,10 +72,8 @@ pub(crate) struct Postgres {
     removes_old: bool,
     /// The agent was told that the copy has to be made anew.
     cannot_follow: bool,
-    /// Since when this standby receives nothing.
-    silent_since: Option<Instant>,
     next_look: Instant,
-    next_start: Instant,
+    problems: Problems,
     details: CopyDetails,
 }
 
@@ -81,6 +86,9 @@ impl Postgres {
             settings: None,
             reported: None,
             session: None,
+            standby: Standby::new(),
+            guard: Guard::default(),
+            crash: None,
             primary: None,
             waits_for: None,
             waits_order: None,
@@ -90,9 +98,8 @@ impl Postgres {
             source: None,
             removes_old: false,
             cannot_follow: false,
-            silent_since: None,
             next_look: now,
-            next_start: now,
+            problems: Problems::default(),
             details: CopyDetails::default(),
         })
     }
@@ -138,7 +145,10 @@ impl Postgres {
         // A copy of all data takes hours.
         std::thread::spawn(move || drop(sender.send(remake::remake(&server, &settings, host, old))));
         (self.remaking, self.source) = (Some(done), None);
+        self.session = None;
         self.details.does = format!("is made anew from {}", self.name(host));
+        self.details.cannot_take_over = Some("the copy is being made anew".to_owned());
+        (self.details.takeover_ms, self.details.replay_behind_bytes) = (None, None);
         Ok(())
     }
 
@@ -151,157 +161,39 @@ impl Postgres {
             Ok(done) => done,
         };
         self.remaking = None;
-        self.silent_since = None;
+        self.standby = Standby::new();
         match done {
             Ok((done, source)) => {
                 eprintln!("{}", done.what);
-                self.source = Some((source, Instant::now() + UNABLE));
+                self.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
                 // It is there only after a scrub has found the old copy corrupt.
                 drop(std::fs::remove_file(self.server.config.join(CORRUPT_FILE)));
                 self.details.kept_aside.extend(done.kept_aside);
-                self.details.problem = None;
-                self.next_start = Instant::now();
+                self.problems = Problems::default();
                 Ok(false)
             }
             Err(why) => {
-                self.next_start = Instant::now() + AGAIN;
+                self.standby.next_start = Instant::now() + RETRY_DELAYS.1;
                 let why = format!("the copy could not be made anew: {why}");
-                self.details.problem = Some(why.clone());
+                self.problems.set(Problem::NewCopy, Some(why.clone()));
                 Err(why)
             }
         }
     }
 
-    fn look_at_standby(&mut self, agent: &Agent) -> Result<(), String> {
-        let settings = self.settings()?.clone();
-        let file = self.report(settings.me, agent);
-        let (now, session) = (Instant::now(), self.session.take());
-        if self.server.is_primary() {
-            return self.find_primary(settings);
-        }
-        if self.has_lost_source(&settings, now) {
-            self.cannot_follow(agent);
-            return Ok(());
-        }
-        if self.server.pid().is_none() {
-            if self.removes_old || now < self.next_start {
-                return Ok(());
-            }
-            self.next_start = now + AGAIN;
-            if file.is_made {
-                return self.start(&settings);
-            }
-            if let Some(host) = self.following {
-                self.details.does = format!("has to be made anew from {}", self.name(host));
-                self.cannot_follow(agent);
-            }
-            return Ok(());
-        }
-        let mut session = session.map_or_else(|| Session::open(&self.server, "palisade"), Ok)?;
-        // A standby restarts for a new backup, so that it archives after a takeover. A primary would interrupt its clients.
-        if settings.archive.is_some() && session.lacks_archiver()? {
-            self.next_start = now;
-            return self.server.stop();
-        }
-        self.ask_standby(&mut session, &settings, &file, agent)?;
-        self.session = Some(session);
-        Ok(())
-    }
-
     /// Whether a new copy may never answer, because its primary has ended before the copy had read enough of its log, or because its
     /// server has not survived the rewind.
-    fn has_lost_source(&mut self, settings: &CopySettings, now: Instant) -> bool {
+    fn has_lost_source(&mut self, settings: &CopySettings) -> bool {
+        let now = Instant::now();
         let (Some((source, next)), Some(primary)) = (&mut self.source, self.following) else { return false };
         if now < *next {
             return false;
         }
-        *next = now + UNABLE;
+        *next = now + SOURCE_POLL_INTERVAL;
         let has_died = source.is_rewound && self.server.pid().is_none();
         has_died
             || (source.is_replaced(&self.server, settings, primary)
                 && Session::open(&self.server, "palisade").is_err())
-    }
-
-    /// Whether the running standby follows the primary.
-    fn ask_standby(
-        &mut self,
-        session: &mut Session,
-        settings: &CopySettings,
-        file: &CopyFile,
-        agent: &Agent,
-    ) -> Result<(), String> {
-        let now = Instant::now();
-        self.source = None;
-        self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
-        self.details.problem = self.check_collations(session).err();
-        let Some(primary) = self.following else {
-            "waits for a primary".clone_into(&mut self.details.does);
-            return Ok(());
-        };
-        if session.is_receiving()? {
-            self.silent_since = None;
-            self.details.does = format!("follows {}", self.name(primary));
-            if settings.reports_age
-                && let Some(ms) = session.age_ms()?
-            {
-                agent.report(CopyReport::Behind { ms });
-            }
-            if file.state == CopyState::Partial {
-                // It answers, so it has all that it needs for a start.
-                let file = CopyFile::new(settings.me, CopyState::Usable, CopyRegister::default());
-                file.write(&self.server.data)?;
-                self.report(settings.me, agent);
-            }
-            return Ok(());
-        }
-        let Some(host) = settings.hosts.get(&primary) else { return Ok(()) };
-        self.details.does = format!("waits for {}", self.name(primary));
-        let since = *self.silent_since.get_or_insert(now);
-        let address = host.address.to_string();
-        if now > since + UNABLE && is_primary_there(&self.server, settings, &address) {
-            self.silent_since = None;
-            self.cannot_follow(agent);
-        }
-        Ok(())
-    }
-
-    fn start(&self, settings: &CopySettings) -> Result<(), String> {
-        self.server.end_orphans();
-        self.server.configure(settings, self.following, &WaitsFor::NotPromoted)?;
-        self.server.start()
-    }
-
-    /// Starts the server if it is not running, and waits until it has read its log.
-    fn await_session(&self, settings: &CopySettings, end: Instant) -> Result<Session, String> {
-        let mut starts = 0;
-        loop {
-            let is_down = self.server.pid().is_none();
-            starts += u32::from(is_down);
-            let started = if is_down { self.start(settings) } else { Ok(()) };
-            match started.and_then(|()| Session::open(&self.server, "palisade")) {
-                Ok(session) => return Ok(session),
-                Err(why) if starts >= STARTS && self.server.pid().is_none() => {
-                    return Err(format!(
-                        "PostgreSQL does not start, and its log in /var/log/postgresql says why: {why}"
-                    ));
-                }
-                Err(_) if Instant::now() < end => pause(Duration::from_millis(50)),
-                Err(why) => return Err(why),
-            }
-        }
-    }
-
-    /// After an upgrade of the operating system, a copy can sort text in another way than its indexes.
-    fn check_collations(&self, session: &mut Session) -> Result<(), String> {
-        let accepted = self.server.config.join(OTHER_COLLATIONS);
-        match session.other_collation()? {
-            Some(other) if !accepted.exists() => Err(format!(
-                "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \
-                 or accept it with `touch {}`, and run `reindexdb --all` after the takeover",
-                accepted.display()
-            )),
-            Some(_) | None => Ok(()),
-        }
     }
 
     /// SAFE-13: after a restart of this program, an order comes before the first look. It must not be taken for one to a standby.
@@ -319,22 +211,69 @@ impl Postgres {
 
     /// The server accepts writes, and this program has not promoted it.
     fn find_primary(&mut self, settings: CopySettings) -> Result<(), String> {
-        match self.server.configured(&settings) {
-            // This program has started again.
-            WaitsFor::Hosts(hosts) => {
-                self.primary = Some(Primary::new(self.server.clone(), settings, hosts)?);
-                Ok(())
-            }
-            WaitsFor::Test(hosts) => {
-                self.primary = Some(Primary::interrupted(self.server.clone(), settings, hosts)?);
-                Ok(())
-            }
+        let waits_for = self.server.configured(&settings);
+        let (WaitsFor::Hosts(hosts) | WaitsFor::Test(hosts)) = &waits_for else {
             // The agent sees that it runs, and ends it where it must not run.
-            WaitsFor::NotPromoted => {
-                let why = "somebody has promoted PostgreSQL by hand on this host. Its writes wait, and the agent stops it";
-                self.details.problem = Some(why.to_owned());
-                Err(why.to_owned())
+            let why = "somebody has promoted PostgreSQL by hand on this host. Its writes wait, and the agent stops it";
+            self.problems.set(Problem::PromotedByHand, Some(why.to_owned()));
+            return Err(why.to_owned());
+        };
+        // This program has started again.
+        let mut primary = Primary::new(self.server.clone(), settings, hosts.clone(), None, Guard::default());
+        if matches!(waits_for, WaitsFor::Test(_)) {
+            primary.end_gate()?;
+        }
+        self.become_primary(primary);
+        Ok(())
+    }
+
+    fn become_primary(&mut self, primary: Primary) {
+        (self.primary, self.following, self.problems) = (Some(primary), None, Problems::default());
+        let kept_aside = std::mem::take(&mut self.details.kept_aside);
+        self.details =
+            CopyDetails { does: "is the primary".to_owned(), kept_aside, ..CopyDetails::default() };
+    }
+
+    fn forget_primary(&mut self) {
+        (self.primary, self.standby, self.problems) = (None, Standby::new(), Problems::default());
+        self.details.behind.clear();
+        self.next_look = Instant::now();
+    }
+
+    fn look_at_primary(&mut self, agent: &Agent) {
+        let Some(primary) = &mut self.primary else { return };
+        let health = primary.look(agent, &mut self.problems);
+        let takeover = primary.takeover_time();
+        self.details.behind = primary.behind();
+        let (why, lost) = match health {
+            Health::Hangs(why) => (Some(why), Duration::ZERO),
+            // A stop by hand ends by itself.
+            Health::NotReady(time)
+                if takeover.is_some_and(|takeover| time > takeover)
+                    && self.server.state() == Some(State::CrashRecovery) =>
+            {
+                (
+                    Some(
+                        "it needs longer to recover from a crash than another host needs to take over"
+                            .to_owned(),
+                    ),
+                    time,
+                )
             }
+            Health::Works | Health::Refuses(_) | Health::NotReady(_) => (None, Duration::ZERO),
+        };
+        if let Some(why) = &why {
+            self.server.kill();
+            eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
+        }
+        let has_ended = self.server.pid().is_none();
+        if why.is_some() || (has_ended && self.crash.is_none()) {
+            self.crash =
+                takeover.map(|takeover| Crash::with_deadline(Instant::now() + takeover.saturating_sub(lost)));
+        }
+        if has_ended {
+            self.forget_primary();
+            agent.tell(&CopyMessage::Ended);
         }
     }
 }
@@ -397,13 +336,13 @@ impl Store for Postgres {
                 self.catch_order = Some((host, order));
                 self.notice_primary()?;
                 if let Some(primary) = &mut self.primary {
-                    primary.catch_up(host, order)?;
+                    primary.catch_up(host, order);
                 }
             }
             CopyOrder::Follow(host) => {
                 if !self.server.is_primary() {
-                    self.following = Some(host);
-                    self.silent_since = None;
+                    (self.following, self.crash) = (Some(host), None);
+                    self.standby.next_start = Instant::now();
                     self.server.configure(&settings, Some(host), &WaitsFor::NotPromoted)?;
                     self.next_look = Instant::now();
                 }
@@ -430,7 +369,7 @@ impl Store for Postgres {
     }
 
     fn promote(&mut self, agent: &Agent) -> Result<(), String> {
-        (self.primary, self.session) = (None, None);
+        self.primary = None;
         self.removes_old = false;
         let settings = self.settings()?.clone();
         let waits_for =
@@ -438,76 +377,40 @@ impl Store for Postgres {
         if self.remaking.is_some() {
             return Err("the copy is being made anew".to_owned());
         }
-        probe::has_room(&self.server)?;
-        let end = Instant::now() + PROMOTION;
-        let mut session = self.await_session(&settings, end)?;
-        self.check_collations(&mut session)?;
-        // Since its start, PostgreSQL waits for a host that does not exist. So no commit can pass before it waits for the right ones.
-        self.server.configure(&settings, None, &WaitsFor::Hosts(waits_for.clone()))?;
-        if session.is_standby()? {
-            session.promote()?;
-            while session.is_standby()? {
-                if Instant::now() > end {
-                    return Err("PostgreSQL does not end its promotion".to_owned());
-                }
-                pause(Duration::from_millis(5));
-            }
-        }
-        session.write()?;
-        let mut primary = Primary::new(self.server.clone(), settings, waits_for)?;
+        let mut primary = self.make_primary(&settings, &waits_for)?;
         // The server may have ended in the midst of these orders.
         if let Some((host, order)) = self.catch_order {
-            primary.catch_up(host, order)?;
+            primary.catch_up(host, order);
         }
         if let Some(order) = self.waits_order {
             agent.report(CopyReport::Waits(order));
         }
-        self.primary = Some(primary);
-        self.following = None;
-        self.details.problem = None;
-        self.details.newest_write_ms = None;
-        "is the primary".clone_into(&mut self.details.does);
+        self.become_primary(primary);
         Ok(())
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        self.primary = None;
-        self.next_start = Instant::now();
-        self.details.behind.clear();
-        self.server.stop()
+        self.forget_primary();
+        self.stop_primary()
     }
 
     fn look(&mut self, agent: &Agent) -> Result<(), String> {
         if self.is_remaking()? {
             return Ok(());
         }
-        if let Some(primary) = &mut self.primary {
-            let looked = primary.look(agent);
-            self.details.behind = primary.behind();
-            if let Err(why) = primary.is_written_to() {
-                self.server.kill();
-                eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
-            }
-            if looked.is_err() {
-                // PostgreSQL ends all connections when one of its processes crashes, and goes on. The next look finds it.
-                self.primary = None;
-                self.next_look = Instant::now();
-            }
-            if self.server.pid().is_none() {
-                self.primary = None;
-                agent.tell(&CopyMessage::Ended);
-            }
-            return looked;
+        if self.primary.is_some() {
+            self.look_at_primary(agent);
+            return Ok(());
         }
         let now = Instant::now();
         if now < self.next_look {
             return Ok(());
         }
-        self.next_look = now + LOOK_AT_STANDBY;
+        self.next_look = now + STANDBY_POLL_INTERVAL;
         self.look_at_standby(agent)
     }
 
     fn details(&self) -> CopyDetails {
-        self.details.clone()
+        CopyDetails { problem: self.problems.in_words(), ..self.details.clone() }
     }
 }

@@ -20,8 +20,10 @@ pub const STANDBY_MINIMUMS: [(&str, &str); 5] = [
 pub enum State {
     /// A primary has stopped cleanly.
     StoppedPrimary,
-    /// A primary runs, has crashed, or recovers from a crash.
+    /// A primary runs, stops, or has crashed.
     Primary,
+    /// A primary that has crashed applies its own WAL.
+    CrashRecovery,
     /// A standby runs, has stopped, or has crashed.
     Standby,
 }
@@ -60,6 +62,7 @@ fn read(text: &str) -> Option<Control> {
         state: match value("Database cluster state")? {
             "shut down" => State::StoppedPrimary,
             "shut down in recovery" | "in archive recovery" => State::Standby,
+            "in crash recovery" => State::CrashRecovery,
             _ => State::Primary,
         },
         minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,

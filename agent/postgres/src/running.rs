@@ -22,6 +22,8 @@ pub struct Running {
     pub port: u16,
     /// The folder of its socket.
     pub sockets: PathBuf,
+    /// Whether it has started, and answers those who may log in.
+    pub is_ready: bool,
 }
 
 impl Running {
@@ -39,6 +41,7 @@ impl Running {
             data: data.to_owned(),
             port: line(3).and_then(|port| port.parse().ok()).unwrap_or_default(),
             sockets: line(4).unwrap_or(SOCKETS).into(),
+            is_ready: line(7) == Some("ready"),
         })
     }
 

@@ -1,67 +1,59 @@
 //! The server on this host accepts writes: which standbys follow it, and which ones it waits for.
+//!
+//! A server that refuses the keeper's login goes on. Without a reading, no standby counts, so its clients then wait for none.
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
 use palisade_core::action::CopyReport;
+use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 
-use super::probe::Probe;
-use super::server::{Server, TEST, WaitsFor};
-use super::session::{Position, Session, Standby};
+use super::followers::{self, Follower, NEAR_BYTES, Standby};
+use super::gate::{Gate, Step};
+use super::guard::{Found, Guard};
+use super::probe::{Health, Probe, refusal_in_words};
+use super::problems::{Problem, Problems};
+use super::server::Server;
+use super::session::Session;
+use super::settings::{TEST, WaitsFor};
+use super::{replay, retention};
 use crate::link::Agent;
 
-/// A standby that is gone for so long lags.
-const GONE: Duration = Duration::from_millis(700);
-/// How long a standby may take to find a new primary.
-const ARRIVAL: Duration = Duration::from_secs(2);
-/// A commit that waits for so long shows that a standby hangs.
-const STALLED_MS: u64 = 1000;
-/// A standby that is no further behind than this follows the primary.
-const NEAR: Position = 16 << 20;
-/// How long the clients of the database may wait while the program tests whether PostgreSQL waits for a new standby.
-const TEST_LIMIT: Duration = Duration::from_millis(1500);
 /// How often a state is reported that has not changed, because a new agent does not know it.
-const AGAIN: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two attempts to log in.
+const LOGIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The standbys of a running server that could not be asked for so long count no more.
+const NO_READING_TIMEOUT: Duration = Duration::from_secs(10);
+/// A standby that restarts is back sooner than the alarm about waiting writes.
+const STRICT_ALARM: Duration = Duration::from_secs(3);
 
 pub(super) struct Primary {
     server: Server,
     settings: CopySettings,
-    session: Session,
+    /// The keeper's own connection, which it keeps while the server accepts no new one.
+    pub(super) session: Option<Session>,
+    next_login: Instant,
+    /// When the server last answered, or could not have acknowledged a write.
+    asked: Instant,
     /// The role by which the other copies log in, as this program has left it.
     role: Option<String>,
     /// The hosts that PostgreSQL is to wait for.
     waits_for: Vec<HostId>,
     /// Whether PostgreSQL has proved that it waits for them.
     is_proved: bool,
-    test: Option<Test>,
-    catching_up: Option<(HostId, Position, u64)>,
-    standbys: BTreeMap<HostId, Seen>,
-    reported: Instant,
+    gate: Option<Gate>,
+    /// The position is read with the next look.
+    catching_up: Option<(HostId, Option<Lsn>, u64)>,
+    followers: BTreeMap<HostId, Follower>,
+    end: Lsn,
+    /// When a standby was last streaming.
+    streamed: Instant,
+    next_report: Instant,
+    guard: Guard,
     probe: Probe,
-}
-
-/// The last that was seen of a standby.
-struct Seen {
-    followed: Instant,
-    /// It has hung, or did not count. It counts only after it has written this.
-    must_reach: Position,
-    behind: Option<Position>,
-    reported: Option<bool>,
-}
-
-/// PostgreSQL shows its settings before it applies them. So a session writes something, while the settings name a standby that does not
-/// exist. PostgreSQL applies them when this session goes on waiting after all real standbys have its write.
-struct Test {
-    hosts: Vec<HostId>,
-    order: u64,
-    begun: Instant,
-    written: Receiver<Result<(), String>>,
-    /// The write of the session, once it waits.
-    position: Option<Position>,
-    is_proved: bool,
 }
 
 impl Primary {
@@ -70,55 +62,51 @@ impl Primary {
         server: Server,
         settings: CopySettings,
         waits_for: Vec<HostId>,
-    ) -> Result<Self, String> {
-        let session = Session::open(&server, "palisade")?;
-        Ok(Self {
+        session: Option<Session>,
+        guard: Guard,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
             probe: Probe::new(server.clone()),
             is_proved: true,
             server,
             settings,
             session,
+            next_login: now,
+            asked: now,
             role: None,
             waits_for,
-            test: None,
+            gate: None,
             catching_up: None,
-            standbys: BTreeMap::new(),
-            reported: Instant::now(),
-        })
+            followers: BTreeMap::new(),
+            end: Lsn::default(),
+            streamed: now,
+            next_report: now,
+            guard,
+        }
     }
 
-    /// The same in the midst of a test, which nobody ends any more.
-    pub(super) fn interrupted(
-        server: Server,
-        settings: CopySettings,
-        hosts: Vec<HostId>,
-    ) -> Result<Self, String> {
-        let mut primary = Self::new(server, settings, Vec::new())?;
-        primary.release(hosts)?;
-        primary.is_proved = false;
-        Ok(primary)
+    /// The last keeper has ended in the midst of a gate, which nobody ends any more.
+    pub(super) fn end_gate(&mut self) -> Result<(), String> {
+        self.is_proved = false;
+        self.release(self.waits_for.clone())
     }
 
     /// Another configuration.
     pub(super) fn configure_anew(&mut self, settings: CopySettings) -> Result<(), String> {
         self.settings = settings;
         self.role = None;
-        let waits_for = match &self.test {
-            Some(test) => WaitsFor::Test(test.hosts.clone()),
-            None => WaitsFor::Hosts(self.waits_for.clone()),
-        };
-        self.configure(&waits_for)?;
-        self.session.write()
+        self.configure()
     }
 
     /// The orders so far were those of another agent.
     pub(super) fn forget_numbers(&mut self) {
         self.catching_up = None;
-        self.standbys.values_mut().for_each(|seen| seen.reported = None);
-        if let Some(test) = self.test.take() {
+        self.followers.values_mut().for_each(|follower| follower.reported = None);
+        if let Some(gate) = self.gate.take() {
             // The next order tests again.
             self.is_proved = false;
-            self.waits_for.extend(test.hosts);
+            self.waits_for.extend(gate.hosts);
             self.waits_for.sort_unstable();
             self.waits_for.dedup();
         }
@@ -132,152 +120,182 @@ impl Primary {
             agent.report(CopyReport::Waits(order));
             return Ok(());
         }
-        self.configure(&WaitsFor::Test(hosts.clone()))?;
-        let (begun, written) = (Instant::now(), write_and_wait(&self.server));
-        self.test = Some(Test { hosts, order, begun, written, position: None, is_proved: false });
+        let writer = Session::open(&self.server, TEST).or_else(|why| self.probe.take_spare().ok_or(why))?;
+        self.server.configure(&self.settings, None, &WaitsFor::Test(hosts.clone()))?;
+        match Gate::begin(writer, hosts, order) {
+            Ok(gate) => self.gate = Some(gate),
+            Err(why) => return self.release(self.waits_for.clone()).and(Err(why)),
+        }
         Ok(())
     }
 
     fn release(&mut self, hosts: Vec<HostId>) -> Result<(), String> {
-        self.test = None;
-        self.configure(&WaitsFor::Hosts(hosts.clone()))?;
+        self.gate = None;
         self.waits_for = hosts;
-        // An idle server notices only with the next write that nothing keeps its sessions waiting.
-        self.session.write()
+        self.configure()
     }
 
-    fn configure(&self, waits_for: &WaitsFor) -> Result<(), String> {
-        self.server.configure(&self.settings, None, waits_for)
-    }
-
-    pub(super) fn catch_up(&mut self, host: HostId, order: u64) -> Result<(), String> {
-        self.catching_up = Some((host, self.session.position()?, order));
+    fn configure(&mut self) -> Result<(), String> {
+        let waits_for = match &self.gate {
+            Some(gate) if gate.is_proved => WaitsFor::Hosts(gate.hosts.clone()),
+            Some(gate) => WaitsFor::Test(gate.hosts.clone()),
+            None => WaitsFor::Hosts(self.waits_for.clone()),
+        };
+        self.server.configure(&self.settings, None, &waits_for)?;
+        // An idle server notices only with the next write that nothing keeps its sessions waiting. The probe writes soon, too.
+        drop(self.session.as_mut().map(Session::write));
         Ok(())
     }
 
-    /// An error says why nobody can write.
-    pub(super) fn is_written_to(&mut self) -> Result<(), String> {
-        self.probe.look()
+    pub(super) fn catch_up(&mut self, host: HostId, order: u64) {
+        self.catching_up = Some((host, None, order));
     }
 
-    /// How many bytes each standby is behind.
+    /// How many bytes each standby is behind. Rounded, so that people are not told of each write.
     pub(super) fn behind(&self) -> BTreeMap<HostId, u64> {
-        self.standbys.iter().filter_map(|(host, seen)| Some((*host, seen.behind?))).collect()
+        let standbys = self.followers.values().filter_map(|follower| follower.last);
+        standbys.map(|standby| (standby.host, self.end.since(standby.flushed) >> 20 << 20)).collect()
     }
 
-    /// Looks at the standbys. An error means that the server does not answer.
-    pub(super) fn look(&mut self, agent: &Agent) -> Result<(), String> {
-        if self.role.is_none() {
-            self.role = Some(self.session.allow_copies(&self.settings)?);
+    /// How long a standby that counts would need to take over, as the primary last saw it.
+    pub(super) fn takeover_time(&self) -> Option<Duration> {
+        let counted = self.waits_for.iter().filter_map(|host| self.followers.get(host)?.last);
+        counted.map(|standby| replay::usual_takeover(standby.flushed.since(standby.replayed))).min()
+    }
+
+    /// SAFE-13: the standbys count no more, until they have passed a gate again.
+    pub(super) fn distrust(&mut self) {
+        let now = Instant::now();
+        self.is_proved = false;
+        for host in self.waits_for.iter().chain(self.gate.iter().flat_map(|gate| &gate.hosts)) {
+            self.followers.entry(*host).or_insert_with(|| Follower::new(now, Lsn::default())).is_suspect =
+                true;
         }
-        let (now, position) = (Instant::now(), self.session.position()?);
-        let standbys = self.session.standbys()?;
-        let is_stalled = self.test.is_none() && self.session.longest_wait_ms()? > STALLED_MS;
-        if let Some((host, target, order)) = self.catching_up
-            && standbys.iter().any(|one| one.host == host && one.is_streaming && one.flushed >= target)
-        {
-            self.catching_up = None;
-            agent.report(CopyReport::CaughtUp { host, order });
+    }
+
+    /// Looks at the server and its standbys.
+    pub(super) fn look(&mut self, agent: &Agent, problems: &mut Problems) -> Health {
+        let (now, before) = (Instant::now(), self.end);
+        if self.session.is_none() && now >= self.next_login {
+            self.session = Session::open(&self.server, "palisade").ok().or_else(|| self.probe.take_spare());
+            self.next_login = Instant::now() + LOGIN_INTERVAL;
         }
-        if now > self.reported + AGAIN {
-            self.reported = now;
-            // An administrator may have changed its password, or dropped it.
-            let role = self.session.role()?;
-            self.role.take_if(|left| *left != role);
-            self.standbys.values_mut().for_each(|seen| seen.reported = None);
+        let was_connected = self.session.is_some();
+        // PostgreSQL ends all connections when one of its processes crashes, and goes on.
+        let asked = if was_connected { self.ask(agent) } else { Ok(()) };
+        let health = self.probe.look(self.end > before);
+        if let Err(why) = &asked {
+            eprintln!("{why}");
+            self.session.take_if(|session| session.position().is_err());
         }
-        let others = self.settings.hosts.keys().copied().filter(|host| *host != self.settings.me);
-        for host in others.collect::<Vec<_>>() {
-            let standby = standbys.iter().find(|standby| standby.host == host);
-            // A copy that has left this primary's history streams too, but gets no further. Clients must not wait for a test of it.
-            let must_reach = if self.waits_for.contains(&host) { 0 } else { position };
-            let new = Seen { followed: now + ARRIVAL, must_reach, behind: None, reported: None };
-            let seen = self.standbys.entry(host).or_insert(new);
-            // Rounded, so that people are not told of each write.
-            seen.behind = standby.map(|standby| position.saturating_sub(standby.flushed) >> 20 << 20);
-            let hangs = is_stalled
-                && self.waits_for.contains(&host)
-                && standby.is_some_and(|standby| standby.flushed < position);
-            if hangs {
-                seen.must_reach = position;
+        if (was_connected && asked.is_ok()) || matches!(health, Health::NotReady(_)) {
+            self.asked = now;
+        } else if now > self.asked + NO_READING_TIMEOUT {
+            self.distrust();
+            self.judge(&[], agent);
+        }
+        let refusal = if let Health::Refuses(why) = &health { Some(refusal_in_words(why)) } else { None };
+        problems.set(Problem::Login, refusal);
+        problems.set(Problem::Settings, self.guard.problem());
+        let is_alone =
+            self.waits_for.is_empty() && self.session.is_some() && now > self.streamed + STRICT_ALARM;
+        let waits = "writes wait, because `synchronous_strict` is set and no standby follows. Repair the standby, or remove this setting and run `palisade push`";
+        problems.set(Problem::Strict, (self.settings.is_strict && is_alone).then(|| waits.to_owned()));
+        health
+    }
+
+    fn ask(&mut self, agent: &Agent) -> Result<(), String> {
+        let Some(session) = &mut self.session else { return Ok(()) };
+        let end = session.position()?;
+        let standbys = followers::standbys(session)?;
+        // After the standbys were read, so that none of them is called complete on settings that were no longer in effect.
+        if self.guard.look(&self.server, session)? == Found::Undermined {
+            self.distrust();
+        }
+        self.end = end;
+        self.judge(&standbys, agent);
+        if let Some((host, target, order)) = &mut self.catching_up {
+            let (host, target, order) = (*host, *target.get_or_insert(end), *order);
+            let has_it = |one: &Standby| one.host == host && one.is_streaming && one.flushed >= target;
+            if self.is_proved && standbys.iter().any(has_it) {
+                self.catching_up = None;
+                agent.report(CopyReport::CaughtUp { host, order });
             }
-            let follows = standby.is_some_and(|standby| {
-                standby.is_streaming
-                    && standby.flushed + NEAR > position
-                    && standby.flushed >= seen.must_reach
-            });
-            if follows {
-                seen.followed = now;
-            }
-            let lags = !follows && (hangs || now > seen.followed + GONE);
-            if (follows || lags) && seen.reported != Some(follows) {
-                seen.reported = Some(follows);
+        }
+        self.look_at_gate(&standbys, agent)?;
+        self.do_chores()
+    }
+
+    /// Reports which standbys follow.
+    fn judge(&mut self, standbys: &[Standby], agent: &Agent) {
+        let now = Instant::now();
+        if standbys.iter().any(|standby| standby.is_streaming) {
+            self.streamed = now;
+        }
+        self.followers.retain(|host, _| self.settings.hosts.contains_key(host));
+        for host in self.settings.hosts.keys().copied().filter(|host| *host != self.settings.me) {
+            let is_waited_for = self.waits_for.contains(&host)
+                || self.gate.as_ref().is_some_and(|gate| gate.hosts.contains(&host));
+            // A copy that has left this primary's history streams too, but gets no further. Clients must not wait for its gate.
+            let must_reach = if is_waited_for { Lsn::default() } else { self.end };
+            let follower = self.followers.entry(host).or_insert_with(|| Follower::new(now, must_reach));
+            let standby = standbys.iter().find(|standby| standby.host == host).copied();
+            if let Some(follows) = follower.follows(standby, self.end, is_waited_for, now)
+                && follower.reported.replace(follows) != Some(follows)
+            {
                 agent.report(if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) });
             }
         }
-        self.look_at_test(&standbys, position, agent)
     }
 
-    fn look_at_test(&mut self, standbys: &[Standby], now_at: Position, agent: &Agent) -> Result<(), String> {
-        let Some(test) = &mut self.test else { return Ok(()) };
-        let has_written = !matches!(test.written.try_recv(), Err(TryRecvError::Empty));
-        if test.is_proved && has_written {
-            self.waits_for = std::mem::take(&mut test.hosts);
-            self.is_proved = true;
-            let order = test.order;
-            self.test = None;
-            agent.report(CopyReport::Waits(order));
-            return Ok(());
-        }
-        if has_written {
-            // The settings were not applied yet when the session wrote.
-            test.written = write_and_wait(&self.server);
-            test.position = None;
-            return Ok(());
-        }
-        if test.position.is_none() && self.session.waits(TEST)? {
-            test.position = Some(now_at.max(self.session.position()?));
-        }
-        let has = |host: &HostId, target: Position| {
-            standbys.iter().any(|standby| standby.host == *host && standby.flushed >= target)
-        };
-        let is_everywhere =
-            test.position.is_some_and(|target| test.hosts.iter().all(|host| has(host, target)));
-        if !test.is_proved && is_everywhere && self.session.waits(TEST)? {
-            test.is_proved = true;
-            let hosts = test.hosts.clone();
-            self.configure(&WaitsFor::Hosts(hosts))?;
-            self.session.write()?;
-        } else if test.begun.elapsed() > TEST_LIMIT && !test.is_proved {
-            // A new standby does not write. The clients must not wait for it any longer.
-            let target = test.position.unwrap_or(now_at);
-            let mut late: Vec<HostId> =
-                test.hosts.iter().copied().filter(|host| !has(host, target)).collect();
-            if late.is_empty() {
-                // PostgreSQL has not applied its settings. The agent asks for these standbys again when it hears of them again.
-                late = test.hosts.iter().copied().filter(|host| !self.waits_for.contains(host)).collect();
+    fn look_at_gate(&mut self, standbys: &[Standby], agent: &Agent) -> Result<(), String> {
+        let (Some(gate), Some(session)) = (&mut self.gate, &mut self.session) else { return Ok(()) };
+        match gate.look(session, standbys, self.end)? {
+            Step::Waits => Ok(()),
+            Step::Proved => self.configure(),
+            Step::Passed => {
+                (self.waits_for, self.is_proved) = (std::mem::take(&mut gate.hosts), true);
+                agent.report(CopyReport::Waits(gate.order));
+                self.gate = None;
+                Ok(())
             }
-            self.release(self.waits_for.clone())?;
-            for host in late {
-                if let Some(seen) = self.standbys.get_mut(&host) {
-                    seen.must_reach = target;
-                    seen.reported = Some(false);
+            Step::Late(late, target) => {
+                // The agent asks for these standbys again when it hears that they follow. One that counts already stays, even if it is slow.
+                let mut new: Vec<HostId> =
+                    gate.hosts.iter().copied().filter(|host| !self.waits_for.contains(host)).collect();
+                if new.is_empty() {
+                    new = late;
                 }
-                agent.report(CopyReport::Lags(host));
+                for (host, follower) in self.followers.iter_mut().filter(|(host, _)| new.contains(host)) {
+                    (follower.must_reach, follower.reported) = (target, Some(false));
+                    agent.report(CopyReport::Lags(*host));
+                }
+                self.release(self.waits_for.clone())
             }
+        }
+    }
+
+    /// What can wait for some seconds.
+    fn do_chores(&mut self) -> Result<(), String> {
+        let Some(session) = &mut self.session else { return Ok(()) };
+        let now = Instant::now();
+        let is_due = now >= self.next_report;
+        if is_due {
+            self.next_report = now + REPORT_INTERVAL;
+            // An administrator may have changed its password, or dropped it.
+            let role = session.role()?;
+            self.role.take_if(|left| *left != role);
+            self.followers.values_mut().for_each(|follower| follower.reported = None);
+        }
+        if self.role.is_none() {
+            self.role = Some(session.allow_copies(&self.settings)?);
+        }
+        let is_near = |standby: Standby| self.end.since(standby.flushed) < NEAR_BYTES;
+        let is_needed = !self.followers.values().all(|follower| follower.last.is_some_and(is_near));
+        let is_urgent = is_needed && self.server.kept_wal_mib() == retention::USUAL_MIB;
+        if (is_due || is_urgent) && retention::adjust(&self.server, session, is_needed)? {
+            self.configure()?;
         }
         Ok(())
     }
-}
-
-/// A session of its own writes, and waits for the standbys.
-fn write_and_wait(server: &Server) -> Receiver<Result<(), String>> {
-    let (sender, receiver) = channel();
-    let server = server.clone();
-    std::thread::spawn(move || {
-        let written = Session::open(&server, TEST).and_then(|mut session| session.write_and_wait());
-        // Nobody may wait for it any more.
-        drop(sender.send(written));
-    });
-    receiver
 }

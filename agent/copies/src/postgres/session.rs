@@ -1,14 +1,25 @@
-//! The SQL that the program sends to the server on this host.
+//! Connections to the server on this host, and to the one on another host.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::io::{self, ErrorKind};
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use palisade_client::copies::CopySettings;
-use palisade_proto::HostId;
+use palisade_postgres::{Lsn, OWNER};
+use postgres::error::SqlState;
 use postgres::{Client, Config, NoTls, SimpleQueryMessage, Statement};
 use postgres_protocol::password::scram_sha_256;
 
-use super::server::{ROLE, Server, standby_name};
+use super::server::{ROLE, Server};
+
+/// How long a login may take.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Whatever an administrator has set for other sessions.
+const OPTIONS: &str = "-c synchronous_commit=local -c statement_timeout=5s -c lock_timeout=0 -c idle_session_timeout=0 \
+                       -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed \
+                       -c search_path=pg_catalog -c log_statement=none -c log_min_duration_statement=-1";
 
 /// A connection as the superuser `postgres`. Its own writes wait for no other copy.
 pub(crate) struct Session {
@@ -17,31 +28,71 @@ pub(crate) struct Session {
     prepared: BTreeMap<&'static str, Statement>,
 }
 
-/// A position in the write-ahead log, in bytes.
-pub(crate) type Position = u64;
+/// Why a login or a write has failed, with PostgreSQL's words.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The server works, and rejects this client: its login, for example, or one connection too many.
+    Refused(String),
+    /// The server starts, stops, or recovers from a crash.
+    NotReady(String),
+    /// The server does not answer, or cannot write.
+    Broken(String),
+}
 
-/// A standby as the primary sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Standby {
-    pub(crate) host: HostId,
-    /// Whether it has the whole log and now receives new writes.
-    pub(crate) is_streaming: bool,
-    /// The end of what is on its disk.
-    pub(crate) flushed: Position,
+impl From<postgres::Error> for Failure {
+    fn from(error: postgres::Error) -> Self {
+        let why = in_words(&error);
+        let io = error.source().and_then(|source| source.downcast_ref::<io::Error>()).map(io::Error::kind);
+        match (error.code(), io) {
+            (Some(&SqlState::CANNOT_CONNECT_NOW), _) => Self::NotReady(why),
+            (Some(&SqlState::TOO_MANY_CONNECTIONS), _) => Self::Refused(why),
+            // Lack of resources, a time limit or a stop, errors of the disk, and damaged data (PostgreSQL's manual, "Error Codes").
+            (Some(state), _)
+                if ["53", "57", "58", "XX"].iter().any(|class| state.code().starts_with(class)) =>
+            {
+                Self::Broken(why)
+            }
+            (Some(_), _) | (None, Some(ErrorKind::NotFound | ErrorKind::PermissionDenied)) => {
+                Self::Refused(why)
+            }
+            // The server asks for a password.
+            (None, None) if !error.is_closed() => Self::Refused(why),
+            (None, _) => Self::Broken(why),
+        }
+    }
+}
+
+impl From<Failure> for String {
+    fn from(failure: Failure) -> Self {
+        let (Failure::Refused(why) | Failure::NotReady(why) | Failure::Broken(why)) = failure;
+        why
+    }
 }
 
 impl Session {
     pub(crate) fn open(server: &Server, application: &str) -> Result<Self, String> {
+        Ok(Self::log_in(server, application)?)
+    }
+
+    pub(crate) fn log_in(server: &Server, application: &str) -> Result<Self, Failure> {
+        let running =
+            server.running().ok_or_else(|| Failure::NotReady("PostgreSQL is not running".to_owned()))?;
         let mut config = Config::new();
-        config.host("/var/run/postgresql").port(server.port).user("postgres").dbname("postgres");
-        config.application_name(application).connect_timeout(Duration::from_secs(3));
-        config.options("-c synchronous_commit=local -c statement_timeout=5s");
-        let client = config.connect(NoTls).map_err(|error| in_words(&error))?;
-        Ok(Self { client, prepared: BTreeMap::new() })
+        config.host_path(running.sockets).port(running.port).user(OWNER).dbname("postgres");
+        config.application_name(application).options(OPTIONS);
+        let (sender, connected) = channel();
+        // The library limits only the time for the socket, which a server that hangs still accepts.
+        std::thread::spawn(move || drop(sender.send(config.connect(NoTls))));
+        match connected.recv_timeout(LOGIN_TIMEOUT) {
+            Ok(Ok(client)) => Ok(Self { client, prepared: BTreeMap::new() }),
+            Ok(Err(error)) if running.is_ready => Err(error.into()),
+            Ok(Err(error)) => Err(Failure::NotReady(in_words(&error))),
+            Err(_) => Err(Failure::Broken("PostgreSQL does not answer a new connection".to_owned())),
+        }
     }
 
     /// The rows of a query that comes again and again. All its columns are texts.
-    fn polled(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
+    pub(super) fn polled(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
         let mut ask = || -> Result<_, postgres::Error> {
             let statement = match self.prepared.get(query) {
                 Some(statement) => statement.clone(),
@@ -54,7 +105,7 @@ impl Session {
         ask().map_err(|error| in_words(&error))
     }
 
-    fn rows(&mut self, query: &str) -> Result<Vec<Vec<String>>, String> {
+    pub(super) fn rows(&mut self, query: &str) -> Result<Vec<Vec<String>>, String> {
         let messages = self.client.simple_query(query).map_err(|error| in_words(&error))?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => {
@@ -65,28 +116,34 @@ impl Session {
         Ok(rows.collect())
     }
 
-    fn value(&mut self, query: &str) -> Result<String, String> {
+    pub(super) fn value(&mut self, query: &str) -> Result<String, String> {
         first_value(self.rows(query)?)
     }
 
-    /// Whether the server is a standby.
-    pub(crate) fn is_standby(&mut self) -> Result<bool, String> {
-        Ok(self.value("select pg_is_in_recovery()")? == "t")
+    /// The only row of a query that comes again and again.
+    pub(super) fn polled_row<const N: usize>(&mut self, query: &'static str) -> Result<[String; N], String> {
+        let row = self.polled(query)?.pop().and_then(|row| row.try_into().ok());
+        row.ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     }
 
-    /// Begins the promotion, and does not wait for its end.
-    pub(crate) fn promote(&mut self) -> Result<(), String> {
-        self.rows("select pg_promote(false)").map(drop)
+    /// Commits a transaction that needs the disk. A server that cannot write does not answer, or fails.
+    ///
+    /// It takes the weakest lock on a row that never changes. Unlike a message or a change, that does not show in logical decoding.
+    pub(crate) fn write(&mut self) -> Result<(), Failure> {
+        Ok(self.client.batch_execute("select from pg_am where amname = 'heap' for key share")?)
     }
 
-    /// Writes something. A server that cannot write does not answer, or fails.
-    pub(crate) fn write(&mut self) -> Result<(), String> {
-        self.rows("select pg_logical_emit_message(true, 'palisade', 'probe')").map(drop)
+    /// Writes as an ordinary client does: the commit waits for the standbys.
+    pub(crate) fn write_and_wait(&mut self) -> Result<(), String> {
+        self.rows("set statement_timeout = 0; set synchronous_commit = on")?;
+        // Another row, because two locks on one row cost a MultiXact.
+        self.rows("select from pg_am where amname = 'btree' for key share").map(drop)
     }
 
     /// The end of the last write.
-    pub(crate) fn position(&mut self) -> Result<Position, String> {
-        read_position(&first_value(self.polled("select pg_current_wal_flush_lsn()::text")?)?)
+    pub(crate) fn position(&mut self) -> Result<Lsn, String> {
+        let [position] = self.polled_row("select pg_current_wal_flush_lsn()::text")?;
+        position.parse()
     }
 
     /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key. Returns the
@@ -118,20 +175,6 @@ impl Session {
         Ok(self.rows(&query)?.concat().concat())
     }
 
-    /// The standbys that are connected.
-    pub(crate) fn standbys(&mut self) -> Result<Vec<Standby>, String> {
-        let rows = self.polled(
-            "select application_name, coalesce(state, ''), coalesce(flush_lsn, '0/0')::text from pg_stat_replication \
-             where application_name like 'palisade\\_%'",
-        )?;
-        let read = |row: &[String]| {
-            let [name, state, flushed] = row else { return None };
-            let host = (0..).map_while(HostId::new).find(|host| *name == standby_name(*host))?;
-            Some(Standby { host, is_streaming: state == "streaming", flushed: read_position(flushed).ok()? })
-        };
-        Ok(rows.iter().filter_map(|row| read(row)).collect())
-    }
-
     /// A database whose text this host's glibc sorts in another way than the host where its indexes were made. Queries could miss rows.
     pub(crate) fn other_collation(&mut self) -> Result<Option<String>, String> {
         let rows = self.rows(
@@ -144,23 +187,6 @@ impl Session {
             }
             _ => None,
         }))
-    }
-
-    /// For how many milliseconds the oldest commit has been waiting for a standby.
-    pub(crate) fn longest_wait_ms(&mut self) -> Result<u64, String> {
-        let waits = first_value(self.polled(
-            "select coalesce(max(extract(epoch from clock_timestamp() - state_change) * 1000), 0)::bigint::text \
-             from pg_stat_activity where wait_event = 'SyncRep'",
-        )?)?;
-        waits.parse().map_err(|_| format!("PostgreSQL has returned {waits:?} instead of a number"))
-    }
-
-    /// Whether the session with this name waits for a standby.
-    pub(crate) fn waits(&mut self, application: &str) -> Result<bool, String> {
-        let query = format!(
-            "select 1 from pg_stat_activity where application_name = '{application}' and wait_event = 'SyncRep'"
-        );
-        Ok(!self.rows(&query)?.is_empty())
     }
 
     /// Until when this standby has all writes, in ms since 1970. After a start, this is known from the last checkpoint.
@@ -176,13 +202,6 @@ impl Session {
             && self.value("select pending_restart from pg_settings where name = 'archive_mode'")? == "t")
     }
 
-    /// Whether this standby receives writes. A standby with writes that the primary lacks also streams: again and again, it gets its last
-    /// segment up to the point where the primary has left it.
-    pub(crate) fn is_receiving(&mut self) -> Result<bool, String> {
-        let query = "select 1 from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn()";
-        Ok(!self.rows(query)?.is_empty())
-    }
-
     /// How many milliseconds ago this standby had every write of the primary, if it has those of the primary's last message.
     pub(crate) fn age_ms(&mut self) -> Result<Option<u64>, String> {
         let rows = self.rows(
@@ -191,22 +210,10 @@ impl Session {
         )?;
         Ok(rows.first().and_then(|row| row.first()?.parse().ok()))
     }
-
-    /// Writes as an ordinary client does: the write waits for the standbys.
-    pub(crate) fn write_and_wait(&mut self) -> Result<(), String> {
-        self.rows("set statement_timeout = 0; set synchronous_commit = on")?;
-        self.write()
-    }
 }
 
 fn first_value(rows: Vec<Vec<String>>) -> Result<String, String> {
     rows.into_iter().flatten().next().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
-}
-
-/// Whether the server on another host accepts writes.
-pub(crate) fn is_primary_there(server: &Server, settings: &CopySettings, address: &str) -> bool {
-    ask_there(server, settings, address, "select pg_is_in_recovery()::text")
-        .is_ok_and(|is_standby| is_standby == "false")
 }
 
 /// When the server on another host has started. Each start of a primary begins a timeline.
@@ -243,27 +250,31 @@ pub(crate) fn tablespaces_there(
         .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
 }
 
-fn ask_there(server: &Server, settings: &CopySettings, address: &str, query: &str) -> Result<String, String> {
+/// The one text with which the server on another host answers a query.
+pub(super) fn ask_there(
+    server: &Server,
+    settings: &CopySettings,
+    address: &str,
+    query: &str,
+) -> Result<String, String> {
     let mut config = Config::new();
     config.host(address).port(server.port).user(ROLE).password(&settings.password).dbname("postgres");
-    config.application_name("palisade").connect_timeout(Duration::from_secs(3));
+    config.application_name("palisade").connect_timeout(LOGIN_TIMEOUT);
+    // That host may die before it answers.
+    config
+        .keepalives_idle(LOGIN_TIMEOUT)
+        .keepalives_interval(LOGIN_TIMEOUT)
+        .tcp_user_timeout(LOGIN_TIMEOUT * 3);
     let answer = config.connect(NoTls).and_then(|mut client| client.query_one(query, &[])?.try_get(0));
     answer.map_err(|error| in_words(&error))
-}
-
-/// PostgreSQL writes a position as two hexadecimal numbers of 32 bits: `16/B374D848`.
-fn read_position(text: &str) -> Result<Position, String> {
-    let halves = text.split_once('/').and_then(|(high, low)| {
-        Some((u64::from_str_radix(high, 16).ok()?, u64::from_str_radix(low, 16).ok()?))
-    });
-    let (high, low) =
-        halves.ok_or_else(|| format!("PostgreSQL has returned {text:?} instead of a position"))?;
-    Ok(high << 32 | low)
 }
 
 fn in_words(error: &postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("PostgreSQL: {}", error.message()),
-        None => format!("PostgreSQL: {error}"),
+        None => format!(
+            "PostgreSQL: {error}{}",
+            error.source().map(|cause| format!(": {cause}")).unwrap_or_default()
+        ),
     }
 }

@@ -144,6 +144,8 @@ impl Database {
         if from.exists() {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;
         }
+        // So the data starts as a standby, and its promotion begins a timeline that is archived.
+        write_as_postgres(&staged.join("recovery.signal"), "")?;
         let restoring = self.config(RESTORING_FILE);
         run.will_remove(Leftover::Path(restoring.clone()))?;
         write_as_postgres(&restoring, "")

@@ -1,0 +1,152 @@
+//! Decides whether a standby follows the primary, from what the primary has read about it. A standby that makes progress stays, however far
+//! it is behind: the primary's commits wait for it.
+
+use std::time::{Duration, Instant};
+
+use palisade_postgres::Lsn;
+use palisade_proto::HostId;
+
+use super::server::standby_name;
+use super::session::Session;
+
+/// A standby that is gone for so long lags.
+const GONE: Duration = Duration::from_millis(700);
+/// How long a standby may take to start, and to find a new primary.
+const ARRIVAL: Duration = Duration::from_secs(3);
+/// A standby that is behind, and gets no further for so long, hangs. A slow disk takes some seconds for a file of the WAL.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// A standby that does not count may begin to count when it is no further behind than this.
+pub(super) const NEAR_BYTES: u64 = 16 << 20;
+
+/// A row of `pg_stat_replication`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Standby {
+    pub(super) host: HostId,
+    /// Whether it has had the whole log, and now receives new writes.
+    pub(super) is_streaming: bool,
+    /// The end of what it has received, of what is on its disk, and of what it has applied.
+    pub(super) written: Lsn,
+    pub(super) flushed: Lsn,
+    pub(super) replayed: Lsn,
+}
+
+/// The standbys that are connected. After a broken connection, a host's old row may stay for a minute, so the newest row comes first.
+pub(super) fn standbys(session: &mut Session) -> Result<Vec<Standby>, String> {
+    let rows = session.polled(
+        "select application_name, coalesce(state, ''), coalesce(write_lsn, '0/0')::text, coalesce(flush_lsn, '0/0')::text, \
+         coalesce(replay_lsn, '0/0')::text from pg_stat_replication \
+         where application_name like 'palisade\\_%' and state in ('catchup', 'streaming') order by backend_start desc",
+    )?;
+    let read = |row: Vec<String>| {
+        let [name, state, written, flushed, replayed] = row.try_into().ok()?;
+        Some(Standby {
+            host: (0..).map_while(HostId::new).find(|host| name == standby_name(*host))?,
+            is_streaming: state == "streaming",
+            written: written.parse().ok()?,
+            flushed: flushed.parse().ok()?,
+            replayed: replayed.parse().ok()?,
+        })
+    };
+    Ok(rows.into_iter().filter_map(read).collect())
+}
+
+/// What the primary has seen of one other host.
+pub(super) struct Follower {
+    followed: Instant,
+    /// The furthest that it has written and flushed, and when it last got further or had everything.
+    furthest: (Lsn, Lsn),
+    progressed: Instant,
+    /// It has hung, or did not count. It follows only after it has flushed this.
+    pub(super) must_reach: Lsn,
+    /// SAFE-13: commits may have ended without it. It lags until the primary no longer waits for it, and then has to catch up as a new one.
+    pub(super) is_suspect: bool,
+    pub(super) last: Option<Standby>,
+    /// What the agent was told.
+    pub(super) reported: Option<bool>,
+}
+
+impl Follower {
+    pub(super) fn new(now: Instant, must_reach: Lsn) -> Self {
+        let arrived = now + ARRIVAL;
+        Self {
+            followed: arrived,
+            furthest: Default::default(),
+            progressed: arrived,
+            must_reach,
+            is_suspect: false,
+            last: None,
+            reported: None,
+        }
+    }
+
+    /// Whether it follows a primary whose WAL ends at `end`. `None`: it is too early to say.
+    pub(super) fn follows(
+        &mut self,
+        standby: Option<Standby>,
+        end: Lsn,
+        is_waited_for: bool,
+        now: Instant,
+    ) -> Option<bool> {
+        self.last = standby;
+        self.is_suspect &= is_waited_for;
+        let (written, flushed) = standby.map_or(self.furthest, |standby| (standby.written, standby.flushed));
+        if written > self.furthest.0 || flushed > self.furthest.1 || flushed >= end {
+            self.progressed = now;
+        }
+        // A copy that was made anew begins further back.
+        let before = if is_waited_for { self.furthest } else { Default::default() };
+        self.furthest = (written.max(before.0), flushed.max(before.1));
+        let hangs = standby.is_some() && now > self.progressed + NO_PROGRESS_TIMEOUT;
+        if hangs {
+            self.must_reach = end;
+        }
+        let is_near = standby.is_some_and(|standby| standby.is_streaming && end.since(flushed) < NEAR_BYTES);
+        if standby.is_some() && !self.is_suspect && flushed >= self.must_reach && (is_waited_for || is_near) {
+            self.followed = now;
+            return Some(true);
+        }
+        (hangs || self.is_suspect || now > self.followed + GONE).then_some(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is said each second about a standby that has flushed so many MiB of a WAL of 1,000 MiB.
+    fn verdicts(is_waited_for: bool, flushed_mib: &[Option<u64>]) -> String {
+        let begun = Instant::now();
+        let mut follower = Follower::new(begun, Lsn(0));
+        let look = |(second, mib): (u64, &Option<u64>)| {
+            let standby = mib.map(|mib| Lsn(mib << 20)).map(|at| Standby {
+                host: HostId::new(1).unwrap(),
+                is_streaming: true,
+                written: at,
+                flushed: at,
+                replayed: at,
+            });
+            let follows = follower.follows(
+                standby,
+                Lsn(1000 << 20),
+                is_waited_for,
+                begun + Duration::from_secs(second),
+            );
+            follows.map_or('?', |follows| if follows { '+' } else { '-' })
+        };
+        (0..).zip(flushed_mib).map(look).collect()
+    }
+
+    #[test]
+    fn a_standby_stays_while_it_makes_progress() {
+        assert_eq!(verdicts(true, &[1, 2, 2, 2, 3, 4, 5].map(Some)), "+++++++");
+        assert_eq!(verdicts(true, &[1000; 6].map(Some)), "++++++", "idle");
+        assert_eq!(verdicts(true, &[999, 999, 999, 999, 999, 1000].map(Some)), "++++-+");
+        assert_eq!(
+            verdicts(true, &[5, 4, 5, 4, 5].map(Some)),
+            "++++-",
+            "it gets the same file again and again"
+        );
+        assert_eq!(verdicts(true, &[None, Some(1000), None]), "?+-");
+        assert_eq!(verdicts(false, &[1, 2, 3, 4, 5, 990].map(Some)), "????-+");
+    }
+}

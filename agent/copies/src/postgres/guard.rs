@@ -1,0 +1,266 @@
+//! Keeps the settings in effect on which the copies rely, whatever `ALTER SYSTEM` or another file says.
+//!
+//! PostgreSQL names the file and the line that win. Such a line becomes a comment, so that nothing is lost.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use super::server::Server;
+use super::session::Session;
+use super::settings::SETTINGS_FILE;
+use crate::files::{at, replace, write_if_changed};
+
+/// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
+/// behind after a restore. On a standby, they would end the recovery early, delay it, or lead it to the WAL of another server.
+pub(super) const FIXED: [(&str, &str); 11] = [
+    ("hot_standby", "on"),
+    ("recovery_target", ""),
+    ("recovery_target_lsn", ""),
+    ("recovery_target_name", ""),
+    ("recovery_target_time", ""),
+    ("recovery_target_xid", ""),
+    ("recovery_target_timeline", "latest"),
+    ("recovery_min_apply_delay", "0"),
+    ("restore_command", ""),
+    ("recovery_end_command", ""),
+    ("archive_cleanup_command", ""),
+];
+/// Only Palisade's own file may set these.
+pub(super) const OWN: [&str; 5] = [
+    "synchronous_standby_names",
+    "primary_conninfo",
+    "primary_slot_name",
+    "promote_trigger_file",
+    "wal_log_hints",
+];
+/// With these values of `synchronous_commit`, a commit does not wait for the standby's disk.
+const WEAK_COMMITS: [&str; 6] = ["off", "false", "no", "0", "local", "remote_write"];
+const AUTO_FILE: &str = "postgresql.auto.conf";
+/// Each line that wins may hide another one.
+const ROUNDS_MAX: usize = 16;
+/// How often the files are read although the server has not reloaded them, so that a line is found before it takes effect.
+const FILES_INTERVAL: Duration = Duration::from_secs(2);
+/// How long an alarm says that a setting was put back.
+const ALARM_TIME: Duration = Duration::from_secs(60);
+/// A server that still has other settings than the keeper has written after so long may not have accepted its files.
+const RELOAD_TIME: Duration = Duration::from_millis(500);
+/// After so long, it has not.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A line of a configuration file, as `pg_file_settings` shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Line {
+    name: String,
+    value: String,
+    file: String,
+    number: usize,
+    /// Why PostgreSQL rejects all of its files because of this line.
+    error: Option<String>,
+}
+
+/// What the keeper has seen of one server's settings.
+#[derive(Default)]
+pub(super) struct Guard {
+    /// When the files were read, with the times of the server's last reload and of the last `ALTER SYSTEM`.
+    read: Option<(Instant, String, Option<SystemTime>)>,
+    differs_since: Option<Instant>,
+    put_back: Option<(Instant, String)>,
+    fault: Option<String>,
+}
+
+/// The result of a look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    /// The server has the settings that the keeper has written.
+    InEffect,
+    /// The server has not read them yet.
+    Pending,
+    /// SAFE-13: the server may have acknowledged commits without waiting for its standbys.
+    Undermined,
+}
+
+impl Guard {
+    /// Reads what is in effect, and puts back what has to be.
+    pub(super) fn look(&mut self, server: &Server, session: &mut Session) -> Result<Found, String> {
+        let [names, login, loaded] = session.polled_row(
+            "select current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), pg_conf_load_time()::text",
+        )?;
+        let is_written = |name, value| server.written(name).is_none_or(|written| written == value);
+        let is_in_effect =
+            is_written("synchronous_standby_names", names) && is_written("primary_conninfo", login);
+        let now = Instant::now();
+        self.differs_since = (!is_in_effect).then(|| self.differs_since.unwrap_or(now));
+        let is_overdue = self.differs_since.is_some_and(|since| now > since + RELOAD_TIME);
+        let altered = fs::metadata(server.data.join(AUTO_FILE)).and_then(|file| file.modified()).ok();
+        let has_reloaded = self.read.as_ref().is_none_or(|(_, before, _)| *before != loaded);
+        let is_due =
+            self.read.as_ref().is_none_or(|(at, _, before)| now > *at + FILES_INTERVAL || *before != altered);
+        let mut is_undermined = false;
+        if has_reloaded || is_due || is_overdue {
+            self.read = Some((now, loaded, altered));
+            is_undermined = self.mend(server, session, is_overdue)? && has_reloaded;
+        }
+        if is_overdue {
+            server.reload()?;
+        }
+        if self.differs_since.is_some_and(|since| now > since + RELOAD_TIMEOUT) {
+            self.fault.get_or_insert_with(|| {
+                format!(
+                    "PostgreSQL does not apply the settings in {}. Check that postgresql.conf has the line `include_dir = 'conf.d'`, and reload",
+                    server.config.join(SETTINGS_FILE).display()
+                )
+            });
+            is_undermined = true;
+        }
+        Ok(match (is_undermined, is_in_effect) {
+            (true, _) => Found::Undermined,
+            (false, true) => Found::InEffect,
+            (false, false) => Found::Pending,
+        })
+    }
+
+    /// Switches off the lines that win over Palisade's. True if one of them is about waiting for standbys. A line with an error is switched
+    /// off only while it `blocks` a change on which clients may wait: until then, the administrator may still be at work.
+    fn mend(&mut self, server: &Server, session: &mut Session, blocks: bool) -> Result<bool, String> {
+        let own_file = server.config.join(SETTINGS_FILE).display().to_string();
+        let mut is_about_waiting = false;
+        self.fault = None;
+        for _ in 0..ROUNDS_MAX {
+            let lines = lines(session)?;
+            let broken = lines.iter().find(|line| line.error.is_some());
+            let Some(line) = broken.filter(|_| blocks).or_else(|| overriding(&lines, &own_file)) else {
+                self.fault = broken.map(|line| {
+                    format!(
+                        "{}. Until you correct it, PostgreSQL neither reloads nor starts",
+                        line.in_words()
+                    )
+                });
+                break;
+            };
+            is_about_waiting |= line.name.starts_with("synchronous_");
+            if let Err(why) = switch_off(line) {
+                self.fault = Some(format!(
+                    "{}, and Palisade cannot change that: {why}. Remove the line, and reload",
+                    line.in_words()
+                ));
+                break;
+            }
+            server.reload()?;
+            self.differs_since = None;
+            let what = format!("{}. Palisade has made this line a comment", line.in_words());
+            eprintln!("{what}");
+            // Old settings for a recovery have had no effect.
+            if !FIXED.iter().any(|(name, _)| *name == line.name) {
+                self.put_back = Some((Instant::now(), what));
+            }
+        }
+        Ok(is_about_waiting)
+    }
+
+    /// What an operator has to know.
+    pub(super) fn problem(&self) -> Option<String> {
+        let put_back = self.put_back.as_ref().filter(|(at, _)| at.elapsed() < ALARM_TIME);
+        self.fault.as_ref().or(put_back.map(|(_, what)| what)).cloned()
+    }
+}
+
+impl Line {
+    /// Without the value, which may be a password.
+    fn in_words(&self) -> String {
+        let Self { name, file, number, .. } = self;
+        match &self.error {
+            Some(error) => format!("line {number} of {file} has an error: {error}"),
+            None if name == "synchronous_commit" => format!(
+                "line {number} of {file} lets all commits end without the standby (to allow that for an import, set `{name}` for its role or session)"
+            ),
+            None => format!("line {number} of {file} sets `{name}`, on which the copies rely"),
+        }
+    }
+}
+
+/// The lines of all files, in the order in which PostgreSQL reads them.
+fn lines(session: &mut Session) -> Result<Vec<Line>, String> {
+    // Other errors, such as a value that needs a restart, concern only their own line.
+    let rows = session.polled(
+        "select coalesce(lower(name), ''), coalesce(setting, ''), coalesce(sourcefile, ''), coalesce(sourceline, 0)::text, \
+         coalesce(case when name is null or error like 'unrecognized%' then error end, '') from pg_file_settings order by seqno",
+    )?;
+    let read = |row: Vec<String>| {
+        let [name, value, file, number, error] = row.try_into().ok()?;
+        Some(Line {
+            name,
+            value,
+            file,
+            number: number.parse().ok()?,
+            error: Some(error).filter(|error| !error.is_empty()),
+        })
+    };
+    Ok(rows.into_iter().filter_map(read).collect())
+}
+
+/// A line that has the last word about a setting, and must not.
+fn overriding<'a>(lines: &'a [Line], own_file: &str) -> Option<&'a Line> {
+    let last = |name: &str| lines.iter().rfind(|line| line.name == name).filter(|line| line.file != own_file);
+    let own =
+        OWN.into_iter().filter_map(last).filter(|line| line.name != "wal_log_hints" || line.value != "on");
+    let fixed = FIXED.into_iter().filter_map(|(name, value)| last(name).filter(|line| line.value != value));
+    let weak =
+        last("synchronous_commit").filter(|line| WEAK_COMMITS.contains(&line.value.to_lowercase().as_str()));
+    own.chain(weak).chain(fixed).next()
+}
+
+fn switch_off(line: &Line) -> Result<(), String> {
+    let path = Path::new(&line.file);
+    let (text, mode) = (fs::read(path).map_err(at(path))?, fs::metadata(path).map_err(at(path))?.mode());
+    let mut lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
+    // The file may have changed since PostgreSQL has read it.
+    let is_it =
+        |text: &&[u8]| String::from_utf8_lossy(text).trim_start().to_lowercase().starts_with(&line.name);
+    let at_line = line.number.checked_sub(1).filter(|at| lines.get(*at).is_some_and(is_it));
+    lines.insert(at_line.ok_or("the line is no longer there")?, b"# Switched off by Palisade: ");
+    replace(&path.canonicalize().map_err(at(path))?, &lines.concat(), mode & 0o777)
+}
+
+/// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.
+/// PostgreSQL writes this file itself, with one setting on each line.
+pub(super) fn forget_copied_settings(server: &Server) -> Result<(), String> {
+    let path = server.data.join(AUTO_FILE);
+    let Ok(old) = fs::read_to_string(&path) else { return Ok(()) };
+    let stays = |line: &&str| !OWN.contains(&line.split('=').next().unwrap_or_default().trim());
+    let kept: String = old.lines().filter(stays).map(|line| format!("{line}\n")).collect();
+    write_if_changed(&path, &kept, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_13_only_a_line_that_wins_and_harms_is_switched_off() {
+        let names = "synchronous_standby_names";
+        for (lines, expected) in [
+            (vec![(names, "", "early"), (names, "FIRST 1 (b)", "own")], None),
+            (vec![(names, "FIRST 1 (b)", "own"), (names, "", "late")], Some("late")),
+            (vec![("synchronous_commit", "OFF", "early")], Some("early")),
+            (
+                vec![("synchronous_commit", "off", "early"), ("synchronous_commit", "remote_apply", "late")],
+                None,
+            ),
+            (vec![("wal_log_hints", "on", "own"), ("wal_log_hints", "on", "late")], None),
+            (vec![("recovery_target_timeline", "latest", "early"), ("work_mem", "1MB", "late")], None),
+            (vec![("recovery_target_time", "2026-01-31", "early")], Some("early")),
+        ] {
+            let line = |(name, value, file): &(&str, &str, &str)| Line {
+                name: (*name).to_owned(),
+                value: (*value).to_owned(),
+                file: (*file).to_owned(),
+                number: 1,
+                error: None,
+            };
+            let all: Vec<Line> = lines.iter().map(line).collect();
+            assert_eq!(overriding(&all, "own").map(|line| line.file.as_str()), expected, "{lines:?}");
+        }
+    }
+}

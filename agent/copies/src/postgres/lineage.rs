@@ -1,0 +1,112 @@
+//! Whether a standby can still follow a primary. Only the primary's own files say that it cannot: the WAL that the standby needs is gone, or
+//! differs from what the standby has. A standby that receives nothing for any other reason keeps its data.
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+
+use palisade_client::copies::CopySettings;
+use palisade_postgres::Lsn;
+
+use super::server::Server;
+use super::session::ask_there;
+use crate::files::at;
+
+/// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
+const COMPARED_BYTES: usize = 16 << 10;
+/// A `pg_switch_wal()` leaves zeros up to the end of the file. They are skipped in such steps.
+const STEP_BYTES: u64 = 64 << 10;
+
+/// Why a standby that has applied the WAL up to `end` cannot follow the primary at this address, if that is certain.
+pub(super) fn obstacle(
+    server: &Server,
+    settings: &CopySettings,
+    address: &str,
+    end: Lsn,
+) -> Result<Option<&'static str>, String> {
+    let ask = |query: &str| ask_there(server, settings, address, query);
+    let listed = ask(
+        "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
+    )?;
+    // The names go into queries.
+    let theirs: Vec<&str> = listed.split(' ').filter(|name| is_history(name) || is_segment(name)).collect();
+    if theirs.is_empty() {
+        return Ok(None);
+    }
+    let has_the_same = |name: &str, offset: u64, own: &[u8]| -> Result<bool, String> {
+        let query = format!(
+            "select encode(pg_read_binary_file('pg_wal/{name}', {offset}, {}, false), 'hex')",
+            own.len()
+        );
+        Ok(ask(&query)? == hex(own))
+    };
+    let folder = server.data.join("pg_wal");
+    let own: Vec<String> = fs::read_dir(&folder)
+        .map_err(at(&folder))?
+        .flatten()
+        .filter_map(|file| file.file_name().into_string().ok())
+        .collect();
+    if let Some(history) = own.iter().filter(|name| is_history(name)).max() {
+        let text = fs::read(folder.join(history)).map_err(at(&folder))?;
+        if !theirs.contains(&history.as_str()) || !has_the_same(history, 0, &text)? {
+            return Ok(Some("it is on a timeline that the primary does not have"));
+        }
+    }
+    let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
+    let last = Lsn(end.0.saturating_sub(1));
+    let holds =
+        |name: &str, position: Lsn| is_segment(name) && name.ends_with(&position.segment(segment_bytes));
+    // The primary's own timeline has the highest number.
+    let Some(their_file) = theirs.iter().rfind(|name| holds(name, last)) else {
+        return Ok((!theirs.iter().any(|name| holds(name, end)))
+            .then_some("the primary does not have the WAL that it needs"));
+    };
+    let mut differs = false;
+    // The file of a new timeline may be only half there.
+    for name in own.iter().filter(|name| holds(name, last)) {
+        let file = File::open(folder.join(name)).map_err(at(&folder))?;
+        let Some((offset, bytes)) = last_records(&file, last.0 % segment_bytes + 1).map_err(at(&folder))?
+        else {
+            continue;
+        };
+        if has_the_same(their_file, offset, &bytes)? {
+            return Ok(None);
+        }
+        differs = true;
+    }
+    Ok(differs.then_some("it has writes that the primary lacks"))
+}
+
+/// The last bytes before `end` that are not just zeros, with their offset.
+fn last_records(file: &File, mut end: u64) -> std::io::Result<Option<(u64, Vec<u8>)>> {
+    while end > 0 {
+        let begin = end.saturating_sub(STEP_BYTES);
+        let mut bytes = vec![0; usize::try_from(end - begin).unwrap_or_default()];
+        file.read_exact_at(&mut bytes, begin)?;
+        if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+            let first = last.saturating_sub(COMPARED_BYTES);
+            return Ok(Some((begin + first as u64, bytes.drain(first..=last).collect())));
+        }
+        end = begin;
+    }
+    Ok(None)
+}
+
+fn is_hex(text: &str, length: usize) -> bool {
+    text.len() == length && text.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+fn is_segment(name: &str) -> bool {
+    is_hex(name, 24)
+}
+
+fn is_history(name: &str) -> bool {
+    name.strip_suffix(".history").is_some_and(|timeline| is_hex(timeline, 8))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}

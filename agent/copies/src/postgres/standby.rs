@@ -1,0 +1,327 @@
+//! The server on this host accepts no writes: it is kept running, follows the primary, and says whether it could take over.
+
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use palisade_client::copies::CopySettings;
+use palisade_core::action::CopyReport;
+use palisade_postgres::Lsn;
+use palisade_proto::HostId;
+use palisade_proto::copies::{CopyRegister, CopyState};
+
+use super::problems::Problem;
+use super::replay::{Hold, QUICKEST_TAKEOVER, Reading, Replay};
+use super::session::{Failure, Session};
+use super::settings::WaitsFor;
+use super::{Postgres, lineage, probe, retention};
+use crate::copy_file::CopyFile;
+use crate::link::Agent;
+
+/// The time between two attempts to start a server that does not start. It doubles from the first value to the second.
+pub(super) const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+/// A primary writes every second. If a standby applies nothing for so long, the primary is asked whether this standby can follow it at all.
+const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// A state that lasts so long gets PostgreSQL's last error beside it.
+const LASTS: Duration = Duration::from_secs(3);
+/// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
+const OTHER_COLLATIONS: &str = "palisade-other-collations";
+
+/// What the keeper knows about the standby.
+pub(super) struct Standby {
+    pub(super) next_start: Instant,
+    retry_delay: Duration,
+    /// Why the last start has failed at once.
+    start_error: Option<String>,
+    /// When the server last answered, or was meant to be stopped.
+    answered: Instant,
+    replay: Replay,
+    /// The question to the primary about this position.
+    inquiry: Option<(HostId, Lsn, Receiver<Option<&'static str>>)>,
+    next_inquiry: Instant,
+}
+
+impl Standby {
+    pub(super) fn new() -> Self {
+        let now = Instant::now();
+        Self {
+            next_start: now,
+            retry_delay: RETRY_DELAYS.0,
+            start_error: None,
+            answered: now,
+            replay: Replay::new(now),
+            inquiry: None,
+            next_inquiry: now,
+        }
+    }
+}
+
+impl Postgres {
+    pub(super) fn look_at_standby(&mut self, agent: &Agent) -> Result<(), String> {
+        let settings = self.settings()?.clone();
+        let file = self.report(settings.me, agent);
+        let session = self.session.take();
+        if self.server.is_primary() {
+            return self.find_primary(settings);
+        }
+        self.problems.set(Problem::PromotedByHand, None);
+        (self.details.takeover_ms, self.details.replay_behind_bytes) = (None, None);
+        self.details.cannot_take_over = Some("PostgreSQL does not answer".to_owned());
+        if self.has_lost_source(&settings) {
+            self.cannot_follow(agent);
+            return Ok(());
+        }
+        if self.server.pid().is_none() {
+            return self.look_at_stopped(&settings, &file, agent);
+        }
+        let mut session = match session.map_or_else(|| Session::log_in(&self.server, "palisade"), Ok) {
+            Ok(session) => session,
+            Err(failure) => return Err(self.look_without_session(failure, &file, agent)),
+        };
+        let reading = Reading::of(&mut session)?;
+        if self.must_restart(&mut session, &settings, reading)? {
+            self.standby.next_start = Instant::now();
+            return self.server.stop();
+        }
+        if let Err(why) = self.ask_standby(&mut session, &settings, reading) {
+            // Such as a locale that this host lacks.
+            self.details.cannot_take_over = Some(why.clone());
+            self.problems
+                .set(Problem::Start, Some(why.clone()).filter(|_| self.standby.answered.elapsed() > LASTS));
+            return Err(why);
+        }
+        self.look_at_stream(&mut session, &settings, &file, reading, agent)?;
+        self.session = Some(session);
+        Ok(())
+    }
+
+    fn look_at_stopped(
+        &mut self,
+        settings: &CopySettings,
+        file: &CopyFile,
+        agent: &Agent,
+    ) -> Result<(), String> {
+        let now = Instant::now();
+        self.details.cannot_take_over = Some("PostgreSQL is not running".to_owned());
+        self.problems.set(Problem::Replay, None);
+        if self.removes_old {
+            return Ok(());
+        }
+        if !file.is_made {
+            if let Some(host) = self.following.filter(|_| now >= self.standby.next_start) {
+                self.standby.next_start = now + RETRY_DELAYS.1;
+                self.details.does = format!("has to be made anew from {}", self.name(host));
+                self.cannot_follow(agent);
+            }
+            return Ok(());
+        }
+        // A start as a standby would empty the unlogged tables, although this host may well be the next primary.
+        if self.following.is_none() && self.server.is_stopped_primary() {
+            "is stopped".clone_into(&mut self.details.does);
+            self.standby.answered = now;
+            self.details.cannot_take_over =
+                self.server.cluster.setting("port").and(probe::has_room(&self.server)).err();
+            self.details.takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
+            let stopped = std::fs::metadata(self.server.data.join("global/pg_control"))
+                .and_then(|file| file.modified());
+            self.details.newest_write_ms =
+                stopped.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+            return Ok(());
+        }
+        // The first start has failed, too.
+        if self.standby.retry_delay > RETRY_DELAYS.0 * 2 {
+            let state = "PostgreSQL does not start";
+            let why = self
+                .standby
+                .start_error
+                .as_ref()
+                .map_or_else(|| self.server.with_last_error(state), |why| format!("{state}: {why}"));
+            self.details.does.clone_from(&why);
+            self.details.cannot_take_over = Some(state.to_owned());
+            self.problems.set(Problem::Start, Some(why));
+        }
+        if now < self.standby.next_start {
+            return Ok(());
+        }
+        self.standby.next_start = now + self.standby.retry_delay;
+        self.standby.retry_delay = RETRY_DELAYS.1.min(self.standby.retry_delay * 2);
+        let started = self.prepare_start(settings).and_then(|()| self.server.start());
+        self.standby.start_error = started.clone().err();
+        started
+    }
+
+    pub(super) fn prepare_start(&mut self, settings: &CopySettings) -> Result<(), String> {
+        self.server.end_orphans();
+        self.server.read_port();
+        self.server.configure(settings, self.following, &WaitsFor::NotPromoted)
+    }
+
+    /// The server runs, and does not let the keeper in. Returns why.
+    fn look_without_session(&mut self, failure: Failure, file: &CopyFile, agent: &Agent) -> String {
+        if self.standby.answered.elapsed() > LASTS {
+            if let Failure::Refused(why) = &failure {
+                self.details.cannot_take_over = Some("Palisade cannot log in to PostgreSQL".to_owned());
+                self.problems.set(Problem::Login, Some(probe::refusal_in_words(why)));
+            } else {
+                self.details.does = self.server.with_last_error("PostgreSQL is starting");
+                // A new copy answers only when it has read the WAL that was written while it was made.
+                let error = self.server.cluster.last_error(&self.server.data);
+                if file.state == CopyState::Partial
+                    && error.is_some_and(|error| error.contains("has already been removed"))
+                {
+                    self.cannot_follow(agent);
+                }
+            }
+        }
+        failure.into()
+    }
+
+    /// A standby restarts by itself where a primary would interrupt its clients.
+    fn must_restart(
+        &mut self,
+        session: &mut Session,
+        settings: &CopySettings,
+        reading: Reading,
+    ) -> Result<bool, String> {
+        // For a new backup, so that it archives after a takeover.
+        if settings.archive.is_some() && session.lacks_archiver()? {
+            return Ok(true);
+        }
+        // PostgreSQL pauses when the primary has started with higher values than this server has.
+        if reading.hold == Some(Hold::Paused) {
+            for (name, minimum) in self.server.cluster.control(&self.server.data)?.minimums {
+                if session.value(&format!("show {name}"))?.parse().is_ok_and(|value: u32| value < minimum) {
+                    return Ok(true);
+                }
+            }
+        }
+        // The primary may have started with another port.
+        let is_cut_off = self.following.is_some()
+            && !reading.is_receiving
+            && self.standby.replay.idle_for(Instant::now()) > LASTS;
+        Ok(is_cut_off && self.server.read_port())
+    }
+
+    /// Whether the running standby could take over, and how soon.
+    fn ask_standby(
+        &mut self,
+        session: &mut Session,
+        settings: &CopySettings,
+        reading: Reading,
+    ) -> Result<(), String> {
+        let now = Instant::now();
+        self.source = None;
+        self.standby.replay.take(reading, now);
+        self.guard.look(&self.server, session)?;
+        if reading.is_receiving && retention::adjust(&self.server, session, false)? {
+            self.server.configure(settings, self.following, &WaitsFor::NotPromoted)?;
+        }
+        let (collation, room) = (self.other_collation(session)?, probe::has_room(&self.server).err());
+        self.details.cannot_take_over =
+            collation.as_ref().map(|_| "this host sorts text in another way".to_owned()).or(room.clone());
+        self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
+        // Rounded, so that people are not told of each write.
+        self.details.replay_behind_bytes = Some(reading.behind_bytes() >> 20 << 20);
+        self.details.takeover_ms = self.standby.replay.takeover().as_millis().try_into().ok();
+        (self.standby.answered, self.standby.retry_delay) = (now, RETRY_DELAYS.0);
+        for (kind, what) in [
+            (Problem::Start, None),
+            (Problem::Login, None),
+            (Problem::Settings, self.guard.problem()),
+            (Problem::Collation, collation),
+            (Problem::Room, room),
+            (Problem::Replay, self.standby.replay.problem(now)),
+        ] {
+            self.problems.set(kind, what);
+        }
+        Ok(())
+    }
+
+    /// Whether the running standby follows the primary.
+    fn look_at_stream(
+        &mut self,
+        session: &mut Session,
+        settings: &CopySettings,
+        file: &CopyFile,
+        reading: Reading,
+        agent: &Agent,
+    ) -> Result<(), String> {
+        let Some(primary) = self.following else {
+            "waits for a primary".clone_into(&mut self.details.does);
+            return Ok(());
+        };
+        let (name, idle) = (self.name(primary), self.standby.replay.idle_for(Instant::now()));
+        self.details.does = match (reading.hold.filter(|_| idle > Duration::ZERO), reading.is_receiving) {
+            (Some(Hold::Paused), _) => "its replay is paused".to_owned(),
+            (Some(Hold::Queries), _) => "its replay waits for a query".to_owned(),
+            (None, true) => format!("follows {name}"),
+            (None, false) if idle > LASTS => self.server.with_last_error(&format!("waits for {name}")),
+            (None, false) => format!("waits for {name}"),
+        };
+        if let Some(why) = self.inquire(settings, primary, reading) {
+            self.details.does = format!("has to be made anew from {name}, because {why}");
+            eprintln!("the copy {}", self.details.does);
+            self.cannot_follow(agent);
+        }
+        if !reading.is_receiving {
+            return Ok(());
+        }
+        if settings.reports_age
+            && let Some(ms) = session.age_ms()?
+        {
+            agent.report(CopyReport::Behind { ms });
+        }
+        if file.state == CopyState::Partial {
+            // It answers, so it has all that it needs for a start.
+            CopyFile::new(settings.me, CopyState::Usable, CopyRegister::default())
+                .write(&self.server.data)?;
+            self.report(settings.me, agent);
+        }
+        Ok(())
+    }
+
+    /// Why this standby can never follow the primary. The primary is asked on a thread, because it may be dead, and a takeover must not wait.
+    fn inquire(
+        &mut self,
+        settings: &CopySettings,
+        primary: HostId,
+        reading: Reading,
+    ) -> Option<&'static str> {
+        let (now, standby) = (Instant::now(), &mut self.standby);
+        if let Some((host, position, answer)) = &standby.inquiry {
+            let (is_current, answer) = ((*host, *position) == (primary, reading.replayed), answer.try_recv());
+            if answer != Err(TryRecvError::Empty) {
+                (standby.inquiry, standby.next_inquiry) = (None, now + NO_WAL_TIMEOUT);
+            }
+            return answer.ok().flatten().filter(|_| is_current);
+        }
+        if reading.hold.is_none()
+            && standby.replay.idle_for(now) >= NO_WAL_TIMEOUT
+            && now >= standby.next_inquiry
+        {
+            let (server, settings, address) =
+                (self.server.clone(), settings.clone(), settings.hosts.get(&primary)?.address);
+            let (sender, answer) = channel();
+            std::thread::spawn(move || {
+                sender.send(
+                    lineage::obstacle(&server, &settings, &address.to_string(), reading.replayed)
+                        .ok()
+                        .flatten(),
+                )
+            });
+            standby.inquiry = Some((primary, reading.replayed, answer));
+        }
+        None
+    }
+
+    /// After an upgrade of the operating system, a copy can sort text in another way than its indexes.
+    pub(super) fn other_collation(&self, session: &mut Session) -> Result<Option<String>, String> {
+        let accepted = self.server.config.join(OTHER_COLLATIONS);
+        Ok(session.other_collation()?.filter(|_| !accepted.exists()).map(|other| {
+            format!(
+                "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \
+                 or accept it with `touch {}`, and run `reindexdb --all` after the takeover",
+                accepted.display()
+            )
+        }))
+    }
+}
