@@ -38,7 +38,7 @@ use remake::{Old, Source};
 use server::Server;
 use session::Session;
 use settings::WaitsFor;
-use standby::{RETRY_DELAYS, Standby};
+use standby::Standby;
 
 /// How often a standby is looked at, which nobody waits for.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,7 +161,6 @@ impl Postgres {
             Ok(done) => done,
         };
         self.remaking = None;
-        self.standby = Standby::new();
         match done {
             Ok((done, source)) => {
                 eprintln!("{}", done.what);
@@ -169,11 +168,11 @@ impl Postgres {
                 // It is there only after a scrub has found the old copy corrupt.
                 drop(std::fs::remove_file(self.server.config.join(CORRUPT_FILE)));
                 self.details.kept_aside.extend(done.kept_aside);
-                self.problems = Problems::default();
+                (self.standby, self.problems) = (Standby::new(), Problems::default());
                 Ok(false)
             }
             Err(why) => {
-                self.standby.next_start = Instant::now() + RETRY_DELAYS.1;
+                self.standby.retry_later();
                 let why = format!("the copy could not be made anew: {why}");
                 self.problems.set(Problem::NewCopy, Some(why.clone()));
                 Err(why)

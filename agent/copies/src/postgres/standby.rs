@@ -17,8 +17,8 @@ use super::{Postgres, lineage, probe, retention};
 use crate::copy_file::CopyFile;
 use crate::link::Agent;
 
-/// The time between two attempts to start a server that does not start. It doubles from the first value to the second.
-pub(super) const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+/// The time between two attempts to start a server, or to make a copy anew. It doubles from the first value to the second.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// A primary writes every second. If a standby applies nothing for so long, the primary is asked whether this standby can follow it at all.
 const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A state that lasts so long gets PostgreSQL's last error beside it.
@@ -52,6 +52,11 @@ impl Standby {
             inquiry: None,
             next_inquiry: now,
         }
+    }
+
+    pub(super) fn retry_later(&mut self) {
+        self.next_start = Instant::now() + self.retry_delay;
+        self.retry_delay = RETRY_DELAYS.1.min(self.retry_delay * 2);
     }
 }
 
@@ -142,8 +147,7 @@ impl Postgres {
         if now < self.standby.next_start {
             return Ok(());
         }
-        self.standby.next_start = now + self.standby.retry_delay;
-        self.standby.retry_delay = RETRY_DELAYS.1.min(self.standby.retry_delay * 2);
+        self.standby.retry_later();
         let started = self.prepare_start(settings).and_then(|()| self.server.start());
         self.standby.start_error = started.clone().err();
         started
