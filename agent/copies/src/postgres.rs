@@ -33,7 +33,6 @@ use guard::Guard;
 use primary::Primary;
 use probe::Health;
 use problems::{Problem, Problems};
-use promotion::Crash;
 use remake::{Old, Source};
 use server::Server;
 use session::Session;
@@ -55,7 +54,8 @@ pub(crate) struct Postgres {
     session: Option<Session>,
     standby: Standby,
     guard: Guard,
-    crash: Option<Crash>,
+    /// The primary has crashed. From then on, a standby would have been quicker than the recovery.
+    recovery_deadline: Option<Instant>,
     /// The server accepts writes.
     primary: Option<Primary>,
     /// The hosts that the server is to wait for, also after a restart. `None`: the agent has not said it yet.
@@ -88,7 +88,7 @@ impl Postgres {
             session: None,
             standby: Standby::new(),
             guard: Guard::default(),
-            crash: None,
+            recovery_deadline: None,
             primary: None,
             waits_for: None,
             waits_order: None,
@@ -266,9 +266,10 @@ impl Postgres {
             eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
         }
         let has_ended = self.server.pid().is_none();
-        if why.is_some() || (has_ended && self.crash.is_none()) {
-            self.crash =
-                takeover.map(|takeover| Crash::with_deadline(Instant::now() + takeover.saturating_sub(lost)));
+        if why.is_some()
+            || (has_ended && self.recovery_deadline.is_none() && !self.server.is_stopped_primary())
+        {
+            self.recovery_deadline = takeover.map(|takeover| Instant::now() + takeover.saturating_sub(lost));
         }
         if has_ended {
             self.forget_primary();
@@ -340,7 +341,8 @@ impl Store for Postgres {
             }
             CopyOrder::Follow(host) => {
                 if !self.server.is_primary() {
-                    (self.following, self.crash) = (Some(host), None);
+                    self.following = Some(host);
+                    self.forget_crash();
                     self.standby.next_start = Instant::now();
                     self.server.configure(&settings, Some(host), &WaitsFor::NotPromoted)?;
                     self.next_look = Instant::now();

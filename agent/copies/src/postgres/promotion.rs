@@ -1,5 +1,6 @@
 //! Lets the server on this host accept writes.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
@@ -11,7 +12,7 @@ use super::primary::Primary;
 use super::session::{Failure, Session};
 use super::settings::WaitsFor;
 use super::{Postgres, probe, replay};
-use crate::files::output;
+use crate::files::{at, output};
 use crate::pause;
 
 /// How long a promotion may take. The agent has a limit of its own.
@@ -20,22 +21,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A promotion fails after so many starts of the server, so that another host takes over from damaged data. The first one may still meet
 /// processes of a server that was killed, or WAL that needs a higher `max_connections`.
 const STARTS_MAX: u32 = 2;
-/// The agent leaves a workload to another host after so many failures. If this host is asked again afterwards, no other host can take over.
-const REFUSALS_MAX: u32 = 2;
-
-/// The primary on this host has crashed while a standby had all data.
-#[derive(Clone, Copy)]
-pub(super) struct Crash {
-    /// From then on, the standby would have been quicker than the recovery.
-    deadline: Instant,
-    refusals: u32,
-}
-
-impl Crash {
-    pub(super) fn with_deadline(deadline: Instant) -> Self {
-        Self { deadline, refusals: 0 }
-    }
-}
+/// While this file lies beside `postgresql.conf`, the next promotion leaves a slow crash recovery to another host, too. The agent kills the
+/// keeper after a failed start, and gives the workload away after three failures: the crash, and two such promotions. If this host is asked
+/// once more, no other host can take over.
+const GIVES_WAY_FILE: &str = "palisade-gives-way";
 
 impl Postgres {
     /// Returns when the server accepts writes, and waits for these hosts.
@@ -67,7 +56,7 @@ impl Postgres {
                     if is_undermined {
                         primary.distrust();
                     }
-                    self.crash = None;
+                    self.forget_crash();
                     return Ok(primary);
                 }
                 // The server has ended, or only this connection.
@@ -119,18 +108,23 @@ impl Postgres {
 
     /// Fails if the recovery from a crash takes longer than a takeover by one of these hosts.
     fn give_way(&mut self, hosts: &[HostId]) -> Result<(), String> {
-        let is_late = |crash: &&mut Crash| Instant::now() > crash.deadline && crash.refusals < REFUSALS_MAX;
-        match self.crash.as_mut().filter(is_late) {
-            Some(crash)
-                if !hosts.is_empty()
-                    && matches!(self.server.state(), Some(State::Primary | State::CrashRecovery)) =>
-            {
-                crash.refusals += 1;
-                Err("PostgreSQL needs longer to recover from its crash than another host needs to take over"
-                    .to_owned())
-            }
-            Some(_) | None => Ok(()),
+        let marker = self.server.config.join(GIVES_WAY_FILE);
+        if hosts.is_empty() {
+            return Ok(());
         }
+        if self.recovery_deadline.take_if(|deadline| Instant::now() > *deadline).is_some() {
+            fs::write(&marker, "").map_err(at(&marker))?;
+        } else if fs::remove_file(&marker).is_err() {
+            return Ok(());
+        }
+        Err("PostgreSQL needs longer to recover from its crash than another host needs to take over"
+            .to_owned())
+    }
+
+    /// The server has recovered, or another host has taken over.
+    pub(super) fn forget_crash(&mut self) {
+        self.recovery_deadline = None;
+        drop(fs::remove_file(self.server.config.join(GIVES_WAY_FILE)));
     }
 
     fn promote_by(

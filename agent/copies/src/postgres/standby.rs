@@ -214,6 +214,7 @@ impl Postgres {
     ) -> Result<(), String> {
         let now = Instant::now();
         self.source = None;
+        self.forget_crash();
         self.standby.replay.take(reading, now);
         self.guard.look(&self.server, session)?;
         if reading.is_receiving && retention::adjust(&self.server, session, false)? {
