@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::PartKind;
+use palisade_core::status::ServerStatus;
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +34,7 @@ pub struct CopySettings {
     pub data: String,
     /// The password by which the copies log in to each other. It follows from the key of the cluster, so all hosts have the same one.
     pub password: String,
-    /// Whether a standby reports how old its data are, because the configuration accepts the loss of the last writes (`max_loss`).
+    /// Whether a standby reports how old its data are, because a setting such as `max_loss` or `target.loss` depends on it.
     #[serde(default)]
     pub reports_age: bool,
     /// The backup into whose repository PostgreSQL archives its log.
@@ -118,6 +119,9 @@ pub struct CopyDetails {
     /// What an operator should know, and what is not a fault.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The newest reading of the database server.
+    #[serde(default)]
+    pub server: Option<ServerStatus>,
 }
 
 /// The value of a setting in `postgresql.conf`. The last line about it counts.

@@ -4,6 +4,7 @@
 mod absent;
 mod ask;
 pub mod copies;
+pub mod copy_words;
 pub mod drills;
 pub mod jobs;
 pub mod notes;

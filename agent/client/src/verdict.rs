@@ -8,7 +8,7 @@ mod reboot;
 use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::Status;
+use crate::status::{Status, WorkloadStatus};
 use crate::words::all_of;
 pub use alarms::ill_in_words;
 pub use outages::could_start_on;
@@ -153,7 +153,13 @@ pub fn outlook(status: &Status) -> String {
             "{first} If one more host is lost, the cluster loses its quorum, and all workloads stop."
         );
     }
-    let bound = runs.filter(|workload| workload.can_run_on.as_ref().is_some_and(Vec::is_empty));
+    let would_fail = |workload: &WorkloadStatus, host: &str| {
+        let copy = workload.copies.as_ref().and_then(|copies| copies.of(host));
+        copy.is_some_and(|copy| copy.cannot_take_over.is_some())
+    };
+    let bound = runs.filter(|workload| {
+        workload.can_run_on.as_ref().is_some_and(|hosts| hosts.iter().all(|host| would_fail(workload, host)))
+    });
     let bound: Vec<&str> = bound.map(|workload| workload.name.as_str()).collect();
     let except = match bound.as_slice() {
         [] => String::new(),

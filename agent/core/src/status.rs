@@ -16,7 +16,7 @@ use crate::config::{Level, Policy};
 use crate::health::Verdict;
 use crate::record::{AlarmCode, Subject};
 
-pub use copies::{CopiesStatus, CopyStatus};
+pub use copies::{CopiesStatus, CopyStatus, ServerStatus, Takeover};
 pub use drills::{Exempt, PredictedWorkload, Prediction};
 pub use notes::NoteHead;
 pub use restore::RestoredData;

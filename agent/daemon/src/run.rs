@@ -33,7 +33,7 @@ use palisade_core::action::ExitKind;
 use palisade_core::config::Cluster;
 use palisade_core::persisted::Awakening;
 use palisade_devices::Standing;
-use palisade_proto::WorkloadId;
+use palisade_proto::{Time, WorkloadId};
 
 use crate::api::peers::Membership;
 use crate::counters::Counters;
@@ -181,6 +181,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             missing,
             absent: Vec::new(),
             copies: BTreeMap::new(),
+            is_copy_behind: false,
             way,
             counters,
         };
@@ -244,8 +245,10 @@ struct Agent {
     missing: Vec<String>,
     /// Workloads that are not installed here, as alarms.
     absent: Vec<String>,
-    /// What the programs say that keep this host's copies.
-    copies: BTreeMap<WorkloadId, CopyDetails>,
+    /// What the programs say that keep this host's copies, and when they have said it.
+    copies: BTreeMap<WorkloadId, (CopyDetails, Time)>,
+    /// Whether the last status had an alarm about a copy that is too far behind.
+    is_copy_behind: bool,
     way: Arc<Transport>,
     counters: Arc<Counters>,
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use palisade_client::drills::Drill;
 use palisade_client::plans::PlanText;
 use palisade_client::span;
-use palisade_client::status::{CopyStatus, NoteHead, WorkloadStatus};
+use palisade_client::status::{NoteHead, Status};
 use palisade_client::verdict::{Condition, Problem, Topic};
 use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
@@ -189,18 +189,13 @@ impl<'a> View<'a> {
         })
     }
 
-    /// The copies of a workload's data. Only the primary's host knows how far they are behind.
-    pub(crate) fn copies(&self, workload: &WorkloadStatus) -> Vec<CopyStatus> {
-        let mut copies = workload.copies.as_ref().map(|copies| copies.hosts.clone()).unwrap_or_default();
-        let primary =
-            copies.iter().find(|copy| copy.state == "primary").and_then(|copy| self.fresh(&copy.host));
-        let there =
-            primary.and_then(|report| report.status.workloads.iter().find(|one| one.name == workload.name));
-        let there = there.and_then(|there| there.copies.as_ref());
-        for copy in &mut copies {
-            copy.behind_bytes = there.and_then(|there| there.of(&copy.host)?.behind_bytes);
+    /// This status with what only the other hosts know about the copies of workloads' data.
+    pub(crate) fn with_copies(&self, status: &Status) -> Status {
+        let mut all = status.clone();
+        for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
+            all.add_copies_of(&report.status);
         }
-        copies
+        all
     }
 
     /// The backups by their names. One that no host makes at present is listed with the reason.

@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::command::Ended;
 
-pub(crate) use list::lines;
+pub(crate) use list::{ask_others, lines};
 pub(crate) use setup::is_database;
 
 commands! {

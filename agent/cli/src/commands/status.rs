@@ -77,17 +77,19 @@ fn check(socket: &Path, json: bool) -> Ended {
 
 fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
     let answer = ask(socket, "/v1/status", None)?;
-    let status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
+    let mut status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
     if json {
         print(&String::from_utf8_lossy(&answer.body));
     } else {
+        copy::ask_others(socket, &mut status);
         print(&render(&status, SystemTime::now()));
     }
     Ok(Verdict::of(&status))
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
-    let status = crate::socket::status(socket)?;
+    let mut status = crate::socket::status(socket)?;
+    copy::ask_others(socket, &mut status);
     let host = if host.is_empty() { &status.host } else { host };
     let answer = before_reboot(&status, host).ok_or_else(|| {
         let known: Vec<&str> = status.hosts.iter().map(|host| host.name.as_str()).collect();

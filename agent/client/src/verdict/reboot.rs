@@ -3,7 +3,7 @@
 use palisade_core::record::AlarmCode;
 use serde::{Deserialize, Serialize};
 
-use crate::status::{HostStatus, Status, WorkloadStatus};
+use crate::status::{HostStatus, Status, Takeover, WorkloadStatus};
 use crate::words::{all_of, span};
 
 /// Alarms of a host that would not come back by itself.
@@ -45,6 +45,7 @@ pub fn before_reboot(status: &Status, host: &str) -> Option<Reboot> {
         against.extend(under_way(status, host));
         quorum(status, host, &mut against, &mut notes);
         against.extend(status.workloads.iter().filter_map(|workload| stranded(workload, host)));
+        against.extend(status.workloads.iter().filter_map(|workload| writes_wait(workload, host)));
         against.extend(returns(status, known));
         notes.extend(unfenced(status, host));
     }
@@ -118,8 +119,29 @@ fn stranded(workload: &WorkloadStatus, host: &str) -> Option<String> {
         Some(others) if others.iter().all(|other| other == host) => {
             Some(format!("{name} stops until {host} is back, because no other host can run it now"))
         }
-        Some(_) => None,
+        Some(others) => {
+            let copies = workload.copies.as_ref()?;
+            let obstacle = |other: &String| match copies.of(other)?.takeover() {
+                Takeover::Fails(why) => Some(format!("{other} cannot take over: {why}")),
+                Takeover::Unknown => Some(format!("{other} has not reported whether it can take over")),
+                // A copy that lacks writes is among these hosts only within `max_loss`.
+                Takeover::Prompt | Takeover::Slow(_) | Takeover::Incomplete => None,
+            };
+            let obstacles = others.iter().filter(|other| *other != host).map(obstacle);
+            let obstacles = obstacles.collect::<Option<Vec<String>>>()?;
+            Some(format!("{name} may stop until {host} is back, because {}", obstacles.join(". ")))
+        }
     }
+}
+
+/// With `synchronous_strict`, a workload needs two copies.
+fn writes_wait(workload: &WorkloadStatus, host: &str) -> Option<String> {
+    let copies =
+        workload.copies.as_ref().filter(|copies| copies.synchronous_strict && copies.of(host).is_some())?;
+    let others = copies.hosts.iter().filter(|copy| copy.complete && copy.host != host);
+    (others.count() < 2 && workload.desired == "running").then(|| {
+        format!("writes to {} wait until {host} is back, because of `synchronous_strict`", workload.name)
+    })
 }
 
 /// Reasons why the host would not become a member again.

@@ -249,3 +249,24 @@ fn a_failing_look_is_never_called_healthy() {
         assert_eq!(told, format!("probe gate (l2, on failure: drain): {expected}"));
     }
 }
+
+#[test]
+fn a_host_is_not_safe_to_take_away_if_the_other_copy_cannot_take_over() {
+    use crate::status::{CopiesStatus, CopyStatus};
+
+    let with = |answered, why: Option<&str>| {
+        let mut status = well();
+        let workload = &mut status.workloads[0];
+        let (primary, other) = (workload.on[0].clone(), workload.can_run_on.clone().unwrap().remove(0));
+        workload.can_run_on = Some(vec![other.clone()]);
+        let cannot_take_over = why.map(str::to_owned);
+        let copy =
+            CopyStatus { host: other, complete: true, answered, cannot_take_over, ..CopyStatus::default() };
+        workload.copies = Some(CopiesStatus { hosts: vec![copy], ..CopiesStatus::default() });
+        (before_reboot(&status, &primary).unwrap().against.concat(), outlook(&status).contains("except"))
+    };
+    assert_eq!(with(true, None), (String::new(), false));
+    assert!(with(false, None).0.ends_with("has not reported whether it can take over"));
+    let (against, is_named) = with(true, Some("its replay is paused"));
+    assert!(against.ends_with("cannot take over: its replay is paused") && is_named, "{against}");
+}

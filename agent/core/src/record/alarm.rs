@@ -132,13 +132,15 @@ pub enum AlarmCode {
     TargetMissed,
     /// No host of the other site is reachable.
     SiteLost,
+    /// A copy of a workload's data is further behind than the workload's `target.loss` allows.
+    CopyBehind,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 63] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 64] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -202,6 +204,8 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 63] = [
     (AlarmCode::PlanWaits, "workload plan"),
     (AlarmCode::TargetMissed, "workload target"),
     (AlarmCode::SiteLost, "zone"),
+    // The names of later codes begin with `~` and a number, so that they come last.
+    (AlarmCode::CopyBehind, "~01 copy behind"),
 ];
 
 impl AlarmCode {
@@ -267,6 +271,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::SiteLost), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::CopyBehind), AlarmCode::Other as usize));
     }
 }

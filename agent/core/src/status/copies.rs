@@ -2,6 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Status;
+
+/// A takeover that takes no longer than this is not worth a word.
+const PROMPT_TAKEOVER_MS: u64 = 5000;
+
 /// The copies of one workload's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiesStatus {
@@ -17,6 +22,9 @@ pub struct CopiesStatus {
     /// The host that is or last was the primary. A stopped workload starts there again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_primary: Option<String>,
+    /// Whether writes wait whenever there is no second copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub synchronous_strict: bool,
 }
 
 /// The copy on one host.
@@ -31,7 +39,10 @@ pub struct CopyStatus {
     /// For how long it has lacked acknowledged writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incomplete_for_ms: Option<u64>,
-    /// By how many bytes it is behind the primary. Only the primary's host knows.
+    /// For data whose writes do not wait for this copy: how old its newest data are at most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_ms: Option<u64>,
+    /// How many bytes it has not received from the primary. Only the primary's host knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind_bytes: Option<u64>,
     /// What happens to the copy now, in words. Only its own host knows.
@@ -43,9 +54,145 @@ pub struct CopyStatus {
     /// Folders with writes that only this copy had, and that are in no copy now. Only its own host knows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept_aside: Vec<String>,
+    /// Whether its own host has answered. Otherwise the following fields are not known.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub answered: bool,
+    /// How many bytes a standby has received, and not applied yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replay_behind_bytes: Option<u64>,
+    /// How long a takeover by this standby would take at most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takeover_ms: Option<u64>,
+    /// Why a takeover by this standby would fail now, even if it has every write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cannot_take_over: Option<String>,
+    /// What takes effect only with a restart, such as a setting or a new program.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restart_pending: Vec<String>,
+    /// What an operator should know, and what is not a fault.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+    /// The database server that has this copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<ServerStatus>,
+}
+
+/// The newest reading of a database server. Restarts and reloads are confirmed by it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServerStatus {
+    /// The number of this reading. There is one each second.
+    pub reading: u64,
+    /// When the server has started, in ms since 1970. Absent if it does not answer.
+    pub started_ms: Option<u64>,
+    /// The version of the running program.
+    pub version: String,
+    /// Why the server does not answer.
+    pub silent_because: Option<String>,
+    /// The error with which the server has ended, if it does not run.
+    pub ended_with: Option<String>,
+    /// On a standby: for how long the oldest write that it has received has been waiting to be applied.
+    pub replay_delay_ms: Option<u64>,
+    /// The faults in its configuration files.
+    pub file_errors: Vec<String>,
+    /// The settings that a restart would change.
+    pub changed: Vec<String>,
+    /// Those of them that are lowered, and that a standby must not have lower than its primary.
+    pub lowered: Vec<String>,
+    /// How many reloads and checkpoints that operators have ordered have ended.
+    pub tasks_ended: u64,
+    /// Why the last of them has failed.
+    pub task_error: Option<String>,
+}
+
+/// Whether a copy could take over now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Takeover<'a> {
+    /// It could within a few seconds, or it is the primary.
+    Prompt,
+    /// It could within so many ms.
+    Slow(u64),
+    /// It may lack acknowledged writes.
+    Incomplete,
+    /// It has every write, and its host has not told more.
+    Unknown,
+    /// It has every write, and would fail for this reason.
+    Fails(&'a str),
+}
+
+impl Takeover<'_> {
+    /// Whether the takeover would succeed.
+    #[must_use]
+    pub fn succeeds(self) -> bool {
+        match self {
+            Self::Prompt | Self::Slow(_) => true,
+            Self::Incomplete | Self::Unknown | Self::Fails(_) => false,
+        }
+    }
+}
+
+impl CopyStatus {
+    /// Whether this copy could take over now. Ask its own host first: see [`Status::add_copies_of`].
+    #[must_use]
+    pub fn takeover(&self) -> Takeover<'_> {
+        match (&self.cannot_take_over, self.takeover_ms) {
+            _ if !self.complete => Takeover::Incomplete,
+            _ if !self.answered || self.state == "unknown" => Takeover::Unknown,
+            (Some(why), _) => Takeover::Fails(why),
+            (None, Some(ms)) if ms > PROMPT_TAKEOVER_MS => Takeover::Slow(ms),
+            (None, Some(_) | None) => Takeover::Prompt,
+        }
+    }
+
+    /// How many bytes of the primary's writes it has not applied, whether it has received them or not.
+    #[must_use]
+    pub fn unapplied_bytes(&self) -> Option<u64> {
+        let known = [self.behind_bytes, self.replay_behind_bytes.filter(|bytes| *bytes > 0)];
+        known.into_iter().flatten().reduce(u64::saturating_add)
+    }
+
+    /// Whether it accepts the writes.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.state == "primary"
+    }
+}
+
+impl Status {
+    /// Adds what only another host knows: the state of its own copies, and how far the standbys of its primaries are behind.
+    pub fn add_copies_of(&mut self, other: &Self) {
+        for workload in &mut self.workloads {
+            let there = other.workloads.iter().find(|there| there.name == workload.name);
+            if let Some((copies, there)) =
+                workload.copies.as_mut().zip(there.and_then(|one| one.copies.as_ref()))
+            {
+                copies.add(there, &other.host);
+            }
+        }
+    }
 }
 
 impl CopiesStatus {
+    /// Adds what only the agent of `host` knows.
+    pub fn add(&mut self, there: &Self, host: &str) {
+        for copy in &mut self.hosts {
+            let Some(known) = there.of(&copy.host) else { continue };
+            let behind_bytes = copy.behind_bytes.or(known.behind_bytes);
+            if copy.host == host {
+                *copy = CopyStatus {
+                    state: std::mem::take(&mut copy.state),
+                    // The host refuses a takeover until it has heard itself that its copy counts.
+                    complete: copy.complete && known.complete,
+                    incomplete_for_ms: copy.incomplete_for_ms,
+                    // An agent of version 0.3 tells only what its copy does.
+                    answered: known.answered || known.does.is_some(),
+                    ..known.clone()
+                };
+            }
+            copy.behind_bytes = behind_bytes;
+        }
+    }
+
     /// Whether two copies have every acknowledged write.
     #[must_use]
     pub fn has_second(&self) -> bool {

@@ -82,7 +82,7 @@ impl Since {
                     stand.push(name);
                 }
                 for copy in copies.hosts.iter_mut().filter(|copy| !copy.complete) {
-                    let name = format!("incomplete copy {} {}", workload.name, copy.host);
+                    let name = incomplete_copy(&workload.name, &copy.host);
                     copy.incomplete_for_ms = self.note(&name, now, true);
                     stand.push(name);
                 }
@@ -98,6 +98,13 @@ impl Since {
         *self != before
     }
 
+    /// For how long a copy that is incomplete now has been so. `None`: since before this host was a member.
+    #[must_use]
+    pub fn incomplete_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
+        let began = self.began.get(&incomplete_copy(workload, host)).copied().unwrap_or(Some(now));
+        began.map(|began| now.since(began).0)
+    }
+
     fn note(&mut self, name: &str, now: Time, quorate: bool) -> Option<u64> {
         self.note_at(name, now, now, quorate)
     }
@@ -108,6 +115,10 @@ impl Since {
         let known = self.began.entry(name.to_owned()).or_insert((!unknown).then_some(began));
         known.map(|began| now.since(began).0)
     }
+}
+
+fn incomplete_copy(workload: &str, host: &str) -> String {
+    format!("incomplete copy {workload} {host}")
 }
 
 /// How the names of alarms begin.

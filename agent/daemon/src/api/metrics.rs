@@ -282,8 +282,42 @@ fn copies(text: &mut Text, status: &Status) {
     );
     text.gauge(
         "copy_behind_bytes",
-        "How far a copy is behind the primary. Only the primary's host reports this.",
+        "How much a copy has not received from the primary. Only the primary's host reports this.",
         each().filter_map(|(labels, copy)| Some((labels, copy.behind_bytes?))),
+    );
+    text.gauge(
+        "copy_behind_seconds",
+        "The time whose writes a copy may lack. 0: it has every acknowledged write.",
+        each().filter_map(|(labels, copy)| {
+            let bounds = [copy.complete.then_some(0), copy.age_ms, copy.incomplete_for_ms];
+            Some((labels, seconds(bounds.into_iter().flatten().min()?)))
+        }),
+    );
+    let own = || each().filter(|(_, copy)| copy.answered);
+    text.gauge(
+        "copy_replay_behind_bytes",
+        "How much a standby has received, and not applied yet. Only its own host reports this.",
+        own().filter_map(|(labels, copy)| Some((labels, copy.replay_behind_bytes?))),
+    );
+    text.gauge(
+        "copy_replay_behind_seconds",
+        "How long the oldest write that a standby has received has been waiting to be applied. Only its own host reports this.",
+        own().filter_map(|(labels, copy)| Some((labels, seconds(copy.server.as_ref()?.replay_delay_ms?)))),
+    );
+    text.gauge(
+        "copy_can_take_over",
+        "Whether a standby has every acknowledged write, and could take over now. Only its own host reports this.",
+        own().filter(|(_, copy)| !copy.is_primary()).map(|(labels, copy)| (labels, u8::from(copy.takeover().succeeds()))),
+    );
+    text.gauge(
+        "copy_takeover_seconds",
+        "How long a takeover by a standby would take at most. Only its own host reports this.",
+        own().filter_map(|(labels, copy)| Some((labels, seconds(copy.takeover_ms?)))),
+    );
+    text.gauge(
+        "copy_restart_pending",
+        "Whether a changed setting or a new program waits for `palisade copy restart`. Only the copy's own host reports this.",
+        own().map(|(labels, copy)| (labels, u8::from(!copy.restart_pending.is_empty()))),
     );
     text.gauge(
         "copy_single_seconds",

@@ -6,37 +6,103 @@ use palisade_client::copies::CopyDetails;
 use palisade_client::span;
 use palisade_core::Input;
 use palisade_core::action::CopyReport;
-use palisade_core::status::{CopyStatus, Status};
+use palisade_core::record::{AlarmCode, Subject};
+use palisade_core::status::{AlarmStatus, CopyStatus, Status};
 use palisade_proto::{Time, WorkloadId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::Agent;
 
+/// A program that sends a reading of its database each second hangs if it is silent for so long.
+const SILENT_MS: u64 = 5000;
+/// A standby measures its age once a second, and an idle primary writes about as often. An age grows by so much in between.
+const AGE_PRECISION_MS: u64 = 2000;
+
 impl Agent {
     pub(super) fn take_copy_details(&mut self, id: WorkloadId, details: CopyDetails, now: Time) {
         let problem = details.problem.clone();
-        let before = self.copies.insert(id, details).and_then(|before| before.problem);
+        let before = self.copies.insert(id, (details, now)).and_then(|(before, _)| before.problem);
         if problem != before {
             self.tell(Input::Copy(id, CopyReport::Problem(problem)), now);
         }
     }
 
-    pub(super) fn add_copy_details(&self, status: &mut Status) {
+    pub(super) fn add_copy_details(&self, status: &mut Status, now: Time) {
         for workload in &mut status.workloads {
             let Some(copies) = &mut workload.copies else { continue };
-            let Some(details) = self.copies.get(&WorkloadId(workload.id)) else { continue };
+            let Some((details, at)) = self.copies.get(&WorkloadId(workload.id)) else { continue };
             let name = |host| self.cluster.host(host).map(|host| host.name.as_str());
             for copy in &mut copies.hosts {
                 let behind = details.behind.iter().find(|(host, _)| name(**host) == Some(&*copy.host));
                 copy.behind_bytes = behind.map(|(_, bytes)| *bytes);
                 if copy.host == status.host {
-                    copy.does = Some(details.does.clone()).filter(|does| !does.is_empty());
-                    copy.newest_write_ms = details.newest_write_ms;
-                    copy.kept_aside.clone_from(&details.kept_aside);
+                    describe(copy, details, now.since(*at).0);
                 }
             }
         }
     }
+
+    /// The primary's host raises an alarm about each copy that lacks more writes than `target.loss` allows.
+    pub(super) fn add_loss_alarms(&mut self, status: &mut Status, now: Time) {
+        let mut alarms = Vec::new();
+        for workload in &status.workloads {
+            let target = self.cluster.workload(WorkloadId(workload.id)).and_then(|one| one.target.loss);
+            let Some((copies, target)) = workload.copies.as_ref().zip(target) else { continue };
+            if !copies.of(&status.host).is_some_and(CopyStatus::is_primary) {
+                continue;
+            }
+            let name = &workload.name;
+            for copy in &copies.hosts {
+                let host = &copy.host;
+                if lacks_more_than(copy, self.since.incomplete_for_ms(name, host, now), target.0) {
+                    let about = Subject {
+                        host: Some(host.clone()),
+                        workload: Some(name.clone()),
+                        ..Subject::default()
+                    };
+                    let what = format!(
+                        "the copy of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade copy list {name}` shows what it does"
+                    );
+                    alarms.push((what, AlarmStatus { code: AlarmCode::CopyBehind, about, for_ms: None }));
+                }
+            }
+        }
+        self.is_copy_behind = !alarms.is_empty();
+        for (what, alarm) in alarms {
+            status.alarms.push(what);
+            status.alarm_codes.push(alarm);
+        }
+    }
+}
+
+/// Adds what the program that keeps this host's copy has said `ago_ms` ago.
+fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
+    let is_silent = details.server.is_some() && ago_ms > SILENT_MS;
+    let silent =
+        is_silent.then(|| format!("the program that keeps the copy has not reported for {}", span(ago_ms)));
+    copy.answered = true;
+    copy.does = Some(details.does.clone()).filter(|does| !does.is_empty());
+    copy.newest_write_ms = details.newest_write_ms;
+    copy.kept_aside.clone_from(&details.kept_aside);
+    copy.restart_pending.clone_from(&details.restart_pending);
+    copy.notes.clone_from(&details.notes);
+    copy.server.clone_from(&details.server);
+    if !copy.is_primary() {
+        copy.replay_behind_bytes = details.replay_behind_bytes;
+        copy.cannot_take_over = silent.or_else(|| details.cannot_take_over.clone());
+        copy.takeover_ms = details.takeover_ms.filter(|_| copy.cannot_take_over.is_none());
+    }
+}
+
+/// Whether a copy may lack the writes of a longer time than `target_ms`. `incomplete_for_ms` is `None` if the beginning is not known.
+fn lacks_more_than(copy: &CopyStatus, incomplete_for_ms: Option<u64>, target_ms: u64) -> bool {
+    let age_ms = copy.age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
+    // Each of the two is an upper bound.
+    let lacks_ms = age_ms.into_iter().chain(incomplete_for_ms).min();
+    !copy.complete
+        && !copy.is_primary()
+        && copy.behind_bytes != Some(0)
+        && lacks_ms.is_none_or(|ms| ms > target_ms)
 }
 
 /// The number that names an accepted loss.
@@ -93,6 +159,27 @@ mod tests {
     use palisade_core::status::{CopiesStatus, WorkloadStatus};
 
     use super::*;
+
+    #[test]
+    fn a_copy_misses_the_target_only_if_it_lacks_older_writes() {
+        let left_out = CopyStatus::default();
+        let aged = |ms| CopyStatus { age_ms: Some(ms), ..CopyStatus::default() };
+        for (copy, incomplete_for_ms, misses) in [
+            (CopyStatus { complete: true, ..aged(60_000) }, None, false),
+            (CopyStatus { behind_bytes: Some(0), ..aged(60_000) }, None, false),
+            (left_out.clone(), Some(5000), false),
+            (left_out.clone(), Some(5001), true),
+            (left_out, None, true),
+            (aged(1000), Some(3_600_000), false),
+            (aged(8000), Some(3_600_000), true),
+        ] {
+            assert_eq!(
+                lacks_more_than(&copy, incomplete_for_ms, 5000),
+                misses,
+                "{copy:?} {incomplete_for_ms:?}"
+            );
+        }
+    }
 
     #[test]
     fn safe_13_an_operator_reads_what_is_lost_before_it_is() {

@@ -205,9 +205,10 @@ impl Agent {
     pub(super) fn status(&mut self, now: Time) -> Status {
         let mut status = self.engine.status(now);
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
-        self.add_copy_details(&mut status);
+        self.add_copy_details(&mut status, now);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();
         status.add_notes(&self.events.notes.borrow());
+        self.add_loss_alarms(&mut status, now);
         self.since.complete(&mut status, now);
         status
     }
@@ -237,7 +238,7 @@ impl Agent {
     fn tell_own_alarms(&mut self, now_us: u64) {
         self.alarms_seen_us = now_us;
         self.tell_addresses();
-        let alarmed = !self.own_alarms().is_empty();
+        let alarmed = self.is_copy_behind || !self.own_alarms().is_empty();
         if alarmed != self.alarmed {
             self.alarmed = alarmed;
             self.own.push_back(palisade_core::Input::Alarmed(alarmed).into());

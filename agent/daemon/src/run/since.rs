@@ -26,6 +26,11 @@ impl SinceFile {
         Self { since: since.map(|since| since.resumed(now)).unwrap_or_default(), file }
     }
 
+    /// See [`Since::incomplete_for_ms`].
+    pub(super) fn incomplete_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
+        self.since.incomplete_for_ms(workload, host, now)
+    }
+
     /// Writes the times into `status`.
     pub(super) fn complete(&mut self, status: &mut Status, now: Time) {
         if self.since.complete(status, now)

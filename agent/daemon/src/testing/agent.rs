@@ -60,6 +60,7 @@ pub fn status() -> Status {
                         host: "a".into(),
                         state: "primary".into(),
                         complete: true,
+                        answered: true,
                         does: Some("is the primary".into()),
                         ..CopyStatus::default()
                     },
@@ -74,6 +75,7 @@ pub fn status() -> Status {
                 single_for_ms: Some(12_000),
                 waits: None,
                 last_primary: Some("a".into()),
+                synchronous_strict: false,
             }),
             ..WorkloadStatus::default()
         }],

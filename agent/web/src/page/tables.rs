@@ -1,9 +1,10 @@
 //! The tables of a cluster. Their rows keep their places, whatever happens.
 
 use maud::{Markup, html};
+use palisade_client::copy_words;
 use palisade_client::readiness::Readiness;
 use palisade_client::status::{
-    AddressStatus, CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, WorkloadStatus,
+    AddressStatus, CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, Takeover, WorkloadStatus,
 };
 use palisade_client::verdict::could_start_on;
 use palisade_client::{all_of, span};
@@ -167,15 +168,19 @@ impl<'a> Shown<'a> {
             if ["primary", "standby"].contains(&copy.state.as_str()) { State::Well } else { State::Alarm };
         let role =
             html! { (label(if is_known { weight } else { State::Unknown }, &copy.state)) " on " (copy.host) };
-        let complete = if copy.complete { text("yes") } else { label(State::Alarm, "no") };
+        let words = copy_words::has_all_data(copy);
+        let complete = match copy.takeover() {
+            Takeover::Prompt | Takeover::Slow(_) => text(words),
+            Takeover::Unknown => label(State::Unknown, &words),
+            Takeover::Fails(_) => label(State::Alarm, &words),
+            Takeover::Incomplete => label(State::Alarm, "no"),
+        };
         vec![
             text(workload),
             value(self.is_fresh, &role),
             value(is_known && self.hears(&copy.host), &complete),
-            copy.behind_bytes.map_or_else(
-                || text(""),
-                |bytes| value(self.is_fresh, &text(format!("{} MiB", bytes >> 20))),
-            ),
+            copy_words::behind(copy).map_or_else(|| text(""), |behind| value(self.is_fresh, &text(behind))),
+            prose(&copy_words::remarks(workload, copy).join(". ")),
             seen(self.now(self.heard_ms(&copy.host))),
         ]
     }
@@ -230,11 +235,11 @@ pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
     let (shown, status) = (Shown::new(view, report), &report.status);
     let hosts: Vec<_> = status.hosts.iter().map(|host| shown.host(host)).collect();
     let workloads: Vec<_> = status.workloads.iter().map(|workload| shown.workload(workload)).collect();
-    let copies = status
-        .workloads
+    let copied = view.with_copies(status).workloads;
+    let copies = copied
         .iter()
-        .flat_map(|one| view.copies(one).into_iter().map(move |copy| (&one.name, copy)));
-    let copies: Vec<_> = copies.map(|(name, copy)| shown.copy(name, &copy)).collect();
+        .flat_map(|one| one.copies.iter().flat_map(|all| &all.hosts).map(move |copy| (&one.name, copy)));
+    let copies: Vec<_> = copies.map(|(name, copy)| shown.copy(name, copy)).collect();
     let backups: Vec<_> = view.backups().iter().map(|backup| shown.backup(backup)).collect();
     let paths: Vec<_> = status.fence_paths.iter().map(|path| shown.path(path)).collect();
     let members = status.hosts.iter().filter(|host| host.state == "member").count();
@@ -262,7 +267,7 @@ pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
         (shown.section(
             "Data copies",
             "",
-            &[("Data", ""), ("Copy", ""), ("Has every acknowledged write", ""), ("Behind", ""), ("Seen", "n")],
+            &[("Data", ""), ("Copy", ""), ("Has all data", ""), ("Behind", ""), ("Remarks", "w"), ("Seen", "n")],
             &copies,
         ))
         (shown.section(

@@ -4,14 +4,14 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
 use palisade_client::status::{CopiesStatus, CopyStatus, Status, WorkloadStatus};
+use palisade_client::{SOCKET, copy_words};
 use serde::Serialize;
 
 use crate::command::{Ended, Failure, print, span, table};
 use crate::socket;
 
-/// Show each copy: whether it has all data, how far it is behind, and what happens to it now. This host asks the other hosts.
+/// Show each copy: whether it has all data and can take over, how far it is behind, and what happens to it now. This host asks the other hosts.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Show only this workload.
@@ -56,35 +56,15 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Only its own host knows what happens to a copy, and only the primary's host how far the others are behind.
-fn ask_others(socket: &Path, status: &mut Status) {
+pub(crate) fn ask_others(socket: &Path, status: &mut Status) {
     let copies = status.workloads.iter().filter_map(|workload| workload.copies.as_ref());
     let copies = copies.flat_map(|copies| &copies.hosts).filter(|copy| copy.state != "unknown");
     let mut hosts: Vec<String> = copies.map(|copy| copy.host.clone()).collect();
     hosts.sort();
     hosts.dedup();
     hosts.retain(|host| *host != status.host);
-    for told in hosts.iter().filter_map(|host| socket::status_at(socket, host).ok()) {
-        for workload in &mut status.workloads {
-            let there = told.workloads.iter().find(|there| there.name == workload.name);
-            if let (Some(copies), Some(there)) =
-                (&mut workload.copies, there.and_then(|there| there.copies.as_ref()))
-            {
-                merge(copies, there, &told.host);
-            }
-        }
-    }
-}
-
-/// Adds what only the agent of `host` knows.
-fn merge(copies: &mut CopiesStatus, there: &CopiesStatus, host: &str) {
-    for copy in &mut copies.hosts {
-        let Some(known) = there.of(&copy.host) else { continue };
-        if copy.host == host {
-            copy.does.clone_from(&known.does);
-            copy.newest_write_ms = known.newest_write_ms;
-            copy.kept_aside.clone_from(&known.kept_aside);
-        }
-        copy.behind_bytes = copy.behind_bytes.or(known.behind_bytes);
+    for there in hosts.iter().filter_map(|host| socket::status_at(socket, host).ok()) {
+        status.add_copies_of(&there);
     }
 }
 
@@ -97,14 +77,18 @@ pub(crate) fn lines(status: &Status) -> String {
     let mut rows =
         vec![["COPIES OF", "HOST", "ROLE", "HAS ALL DATA", "BEHIND", "NOW"].map(str::to_owned).to_vec()];
     let row = |workload: &WorkloadStatus, copy: &CopyStatus| {
-        let behind = copy.behind_bytes.map(|bytes| format!("{} MiB", bytes >> 20));
+        let does = copy.does.as_deref().unwrap_or("-");
         vec![
             workload.name.clone(),
             copy.host.clone(),
             copy.state.clone(),
-            has_all(copy),
-            behind.unwrap_or_else(|| "-".to_owned()),
-            copy.does.clone().unwrap_or_else(|| "-".to_owned()),
+            copy_words::has_all_data(copy),
+            copy_words::behind(copy).unwrap_or_else(|| "-".to_owned()),
+            if copy.restart_pending.is_empty() {
+                does.to_owned()
+            } else {
+                format!("{does}, restart pending")
+            },
         ]
     };
     rows.extend(
@@ -114,22 +98,10 @@ pub(crate) fn lines(status: &Status) -> String {
     format!("{}{notes}\n", table(&rows))
 }
 
-fn has_all(copy: &CopyStatus) -> String {
-    match (copy.complete, copy.state.as_str(), copy.incomplete_for_ms) {
-        (true, "unknown", _) => "when last heard".to_owned(),
-        (true, ..) => "yes".to_owned(),
-        (false, _, Some(ms)) => format!("no, for {}", span(ms)),
-        (false, _, None) => "no".to_owned(),
-    }
-}
-
 fn notes(name: &str, copies: &CopiesStatus) -> String {
     let single =
         copies.single_for_ms.map(|ms| format!("{name} has had no second complete copy for {}\n", span(ms)));
     let waits = copies.waits.as_ref().map(|waits| format!("{waits}\n"));
-    let aside = copies.hosts.iter().flat_map(|copy| copy.kept_aside.iter().map(move |folder| (copy, folder)));
-    let aside = aside.map(|(copy, folder)| {
-        format!("writes that only the old copy on {} had are in {folder} there. Remove this folder when you do not need them\n", copy.host)
-    });
-    single.into_iter().chain(waits).chain(aside).collect()
+    let remarks = copies.hosts.iter().flat_map(|copy| copy_words::remarks(name, copy));
+    single.into_iter().chain(waits).chain(remarks.map(|remark| remark + "\n")).collect()
 }

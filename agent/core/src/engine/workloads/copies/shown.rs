@@ -6,7 +6,7 @@ use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::takeover::Lack;
-use crate::config::Workload;
+use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
 use crate::status::{CopiesStatus, CopyStatus};
@@ -25,6 +25,9 @@ impl Engine {
             hosts,
             single_for_ms: None,
             last_primary,
+            synchronous_strict: workload.parts.iter().any(
+                |part| matches!(&part.kind, PartKind::Postgres(postgres) if postgres.synchronous_strict),
+            ),
             waits: self.why_no_copy_starts(workload),
         })
     }
@@ -48,8 +51,13 @@ impl Engine {
         // A lost host had every write that was acknowledged while it was named.
         let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
         let complete = life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
+        let age = match is_me {
+            true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
+            false => heard.and_then(|said| said.copy_of(id)?.behind),
+        };
         CopyStatus {
             host: self.name(host).to_owned(),
+            age_ms: age.filter(|_| !complete).map(|age| age.0),
             state: state.to_owned(),
             complete,
             ..CopyStatus::default()

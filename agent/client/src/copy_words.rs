@@ -1,0 +1,85 @@
+//! The words in which commands and pages describe a copy of a workload's data.
+
+use crate::status::{CopyStatus, Takeover};
+use crate::words::span;
+
+/// Whether the copy has all data and can take over now. Only then does the answer begin with `yes`.
+#[must_use]
+pub fn has_all_data(copy: &CopyStatus) -> String {
+    match (copy.takeover(), copy.incomplete_for_ms) {
+        (Takeover::Prompt, _) => "yes".to_owned(),
+        (Takeover::Slow(ms), _) => format!("yes, takes over in {} s", ms.div_ceil(1000)),
+        (Takeover::Unknown, _) => "when last heard".to_owned(),
+        (Takeover::Fails(_), _) => "cannot take over".to_owned(),
+        (Takeover::Incomplete, Some(ms)) => format!("no, for {}", span(ms)),
+        (Takeover::Incomplete, None) => "no".to_owned(),
+    }
+}
+
+/// How much the copy has still to receive and to apply. Only a copy that lacks nothing reads 0.
+#[must_use]
+pub fn behind(copy: &CopyStatus) -> Option<String> {
+    const MIB: u64 = 1 << 20;
+    copy.unapplied_bytes().map(|bytes| match bytes {
+        1..MIB => format!("{} KiB", bytes.div_ceil(1024)),
+        0 | MIB.. => format!("{} MiB", bytes / MIB),
+    })
+}
+
+/// What else an operator has to know about this copy of `workload`, a sentence each.
+#[must_use]
+pub fn remarks(workload: &str, copy: &CopyStatus) -> Vec<String> {
+    let host = &copy.host;
+    let cannot = copy.cannot_take_over.iter().map(|why| format!("{host} cannot take over {workload}: {why}"));
+    let silent = (copy.takeover() == Takeover::Unknown).then(|| {
+        format!(
+            "{host} has not reported the state of its copy of {workload}. See `palisade status` on {host}"
+        )
+    });
+    let restart = (!copy.restart_pending.is_empty()).then(|| {
+        let reasons = copy.restart_pending.join(", ");
+        format!("restart pending on {host}: {reasons}. Run `palisade copy restart {workload}`")
+    });
+    let errors = copy.server.iter().flat_map(|server| &server.file_errors);
+    let errors =
+        errors.map(|error| format!("the configuration of {workload} on {host} has an error: {error}"));
+    let notes = copy.notes.iter().map(|note| format!("{workload} on {host}: {note}"));
+    let aside = copy.kept_aside.iter().map(|folder| {
+        format!("writes that only the old copy on {host} had are in {folder} there. Remove this folder when you do not need them")
+    });
+    cannot.chain(silent).chain(restart).chain(errors).chain(notes).chain(aside).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_copy_that_can_take_over_reads_yes() {
+        let ready =
+            CopyStatus { complete: true, answered: true, takeover_ms: Some(5000), ..CopyStatus::default() };
+        let paused = Some("its replay is paused".to_owned());
+        for (copy, words) in [
+            (ready.clone(), "yes"),
+            (CopyStatus { takeover_ms: Some(5001), ..ready.clone() }, "yes, takes over in 6 s"),
+            (CopyStatus { answered: false, ..ready.clone() }, "when last heard"),
+            (CopyStatus { state: "unknown".to_owned(), ..ready.clone() }, "when last heard"),
+            (CopyStatus { cannot_take_over: paused, ..ready.clone() }, "cannot take over"),
+            (CopyStatus { complete: false, ..ready.clone() }, "no"),
+        ] {
+            assert_eq!(has_all_data(&copy), words);
+        }
+        let lags = |behind_bytes, replay_behind_bytes| {
+            behind(&CopyStatus { behind_bytes, replay_behind_bytes, ..ready.clone() }).unwrap_or_default()
+        };
+        assert_eq!(
+            [
+                lags(Some(0), Some(0)),
+                lags(Some(0), Some(90)),
+                lags(Some(1 << 20), Some(2 << 20)),
+                lags(None, Some(0))
+            ],
+            ["0 MiB", "1 KiB", "3 MiB", ""]
+        );
+    }
+}
