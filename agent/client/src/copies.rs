@@ -91,7 +91,7 @@ pub enum CopyMessage {
     Details(CopyDetails),
 }
 
-/// What people want to know about a host's copy. Nothing is decided by it.
+/// What people want to know about a host's copy. No takeover is decided by it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyDetails {
     /// What the program does with the copy now, such as `follows b` or `copies all data from b`.

@@ -20,9 +20,14 @@ pub fn has_all_data(copy: &CopyStatus) -> String {
 #[must_use]
 pub fn behind(copy: &CopyStatus) -> Option<String> {
     const MIB: u64 = 1 << 20;
+    /// A shorter delay of the replay comes and goes under any load.
+    const SHOWN_DELAY_MS: u64 = 2000;
+    let delay_ms = copy.server.as_ref().and_then(|server| server.replay_delay_ms);
+    let delay =
+        delay_ms.filter(|ms| *ms >= SHOWN_DELAY_MS).map(|ms| format!(", {}", span(ms))).unwrap_or_default();
     copy.unapplied_bytes().map(|bytes| match bytes {
-        1..MIB => format!("{} KiB", bytes.div_ceil(1024)),
-        0 | MIB.. => format!("{} MiB", bytes / MIB),
+        1..MIB => format!("{} KiB{delay}", bytes.div_ceil(1024)),
+        0 | MIB.. => format!("{} MiB{delay}", bytes / MIB),
     })
 }
 

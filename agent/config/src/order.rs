@@ -77,7 +77,7 @@ impl Declaration {
 /// The rest of what an operator says.
 #[derive(Debug)]
 pub struct Given {
-    /// The host that a workload moves to, or whose copy is made anew.
+    /// The host that a workload moves to, or whose copy is meant.
     pub to: Option<HostId>,
     /// For how long; zero for an order that does not last.
     pub length: Duration,
@@ -356,9 +356,77 @@ orders! {
         words: "let site {} run workloads again",
         ..plain(About::Site(|site, Given { reason, by, .. }| Request::Site { site, away: false, reason, by }))
     }
+    /// Restart the database server of one copy. Not through the broker, like the next three: `palisade copy restart` checks each step.
+    RestartCopy {
+        name: "copy-restart",
+        path: "/v1/copy/restart",
+        words: "restart the database server of {}",
+        from_afar: false,
+        ..plain(About::Workload(|workload, given| CopyTask::Restart.request(workload, given)))
+    }
+    /// Have it read its configuration files.
+    ReloadCopy {
+        name: "copy-reload",
+        path: "/v1/copy/reload",
+        words: "reload the database server of {}",
+        from_afar: false,
+        ..plain(About::Workload(|workload, given| CopyTask::Reload.request(workload, given)))
+    }
+    /// Have it write its changed pages, so that it stops quickly.
+    CheckpointCopy {
+        name: "copy-checkpoint",
+        path: "/v1/copy/checkpoint",
+        words: "make a checkpoint of {}",
+        from_afar: false,
+        ..plain(About::Workload(|workload, given| CopyTask::Checkpoint.request(workload, given)))
+    }
+    /// Have the primary go on without a standby that is about to restart.
+    ReleaseCopy {
+        name: "copy-release",
+        path: "/v1/copy/release",
+        words: "do not wait for the copy of {}",
+        from_afar: false,
+        ..plain(About::Workload(|workload, given| CopyTask::Release.request(workload, given)))
+    }
+}
+
+/// A step of `palisade copy restart` or `palisade copy reload`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyTask {
+    /// See [`Verb::RestartCopy`].
+    Restart,
+    /// See [`Verb::ReloadCopy`].
+    Reload,
+    /// See [`Verb::CheckpointCopy`].
+    Checkpoint,
+    /// See [`Verb::ReleaseCopy`].
+    Release,
+}
+
+impl CopyTask {
+    /// The order for it.
+    #[must_use]
+    pub fn verb(self) -> Verb {
+        match self {
+            Self::Restart => Verb::RestartCopy,
+            Self::Reload => Verb::ReloadCopy,
+            Self::Checkpoint => Verb::CheckpointCopy,
+            Self::Release => Verb::ReleaseCopy,
+        }
+    }
+
+    fn request(self, workload: WorkloadId, Given { to, reason, by, .. }: Given) -> Request {
+        Request::CopyTask { workload, on: to, task: self, reason, by }
+    }
 }
 
 impl Verb {
+    /// Whether it is a [`CopyTask`], whose `to` is the host of the copy.
+    #[must_use]
+    pub fn is_copy_task(self) -> bool {
+        matches!(self, Self::RestartCopy | Self::ReloadCopy | Self::CheckpointCopy | Self::ReleaseCopy)
+    }
+
     /// Whether the role `drill` may give it.
     #[must_use]
     pub fn is_drill(self) -> bool {
@@ -405,6 +473,8 @@ pub enum Request {
     Kill { workload: WorkloadId, reason: String, by: String },
     /// Drain all hosts of a site, or let them run workloads again.
     Site { site: String, away: bool, reason: String, by: String },
+    /// Do something with the database server of the copy on a host. Without `on`, it is the host that takes the order.
+    CopyTask { workload: WorkloadId, on: Option<HostId>, task: CopyTask, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -476,6 +546,9 @@ impl Request {
             Self::Site { away: true, reason, by, .. } => (Verb::SiteAway, None, None, given(reason, by)),
             Self::Site { away: false, reason, by, .. } => (Verb::SiteBack, None, None, given(reason, by)),
             Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
+            Self::CopyTask { workload: id, on, task, reason, by } => {
+                workload(task.verb(), id, Given { to: *on, ..given(reason, by) })
+            }
             Self::RebuildCopy { workload: id, on, reason, by } => {
                 workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })
             }

@@ -438,6 +438,8 @@ impl Store for Drbd {
             }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
+            // The engine orders these only for a database.
+            CopyOrder::Task(_) => {}
             CopyOrder::Rebuild => {
                 // It may not be connected.
                 drop(self.resource.adm(&["disconnect"]));

@@ -320,6 +320,8 @@ impl Store for Own {
             }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
+            // The engine orders these only for a database.
+            CopyOrder::Task(_) => {}
             CopyOrder::Rebuild => {
                 self.end_follow();
                 self.ask_to_remake(agent);

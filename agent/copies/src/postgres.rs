@@ -4,6 +4,7 @@ mod followers;
 mod gate;
 mod guard;
 mod lineage;
+mod monitor;
 mod primary;
 mod probe;
 mod problems;
@@ -30,6 +31,7 @@ use crate::copy_file::CopyFile;
 use crate::keeper::Store;
 use crate::link::Agent;
 use guard::Guard;
+use monitor::Monitor;
 use primary::Primary;
 use probe::Health;
 use problems::{Problem, Problems};
@@ -75,6 +77,8 @@ pub(crate) struct Postgres {
     next_look: Instant,
     problems: Problems,
     details: CopyDetails,
+    /// Only the program that keeps the copy has one.
+    monitor: Option<Monitor>,
 }
 
 impl Postgres {
@@ -101,6 +105,7 @@ impl Postgres {
             next_look: now,
             problems: Problems::default(),
             details: CopyDetails::default(),
+            monitor: None,
         })
     }
 
@@ -301,6 +306,7 @@ impl Store for Postgres {
     }
 
     fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
+        self.monitor.get_or_insert_with(|| Monitor::begin(self.server.clone()));
         self.reported = None;
         self.report(settings.me, agent);
         let has_changed = self.settings.replace(settings.clone()).is_some_and(|old| old != settings);
@@ -359,6 +365,7 @@ impl Store for Postgres {
             }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
+            CopyOrder::Task(task) => self.carry_out(task)?,
             CopyOrder::Rebuild => {
                 self.removes_old = true;
                 "stops, so that the copy can be made anew".clone_into(&mut self.details.does);
@@ -412,6 +419,6 @@ impl Store for Postgres {
     }
 
     fn details(&self) -> CopyDetails {
-        CopyDetails { problem: self.problems.in_words(), ..self.details.clone() }
+        self.with_reading(CopyDetails { problem: self.problems.in_words(), ..self.details.clone() })
     }
 }

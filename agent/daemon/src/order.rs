@@ -57,7 +57,7 @@ pub struct Wanted {
     pub verb: Verb,
     /// The host's or the workload's name; empty where it is about all of them.
     pub name: String,
-    /// The host that a workload moves to, or whose copy is made anew; empty where none is named, and for anything else.
+    /// The host that a workload moves to, or whose copy is meant; empty where none is named, and for anything else.
     pub to: String,
     /// For how long; zero where nothing lasts.
     pub length_ms: u64,
@@ -85,10 +85,10 @@ impl Wanted {
             }
             Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site => {}
         }
-        let takes_host = matches!(self.verb, Verb::Move | Verb::RebuildCopy);
+        let takes_host = matches!(self.verb, Verb::Move | Verb::RebuildCopy) || self.verb.is_copy_task();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
-                "`to` must be the name of a host, and is allowed only when a workload is moved or a copy is made anew".to_owned()
+                "`to` must be the name of a host, and is allowed only when a workload is moved, or in an order about a copy".to_owned()
             );
         }
         if self.at.is_some() && ![Verb::PlanRun, Verb::PlanNext, Verb::PlanAgain].contains(&self.verb) {

@@ -1,5 +1,7 @@
 //! `palisade copy`: the copies of workloads' data.
 
+mod servers;
+
 use clap::Args;
 
 use crate::command::Ended;
@@ -9,12 +11,14 @@ pub(crate) use setup::is_database;
 
 commands! {
     List(list),
+    Restart(restart),
+    Reload(reload),
     Rebuild(rebuild),
     Origin(origin),
     Setup(setup),
 }
 
-/// Show the copies of workloads' data, make one anew, or turn a single database into two copies.
+/// Show the copies of workloads' data, restart or reload their servers, make one anew, or turn a single database into two copies.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

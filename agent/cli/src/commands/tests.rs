@@ -56,6 +56,8 @@ fn the_command_line_is_sound() {
         "palisade copy setup shop --cluster 15/main --with b --yes",
         "palisade copy rebuild db b --reason room --yes",
         "palisade copy origin shop",
+        "palisade copy restart shop --in-place --reason upgrade --yes",
+        "palisade copy reload shop",
         "palisade backup list",
         "palisade backup list shop --json",
         "palisade backup run shop --init",

@@ -224,8 +224,7 @@ impl Postgres {
         self.details.cannot_take_over =
             collation.as_ref().map(|_| "this host sorts text in another way".to_owned()).or(room.clone());
         self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
-        // Rounded, so that people are not told of each write.
-        self.details.replay_behind_bytes = Some(reading.behind_bytes() >> 20 << 20);
+        self.details.replay_behind_bytes = Some(reading.behind_bytes());
         self.details.takeover_ms = self.standby.replay.takeover().as_millis().try_into().ok();
         (self.standby.answered, self.standby.retry_delay) = (now, RETRY_DELAYS.0);
         for (kind, what) in [

@@ -93,7 +93,7 @@ impl Engine {
             .map_or("", String::as_str);
         let mut words = verb.words.replace("{}", name);
         if let Some(to) = given.to {
-            words += &format!(" to {}", self.name(to));
+            words += &format!(" {} {}", if verb.is_copy_task() { "on" } else { "to" }, self.name(to));
         }
         if verb.lasts {
             words += &format!(" for {}", given.length);

@@ -81,7 +81,7 @@ pub struct CopyStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerStatus {
-    /// The number of this reading. There is one each second.
+    /// The number of this reading. There is at least one each second.
     pub reading: u64,
     /// When the server has started, in ms since 1970. Absent if it does not answer.
     pub started_ms: Option<u64>,
@@ -95,9 +95,7 @@ pub struct ServerStatus {
     pub replay_delay_ms: Option<u64>,
     /// The faults in its configuration files.
     pub file_errors: Vec<String>,
-    /// The settings that a restart would change.
-    pub changed: Vec<String>,
-    /// Those of them that are lowered, and that a standby must not have lower than its primary.
+    /// The settings that a restart would lower, and that a standby must not have lower than its primary.
     pub lowered: Vec<String>,
     /// How many reloads and checkpoints that operators have ordered have ended.
     pub tasks_ended: u64,

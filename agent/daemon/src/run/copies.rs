@@ -1,4 +1,5 @@
-//! What people see of this host's copies of workloads' data, as the programs that keep them tell it. Nothing is decided by it.
+//! What people see of this host's copies of workloads' data, as the programs that keep them tell it. Of this, the engine learns only
+//! their problems, and whether a standby can serve readers.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,6 +21,11 @@ const AGE_PRECISION_MS: u64 = 2000;
 
 impl Agent {
     pub(super) fn take_copy_details(&mut self, id: WorkloadId, details: CopyDetails, now: Time) {
+        if self.cluster.workloads.iter().any(|reader| reader.reads_from == Some(id)) {
+            let server = details.server.as_ref().filter(|_| details.cannot_take_over.is_none());
+            let delay_ms = server.and_then(|server| server.replay_delay_ms);
+            self.tell(Input::Copy(id, CopyReport::Readable(delay_ms)), now);
+        }
         let problem = details.problem.clone();
         let before = self.copies.insert(id, (details, now)).and_then(|(before, _)| before.problem);
         if problem != before {

@@ -196,8 +196,9 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
     let hosts = workload.hosts.iter().filter_map(host).collect();
     let part = workload.parts.iter().find(|part| part.kind.copies_data());
     let data = part.map(|part| data(&part.kind)).unwrap_or_default();
-    let reports_age =
-        workload.max_loss != palisade_proto::Duration::default() || workload.target.loss.is_some();
+    let reports_age = workload.max_loss != palisade_proto::Duration::default()
+        || workload.target.loss.is_some()
+        || cluster.workloads.iter().any(|reader| reader.reads_from == Some(workload.id));
     let backup =
         cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives());
     let archive = backup.map(|backup| backup.name.clone());

@@ -212,6 +212,14 @@ impl Facts<'_> {
                     workload.name
                 ));
             }
+            for member in self.members.iter().filter(|member| member.host != *name) {
+                let there = member.workloads.iter().find(|there| there.name == workload.name);
+                if let Some(why) =
+                    there.and_then(|there| there.copies.as_ref()?.of(&member.host)?.cannot_take_over.as_ref())
+                {
+                    object(format!("{} cannot take over {}: {why}", member.host, workload.name));
+                }
+            }
         }
         outlook.effects.push(format!("{name} falls silent, and the cluster powers it off and on again"));
         for workload in &prediction.workloads {

@@ -92,7 +92,7 @@ impl World {
                 copy.writes.clear();
                 CopyReport::Found { state: copy.state, register: copy.register.clone() }
             }
-            CopyOrder::Remake { .. } | CopyOrder::Rebuild | CopyOrder::End => return,
+            CopyOrder::Remake { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => return,
         };
         self.queue.push_back(Input::Copy { to: host, report });
     }

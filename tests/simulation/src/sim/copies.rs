@@ -272,7 +272,7 @@ impl World {
                 None
             }
             // No operator wants that here.
-            CopyOrder::Rebuild => None,
+            CopyOrder::Rebuild | CopyOrder::Task(_) => None,
             CopyOrder::Remake { .. } if !is_alive => None,
             CopyOrder::Remake { from: primary, .. } => {
                 copy.follows = Some(primary.index());
@@ -540,6 +540,7 @@ fn in_words(order: &CopyOrder) -> String {
             format!("wait for {:?}", hosts.iter().map(|host| NAMES[host.index()]).collect::<Vec<_>>())
         }
         CopyOrder::Rebuild => "stop, so that the copy can be made anew".to_owned(),
+        CopyOrder::Task(task) => format!("{task:?}"),
         CopyOrder::End => "end".to_owned(),
         CopyOrder::Follow(host) => format!("follow {}", NAMES[host.index()]),
         CopyOrder::Remake { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),

@@ -187,6 +187,24 @@ fn copies_are_limited() {
             "workload `w0` has `max_loss`, but its hosts do not copy its data",
         ),
         (
+            text(2, &[workload(0, 2, "postgres = \"15/main\"\nreads_from = \"w0\"")]),
+            "workload `w0` has data of its own that is copied, so it cannot have `reads_from`",
+        ),
+        (
+            text(2, &[workload(0, 2, "systemd = \"x.service\"\nreads_from = \"w0\"")]),
+            "workload `w0` reads from `w0`, which has no part `postgres`",
+        ),
+        (
+            text(
+                2,
+                &[
+                    workload(0, 1, "postgres = \"15/main\""),
+                    workload(1, 2, "systemd = \"x.service\"\nreads_from = \"w0\""),
+                ],
+            ),
+            "workload `w1` reads from `w0`, of which host",
+        ),
+        (
             text(2, &[workload(0, 2, "postgres = \"15/main\"\nmax_loss = \"soon\"")]),
             "`soon` is not a valid time",
         ),

@@ -74,6 +74,7 @@ impl Engine {
             | Request::Confirm { .. }
             | Request::Exempt { .. }
             | Request::Kill { .. }
+            | Request::CopyTask { .. }
             | Request::Site { away: false, .. }
             | Request::Unfence { .. } => Vec::new(),
         }

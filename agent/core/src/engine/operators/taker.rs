@@ -3,7 +3,7 @@
 
 use palisade_proto::{HostId, Time};
 
-use crate::action::Request;
+use crate::action::{CopyTask, Request};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
 
@@ -23,7 +23,10 @@ impl Engine {
         if let Request::AcceptLoss { workload, .. } = request {
             return self.takes_loss(*workload);
         }
-        if let Request::RebuildCopy { on, .. } = request {
+        if let Request::CopyTask { workload, task: CopyTask::Release, .. } = request {
+            return self.runs_on_another(*workload);
+        }
+        if let Request::RebuildCopy { on, .. } | Request::CopyTask { on, .. } = request {
             return on.filter(|on| *on != self.me.host);
         }
         // Each member has to know it.
@@ -57,6 +60,7 @@ impl Engine {
             Request::Fence { .. }
             | Request::AcceptLoss { .. }
             | Request::RebuildCopy { .. }
+            | Request::CopyTask { .. }
             | Request::Unfence { .. }
             | Request::Move { .. }
             | Request::Confirm { .. }

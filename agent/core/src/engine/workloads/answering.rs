@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LocalWorkload;
 use super::failures::MAX_FAILURES;
-use crate::action::{Answering, WorkloadAction};
+use crate::action::{Answering, Ticket, WorkloadAction};
 use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadReason, WorkloadState};
@@ -27,7 +27,7 @@ const DOUBLED_MAX: u32 = 7;
 pub(super) struct Service {
     /// The last result of its checks since its start.
     says: Option<Answering>,
-    /// It starts again in place from this part on, since it hung.
+    /// It starts again in place from this part on, since it hung or an operator wants it.
     restarts: Option<u8>,
     stays: Option<Stays>,
 }
@@ -154,11 +154,8 @@ impl Engine {
             return;
         };
         self.count_failure(id, why);
-        let ticket = self.record_intent(record::StartIntended { workload: self.what(id), cleared_by });
-        self.workloads.here.insert(id, LocalWorkload::Broken(ticket));
-        self.dirty = true;
+        let ticket = self.intend_restart(id, from, cleared_by);
         let service = self.workloads.services.entry(id).or_default();
-        service.restarts = Some(from);
         if let Some(stays) = &mut service.stays {
             stays.tries = stays.tries.saturating_add(1).min(DOUBLED_MAX);
             stays.next = self.now.after(Duration(TRIED_AGAIN.0 << stays.tries));
@@ -168,8 +165,17 @@ impl Engine {
         }
     }
 
+    /// SAFE-5: the parts from this position on stop and start again when the intent is on the disk.
+    pub(super) fn intend_restart(&mut self, id: WorkloadId, from: u8, cleared_by: String) -> Ticket {
+        let ticket = self.record_intent(record::StartIntended { workload: self.what(id), cleared_by });
+        self.workloads.here.insert(id, LocalWorkload::Broken(ticket));
+        self.dirty = true;
+        self.workloads.services.entry(id).or_default().restarts = Some(from);
+        ticket
+    }
+
     /// SAFE-1: what clears a start here, as for a part that has ended. Past failures of the service do not count: it runs here.
-    fn cleared_in_place(&self, workload: &Workload) -> Option<String> {
+    pub(super) fn cleared_in_place(&self, workload: &Workload) -> Option<String> {
         if mutant::on(Mutant::HungStartsAlone) {
             return Some(String::new());
         }

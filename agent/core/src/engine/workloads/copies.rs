@@ -9,10 +9,12 @@
 
 mod alarms;
 mod orders;
+mod readers;
 mod records;
 mod shown;
 mod standbys;
 mod takeover;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,6 +72,12 @@ pub(crate) struct LocalCopy {
     /// The driver was told that this host no longer keeps the copy.
     #[serde(default)]
     has_ended: bool,
+    /// The standby that an operator is about to restart, and until when this primary does not wait for it.
+    #[serde(default)]
+    released: Option<(HostId, Time)>,
+    /// Since when this standby has been recent enough for readers, and until when it stays so without another report.
+    #[serde(default)]
+    readable: Option<(Time, Time)>,
 }
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
@@ -136,6 +144,7 @@ impl Engine {
                 CopyReport::CannotFollow => copy.cannot_follow = true,
                 CopyReport::Problem(_) => {}
                 CopyReport::Behind { ms } => copy.behind = Some((self.now, Duration(ms))),
+                CopyReport::Readable(delay_ms) => copy.take_readable(me, delay_ms, self.now),
                 CopyReport::Waits(order) => copy.waits = Some(order),
                 CopyReport::Follows(host) => {
                     copy.lags.remove(&host);

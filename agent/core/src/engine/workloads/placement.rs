@@ -120,6 +120,11 @@ impl Engine {
                 Some(on) if *on != self.me => {
                     format!("{name} cannot start it: see `palisade status` on {name}")
                 }
+                Some(_) if self.lacks_data_to_read(workload) => {
+                    format!(
+                        "{name} has neither the primary nor a standby that is recent enough for `reads_from`"
+                    )
+                }
                 Some(_) if self.has_failed(workload.id) => format!("it has failed too often on {name}"),
                 Some(_) => format!("{name} cannot start it: see the other alarms of {name}"),
             }
@@ -292,7 +297,8 @@ impl Engine {
     }
 
     /// The healthiest of the hosts that may run it and have room, or if none has, of those that may run it: too little memory is better
-    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first.
+    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Readers
+    /// go to a standby before all else.
     fn choose(&self, workload: &Workload) -> Option<Incarnation> {
         if let Some(wanted) = self.wanted_place(workload.id).filter(|on| self.may_place(workload, *on)) {
             return Some(wanted);
@@ -302,8 +308,9 @@ impl Engine {
             let on = self.quorum.view().iter().copied().find(|who| who.host == *host)?;
             let health = if on == self.me { self.own_health() } else { self.heartbeat_of(on)?.health };
             let rank = (last_primary != Some(*host), rank);
-            self.may_place(workload, on).then_some((!self.has_room(workload, on), health, rank, on))
+            let burden = (self.reads_primary_on(workload, on), !self.has_room(workload, on));
+            self.may_place(workload, on).then_some((burden, health, rank, on))
         });
-        fit.min_by_key(|(crowded, health, rank, _)| (*crowded, *health, *rank)).map(|(.., on)| on)
+        fit.min_by_key(|(burden, health, rank, _)| (*burden, *health, *rank)).map(|(.., on)| on)
     }
 }

@@ -73,7 +73,7 @@ impl State {
             (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
             (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
             // The program reports that the copy has to be made anew, and the engine orders it again.
-            (CopyOrder::Remake { .. } | CopyOrder::End, _) => false,
+            (CopyOrder::Remake { .. } | CopyOrder::End | CopyOrder::Task(_), _) => false,
             // These orders say how things are to be from now on.
             (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
             (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,
@@ -138,7 +138,10 @@ impl Link {
     }
 
     pub(super) fn order(&self, order: CopyOrder) {
-        self.state().begin(&order);
+        // A restart must not be repeated.
+        if !matches!(order, CopyOrder::Task(_)) {
+            self.state().begin(&order);
+        }
         self.send(CopyCommand::Order(order));
     }
 

@@ -133,7 +133,9 @@ impl Engine {
     fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
             let is_far = workload.is_async && self.cluster.are_apart(self.me.host, host);
-            workload.hosts.contains(&host) && (!is_far || self.belongs_at(workload, host))
+            workload.hosts.contains(&host)
+                && !self.is_released(id, host)
+                && (!is_far || self.belongs_at(workload, host))
         })
     }
 

@@ -1,0 +1,184 @@
+//! The database servers of one workload, for `palisade copy restart` and `reload`: their readings, and orders whose effect a reading confirms.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use palisade_client::status::{CopyStatus, ServerStatus, WorkloadStatus};
+use palisade_client::{OrderBody, SOCKET};
+use palisade_core::config::{Part, PartKind, Verb};
+
+use super::ask_others;
+use crate::command::Failure;
+use crate::files::{CONFIG, configuration};
+use crate::{orders, socket};
+
+/// The pause between two readings.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A command that is silent for longer seems to hang.
+const SILENT: Duration = Duration::from_secs(10);
+/// A step fails if its server has made no progress for so long. A start or a stop takes less after a checkpoint.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a reading or a reload, which take about a second.
+const READING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a checkpoint, which may write all of `shared_buffers`.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// A workload with a database, and the reason of the operator.
+pub(super) struct Servers<'a> {
+    pub(super) name: &'a str,
+    pub(super) reason: &'a str,
+}
+
+/// The workload as all of its hosts report it.
+pub(super) struct Reading(pub(super) WorkloadStatus);
+
+/// What a reading says about a step.
+pub(super) enum Seen<T> {
+    Done(T),
+    /// With the state so far.
+    NotYet(String),
+    /// The same, with the bytes that are still to be applied. A step goes on while they become fewer.
+    Behind(String, u64),
+    Failed(String),
+}
+
+impl Reading {
+    /// The primary first.
+    pub(super) fn copies(&self) -> Vec<&CopyStatus> {
+        let mut copies: Vec<&CopyStatus> = self.0.copies.iter().flat_map(|copies| &copies.hosts).collect();
+        copies.sort_by_key(|copy| !copy.is_primary());
+        copies
+    }
+
+    pub(super) fn copy(&self, host: &str) -> Option<&CopyStatus> {
+        self.0.copies.as_ref()?.of(host)
+    }
+
+    pub(super) fn server(&self, host: &str) -> Option<&ServerStatus> {
+        self.copy(host)?.server.as_ref()
+    }
+
+    pub(super) fn primary(&self) -> Option<&CopyStatus> {
+        self.copies().into_iter().find(|copy| copy.is_primary())
+    }
+}
+
+impl Servers<'_> {
+    /// Asks all hosts.
+    pub(super) fn read(&self) -> Result<Reading, Failure> {
+        let socket = Path::new(SOCKET);
+        let mut status = socket::status(socket)?;
+        let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
+        status.workloads.retain(|workload| workload.name == self.name);
+        ask_others(socket, &mut status);
+        status.workloads.pop().map(Reading).ok_or_else(|| orders::unknown_name("workload", self.name, &names))
+    }
+
+    /// The same after each server has been read anew, so that a file counts that was changed just before the command.
+    pub(super) fn read_anew(&self) -> Result<Reading, Failure> {
+        let first = self.read()?;
+        let cluster = configuration(Path::new(CONFIG)).ok();
+        let configured = cluster.as_ref().and_then(|cluster| cluster.workload_named(self.name));
+        let is_database = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
+        if first.0.copies.is_none()
+            || configured.is_some_and(|workload| !workload.parts.iter().any(is_database))
+        {
+            return Err(Failure::failed(format!("workload {} has no part `postgres`", self.name)));
+        }
+        self.until(READING_TIMEOUT, |now| {
+            // The next reading may have begun before the change.
+            let is_old = |copy: &&CopyStatus| {
+                let numbers = first.server(&copy.host).zip(copy.server.as_ref());
+                numbers.is_some_and(|(first, now)| (first.reading..first.reading + 2).contains(&now.reading))
+            };
+            match now.copies().into_iter().find(is_old) {
+                Some(copy) => Seen::NotYet(format!("{} has no new reading of PostgreSQL", copy.host)),
+                None => Seen::Done(()),
+            }
+        })?;
+        self.read()
+    }
+
+    /// Why no order can be given about this copy.
+    pub(super) fn out_of_reach(copy: &CopyStatus) -> Option<String> {
+        let host = &copy.host;
+        match (copy.answered, &copy.server) {
+            (false, _) => Some(format!("{host} does not report its copy. See `palisade status` on {host}")),
+            (true, None) => Some(format!(
+                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, end the process `palisade keep-copy keep` on {host}, which then starts again"
+            )),
+            (true, Some(_)) => None,
+        }
+    }
+
+    /// Gives an order about the copy on `host`, or about a move there.
+    pub(super) fn order(&self, verb: Verb, host: &str) -> Result<(), Failure> {
+        let body = OrderBody { to: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
+        let unknown = |name: &str, known: &[String]| orders::unknown_name("host or workload", name, known);
+        socket::give(Path::new(SOCKET), verb.path, &body, unknown).map(drop)
+    }
+
+    /// Has the server on `host` read its files. Returns the first reading after that.
+    pub(super) fn reload(&self, host: &str) -> Result<ServerStatus, Failure> {
+        self.task(Verb::ReloadCopy, host, "its reload", READING_TIMEOUT)
+    }
+
+    /// Has the server on `host` write its changed pages, which it would otherwise do while it stops.
+    pub(super) fn checkpoint(&self, host: &str) -> Result<(), Failure> {
+        let error = self.task(Verb::CheckpointCopy, host, "its checkpoint", CHECKPOINT_TIMEOUT)?.task_error;
+        error
+            .map_or(Ok(()), |why| Err(Failure::failed(format!("the checkpoint on {host} has failed: {why}"))))
+    }
+
+    fn task(&self, verb: Verb, host: &str, what: &str, limit: Duration) -> Result<ServerStatus, Failure> {
+        let before = self.read()?.server(host).cloned();
+        let before =
+            before.ok_or_else(|| Failure::failed(format!("{host} does not report its copy any more")))?;
+        self.order(verb, host)?;
+        self.until(limit, |now| match now.server(host) {
+            Some(server) if server.reading < before.reading => Seen::Failed(format!(
+                "the program that keeps the copy on {host} has started again during {what}"
+            )),
+            Some(server) if server.tasks_ended > before.tasks_ended => Seen::Done(server.clone()),
+            None if now.copy(host).is_none_or(|copy| copy.state == "unknown") => {
+                Seen::Failed(format!("{host} was lost during {what}"))
+            }
+            Some(_) | None => Seen::NotYet(format!("PostgreSQL on {host} has not ended {what}")),
+        })
+    }
+
+    /// Reads until a step is done, has failed, or has made no progress for `limit`.
+    pub(super) fn until<T>(
+        &self,
+        limit: Duration,
+        mut judge: impl FnMut(&Reading) -> Seen<T>,
+    ) -> Result<T, Failure> {
+        let begun = Instant::now();
+        let (mut progressed, mut least, mut is_told) = (begun, u64::MAX, false);
+        loop {
+            // The agent of this host may be restarting.
+            let state =
+                match self.read().map_or_else(|failure| Seen::NotYet(failure.message), |now| judge(&now)) {
+                    Seen::Done(done) => return Ok(done),
+                    Seen::Failed(why) => return Err(Failure::failed(why)),
+                    Seen::NotYet(state) => state,
+                    Seen::Behind(state, bytes) => {
+                        if bytes < least {
+                            (least, progressed) = (bytes, Instant::now());
+                        }
+                        state
+                    }
+                };
+            if progressed.elapsed() > limit {
+                return Err(Failure::failed(format!(
+                    "after {} s without progress, {state}",
+                    limit.as_secs()
+                )));
+            }
+            if begun.elapsed() > SILENT && !std::mem::replace(&mut is_told, true) {
+                eprintln!("{state}. The command waits. It is safe to end it with Ctrl-C");
+            }
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+    }
+}

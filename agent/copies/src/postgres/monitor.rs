@@ -1,0 +1,227 @@
+//! Reads the server once a second, and carries out the reloads and checkpoints that operators order. A thread of its own does this, so that no
+//! promotion waits for it. The thread never starts, stops or promotes a server.
+
+mod pending;
+mod programs;
+
+use std::collections::VecDeque;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use palisade_client::copies::CopyDetails;
+use palisade_core::action::CopyTask;
+use palisade_core::status::ServerStatus;
+use palisade_postgres::Lsn;
+
+use super::Postgres;
+use super::server::Server;
+use super::session::Session;
+use super::standby::Standby;
+use crate::pause;
+
+/// The pause between two readings.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the server does not answer or makes a checkpoint, because a command may wait for the end of that.
+const POLL_SOON: Duration = Duration::from_millis(250);
+/// A server that has not read its files after so long has rejected them, or hangs.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between two questions whether it has read them.
+const RELOAD_POLL: Duration = Duration::from_millis(20);
+/// The name of its sessions.
+const APPLICATION: &str = "palisade monitor";
+/// The delay of the replay is measured by the positions of so many readings. Beyond that, it reads too high.
+const POSITIONS_MAX: usize = 3600;
+/// No list of a reading has more entries, because it travels in one line to the agent.
+const ENTRIES_MAX: usize = 12;
+
+/// The thread. It ends when this is dropped.
+pub(super) struct Monitor {
+    tasks: Sender<CopyTask>,
+    newest: Arc<Mutex<Reading>>,
+}
+
+#[derive(Clone, Default)]
+struct Reading {
+    server: ServerStatus,
+    restart_pending: Vec<String>,
+}
+
+impl Monitor {
+    pub(super) fn begin(server: Server) -> Self {
+        let ((tasks, ordered), newest) = (channel(), Arc::default());
+        let reader = Reader { server, session: None, files: None, received: VecDeque::new() };
+        let of_thread = Arc::clone(&newest);
+        std::thread::spawn(move || reader.run(&ordered, &of_thread));
+        Self { tasks, newest }
+    }
+}
+
+impl Postgres {
+    /// Begins what an operator has ordered. A later reading shows the result.
+    pub(super) fn carry_out(&mut self, task: CopyTask) -> Result<(), String> {
+        match (task, &self.monitor) {
+            // Only the agent stops a primary. The next look starts the standby.
+            (CopyTask::Restart, _) if !self.server.is_primary() && self.remaking.is_none() => {
+                (self.session, self.standby, self.next_look) = (None, Standby::new(), Instant::now());
+                self.details.cannot_take_over = Some("PostgreSQL restarts".to_owned());
+                self.server.stop()
+            }
+            (CopyTask::Reload | CopyTask::Checkpoint, Some(monitor)) => monitor
+                .tasks
+                .send(task)
+                .map_err(|_| "the thread that reads PostgreSQL has crashed".to_owned()),
+            (CopyTask::Restart | CopyTask::Release, _) | (CopyTask::Reload | CopyTask::Checkpoint, None) => {
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds the newest reading. Before the first look at the copy, it would pass for the word that nothing is wrong.
+    pub(super) fn with_reading(&self, mut details: CopyDetails) -> CopyDetails {
+        let has_looked = !details.does.is_empty() || details.cannot_take_over.is_some();
+        if let Some(monitor) = self.monitor.as_ref().filter(|_| has_looked) {
+            let newest = monitor.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            details.restart_pending.extend(newest.restart_pending);
+            details.server = Some(newest.server);
+        }
+        details
+    }
+}
+
+struct Reader {
+    server: Server,
+    session: Option<Session>,
+    files: Option<pending::Verdict>,
+    /// The positions that a standby has received and not applied, each with the time of its reading.
+    received: VecDeque<(Lsn, Instant)>,
+}
+
+impl Reader {
+    fn run(mut self, ordered: &Receiver<CopyTask>, newest: &Mutex<Reading>) {
+        let (mut tasks_ended, mut task_error) = (0, None);
+        let mut checkpoint: Option<JoinHandle<Result<(), String>>> = None;
+        let mut ended = None;
+        for reading in 1.. {
+            let checkpointed = checkpoint.take_if(|thread| thread.is_finished()).map(JoinHandle::join);
+            let checkpointed =
+                checkpointed.map(|done| done.unwrap_or_else(|_| Err("its thread has crashed".to_owned())));
+            for done in ended.take().into_iter().chain(checkpointed) {
+                (tasks_ended, task_error) = (tasks_ended + 1, Result::err(done));
+            }
+            let mut now = self.read();
+            now.server = ServerStatus { reading, tasks_ended, task_error: task_error.clone(), ..now.server };
+            let is_awaited = checkpoint.is_some() || now.server.started_ms.is_none();
+            *newest.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            match ordered.recv_timeout(if is_awaited { POLL_SOON } else { POLL_INTERVAL }) {
+                Ok(CopyTask::Reload) => ended = Some(self.reload()),
+                Ok(CopyTask::Checkpoint) => {
+                    let server = self.server.clone();
+                    let make = move || {
+                        let mut session = Session::open(&server, APPLICATION)?;
+                        session.rows("set statement_timeout = 0")?;
+                        session.rows("checkpoint").map(drop)
+                    };
+                    checkpoint.get_or_insert_with(|| std::thread::spawn(make));
+                }
+                Ok(CopyTask::Restart | CopyTask::Release) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn read(&mut self) -> Reading {
+        // PostgreSQL may have ended the last connection, and accept a new one.
+        let had_session = self.session.is_some();
+        let reading = self.ask().or_else(|why| if had_session { self.ask() } else { Err(why) });
+        reading.unwrap_or_else(|why| {
+            self.received.clear();
+            let ended_with = self
+                .server
+                .pid()
+                .is_none()
+                .then(|| self.server.cluster.last_error(&self.server.data))
+                .flatten();
+            let server = ServerStatus { silent_because: Some(why), ended_with, ..ServerStatus::default() };
+            Reading { server, restart_pending: Vec::new() }
+        })
+    }
+
+    /// The connection is kept only if all questions are answered.
+    fn ask(&mut self) -> Result<Reading, String> {
+        let session = self.session.take();
+        let Server { cluster, data, .. } = &self.server;
+        let pid = self.server.pid().ok_or("PostgreSQL is not running")?;
+        let mut session = session.map_or_else(|| Session::open(&self.server, APPLICATION), Ok)?;
+        let row = session.rows(
+            "select (extract(epoch from pg_postmaster_start_time()) * 1000)::bigint, current_setting('server_version'), \
+             pg_is_in_recovery(), pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()",
+        )?;
+        let [started_ms, version, is_standby, received, applied] = <[String; 5]>::try_from(row.concat())
+            .map_err(|row| format!("PostgreSQL has returned {row:?}"))?;
+        let is_standby = is_standby == "t";
+        let files = pending::judge(&mut session, cluster, self.files.take())?;
+        let minimums = || cluster.control(data).ok().filter(|_| is_standby).map(|control| control.minimums);
+        let changes = files.changes(minimums);
+        let mut restart_pending = programs::replaced(pid, &cluster.program_file("postgres"));
+        restart_pending.truncate(ENTRIES_MAX);
+        restart_pending.extend(changes.iter().take(ENTRIES_MAX).map(pending::Change::words));
+        let lowered = changes.iter().filter(|change| change.is_lowered());
+        let server = ServerStatus {
+            started_ms: started_ms.parse().ok(),
+            version,
+            replay_delay_ms: self
+                .replay_delay_ms(received.parse().ok(), applied.parse().ok().filter(|_| is_standby)),
+            file_errors: files
+                .errors
+                .iter()
+                .cloned()
+                .chain(pending::access_errors(&mut session))
+                .take(ENTRIES_MAX)
+                .collect(),
+            lowered: lowered.map(|change| change.name.clone()).collect(),
+            ..ServerStatus::default()
+        };
+        (self.session, self.files) = (Some(session), Some(files));
+        Ok(Reading { server, restart_pending })
+    }
+
+    /// PostgreSQL knows only the time of the last commit that it has applied, which is also old if the primary is idle.
+    fn replay_delay_ms(&mut self, received: Option<Lsn>, applied: Option<Lsn>) -> Option<u64> {
+        let Some(applied) = applied else {
+            self.received.clear();
+            return None;
+        };
+        if self.received.len() == POSITIONS_MAX
+            && let Some((newest, received)) = self.received.back_mut().zip(received)
+        {
+            newest.0 = received;
+        } else {
+            self.received.extend(received.map(|received| (received, Instant::now())));
+        }
+        self.received.retain(|(position, _)| *position > applied);
+        let delay = self.received.front().map(|(_, at)| at.elapsed()).unwrap_or_default();
+        Some(delay.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Ends when a process of the server has read the files. The signal also helps if a wrong `pg_hba.conf` keeps this program out.
+    fn reload(&mut self) -> Result<(), String> {
+        let pid = self.server.pid().ok_or("PostgreSQL is not running")?;
+        let loaded = |session: &mut Session| session.rows("select pg_conf_load_time()");
+        let before = Session::open(&self.server, APPLICATION)
+            .and_then(|mut session| Ok((loaded(&mut session)?, session)));
+        kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot send PostgreSQL a signal: {error}"))?;
+        let (before, mut session) =
+            before.map_err(|why| format!("the reload was ordered, but cannot be confirmed: {why}"))?;
+        let end = Instant::now() + RELOAD_TIMEOUT;
+        while loaded(&mut session)? == before {
+            if Instant::now() > end {
+                return Err("PostgreSQL has kept its previous settings".to_owned());
+            }
+            pause(RELOAD_POLL);
+        }
+        Ok(())
+    }
+}
