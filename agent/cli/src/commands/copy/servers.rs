@@ -14,6 +14,8 @@ use crate::{orders, socket};
 
 /// The pause between two readings.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while the clients wait for a switchover, and for how long at most. Only this host is asked so often.
+const SWITCHOVER_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(15));
 /// A command that is silent for longer seems to hang.
 const SILENT: Duration = Duration::from_secs(10);
 /// A step fails if its server has made no progress for so long. A start or a stop takes less after a checkpoint.
@@ -116,6 +118,22 @@ impl Servers<'_> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
         let unknown = |name: &str, known: &[String]| orders::unknown_name("host or workload", name, known);
         socket::give(Path::new(SOCKET), verb.path, &body, unknown).map(drop)
+    }
+
+    /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
+    pub(super) fn takes_over(&self, host: &str) -> bool {
+        let (interval, limit) = SWITCHOVER_POLL;
+        let end = Instant::now() + limit;
+        while Instant::now() < end {
+            let workloads =
+                socket::status(Path::new(SOCKET)).map(|status| status.workloads).unwrap_or_default();
+            if workloads.iter().any(|workload| workload.name == self.name && workload.runs_on() == Some(host))
+            {
+                return true;
+            }
+            std::thread::park_timeout(interval);
+        }
+        false
     }
 
     /// Has the server on `host` read its files. Returns the first reading after that.

@@ -1,0 +1,175 @@
+//! The steps of a restart. Each begins only after a reading has confirmed the one before.
+
+use std::time::{Duration, Instant};
+
+use palisade_client::status::Takeover;
+use palisade_core::config::Verb;
+
+use super::{Plan, Way, is_strict, obstacle};
+use crate::command::{Failure, print};
+use crate::commands::copy::servers::{Reading, STEP_TIMEOUT, Seen, Servers};
+
+/// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
+const FAILED_START: Duration = Duration::from_secs(10);
+/// A primary goes on without a standby within a few heartbeats.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn carry_out(
+    servers: &Servers<'_>,
+    Plan { primary, standbys, way }: &Plan,
+) -> Result<(), Failure> {
+    for host in standbys {
+        restart_standby(servers, host, primary)?;
+    }
+    servers.checkpoint(primary)?;
+    if let Way::Switchover(host) = way {
+        await_standby(servers, &Before { started_ms: None, ..Before::of(&servers.read()?, host) })?;
+    }
+    // Minutes may have passed since the plan.
+    let now = servers.read()?;
+    still_runs_on(&now, primary)?;
+    if let Some(why) = now.copies().into_iter().find_map(obstacle) {
+        return Err(Failure::failed(why));
+    }
+    let before = Before::of(&now, primary);
+    match way {
+        Way::Switchover(host) => {
+            servers.order(Verb::Move, host)?;
+            if !is_strict(&now) && servers.takes_over(host) {
+                // Otherwise the clients would also wait for the start of the previous primary. If this fails, they do.
+                drop(servers.order(Verb::ReleaseCopy, primary));
+            }
+            await_primary(servers, host, &before)?;
+            print(&await_standby(servers, &before)?);
+        }
+        Way::InPlace(_) => {
+            servers.order(Verb::RestartCopy, primary)?;
+            await_primary(servers, primary, &before)?;
+            servers.read_anew()?;
+            for host in standbys {
+                await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
+                // Only now may the standby have the lower values.
+                if servers.read_anew()?.server(host).is_some_and(|server| !server.lowered.is_empty()) {
+                    servers.checkpoint(primary)?;
+                    restart_standby(servers, host, primary)?;
+                }
+            }
+        }
+    }
+    // A standby may have paused or restarted since its own step, because of the primary's new values.
+    servers.read_anew()?;
+    for host in
+        standbys.iter().filter(|host| !matches!(way, Way::Switchover(successor) if successor == *host))
+    {
+        await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
+    }
+    match servers.read()?.copies().into_iter().find(|copy| !copy.restart_pending.is_empty()) {
+        Some(copy) => Err(Failure::failed(format!(
+            "a restart is still pending on {}: {}",
+            copy.host,
+            copy.restart_pending.join(", ")
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// A server before a step.
+struct Before<'a> {
+    host: &'a str,
+    /// `None`: any start will do.
+    started_ms: Option<u64>,
+    /// A copy at the other site does not count with `replication = "async"`.
+    counted: bool,
+}
+
+impl<'a> Before<'a> {
+    fn of(now: &Reading, host: &'a str) -> Self {
+        let started_ms = now.server(host).and_then(|server| server.started_ms);
+        Self { host, started_ms, counted: now.copy(host).is_some_and(|copy| copy.complete) }
+    }
+}
+
+fn still_runs_on(now: &Reading, primary: &str) -> Result<(), Failure> {
+    match now.primary().is_some_and(|copy| copy.host == primary) {
+        true => Ok(()),
+        false => Err(Failure::failed(format!("{primary} is not the primary any more"))),
+    }
+}
+
+fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(), Failure> {
+    // The standby is away for a shorter time then. One that cannot do it may need the restart all the more.
+    drop(servers.checkpoint(host));
+    let now = servers.read()?;
+    still_runs_on(&now, primary)?;
+    let before = Before::of(&now, host);
+    if before.counted && !is_strict(&now) {
+        // Otherwise the clients would wait until the primary has noticed that the standby is gone.
+        servers.order(Verb::ReleaseCopy, host)?;
+        let released =
+            servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
+                true => Seen::NotYet(format!("{primary} still waits for the copy on {host}")),
+                false => Seen::Done(()),
+            });
+        // The restart is as safe without it.
+        drop(released);
+    }
+    servers.order(Verb::RestartCopy, host)?;
+    print(&await_standby(servers, &before)?);
+    Ok(())
+}
+
+/// Waits until a server has started again, follows the primary, and can take over if it has counted before. Returns that as a line.
+fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, Failure> {
+    let (host, mut down_since) = (before.host, None);
+    servers.until(STEP_TIMEOUT, |now| {
+        let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
+            return Seen::NotYet(format!("{host} does not report its copy"));
+        };
+        down_since = server.ended_with.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
+        if let Some(error) =
+            server.ended_with.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
+        {
+            return Seen::Failed(format!("PostgreSQL does not start on {host}: {error}"));
+        }
+        if server.started_ms.is_none() || server.started_ms == before.started_ms {
+            let why = server.silent_because.as_deref().unwrap_or("it has not stopped yet");
+            return Seen::NotYet(format!("PostgreSQL on {host} has not started again: {why}"));
+        }
+        let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
+        let behind = |state: &str| {
+            Seen::Behind(format!("the copy on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
+        };
+        match copy.takeover() {
+            _ if copy.is_primary() => Seen::Failed(format!("{host} has become the primary")),
+            _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
+            Takeover::Prompt => Seen::Done(format!("{runs}, and can take over\n")),
+            Takeover::Incomplete if !before.counted => Seen::Done(format!("{runs}\n")),
+            Takeover::Incomplete | Takeover::Unknown => behind("does not have all data"),
+            Takeover::Slow(_) => behind("has not applied all that it has received"),
+            Takeover::Fails(why) => behind(&format!("cannot take over: {why}")),
+        }
+    })
+}
+
+/// Waits until `host` accepts the writes, and the server that was the primary `before` does not.
+fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Result<(), Failure> {
+    let name = servers.name;
+    let version = servers.until(STEP_TIMEOUT, |now| {
+        let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
+            return Seen::NotYet(format!("workload {name} does not run"));
+        };
+        // Only a standby reports a delay.
+        let is_new = server.started_ms.is_some() && server.replay_delay_ms.is_none();
+        match () {
+            () if !is_new || (copy.host == before.host && server.started_ms == before.started_ms) => {
+                Seen::NotYet(format!("workload {name} has not started again"))
+            }
+            () if copy.host == host => Seen::Done(server.version.clone()),
+            () => Seen::Failed(format!(
+                "{host} has not started {name}. To see the cause, run `palisade why {name}`"
+            )),
+        }
+    })?;
+    print(&format!("{host} runs PostgreSQL {version} as the primary\n"));
+    Ok(())
+}
