@@ -171,11 +171,19 @@ waiting() {
     await shipped
     await previous
     # shellcheck disable=SC2046 # a list of names
-    step "scenarios" "$target/shipped/lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*')
+    step "scenarios" "$target/shipped/lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
     # A browser takes the processors that the hosts of other scenarios need.
     step "scenarios: the page" "$target/shipped/lab" scenario --jobs 2 web-page web-fleet
     there scenarios
-    step "copied databases" "$target/shipped/lab" databases --rounds 5
+    # The compilers beside it delay a takeover.
+    step "copied databases" "$target/shipped/lab" databases --rounds 6 --slack 20s
+    if [ -n "$deep" ]; then
+        step "PostgreSQL 17: build" sh tests/postgres.sh
+        # shellcheck disable=SC2046 # a list of names
+        step "scenarios: PostgreSQL 17" env PG=17 "$target/shipped/lab" scenario --jobs 4 $(cd tests/scenarios && ls -d copy-*)
+        step "copied databases: PostgreSQL 17" env PG=17 "$target/shipped/lab" databases --rounds 20 --seed 2 --slack 20s
+        step "scenarios: a major upgrade" "$target/shipped/lab" scenario major-upgrade
+    fi
     [ -z "$deep" ] && drills=3 steps=3,6 || drills=100 steps=1,2,3,4,5,6,7,8,9,10
     step "drills that are interrupted" "$target/shipped/lab" drills --count $drills
     step "a plan whose host dies" "$target/shipped/lab" plans --steps $steps

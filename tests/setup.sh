@@ -67,6 +67,8 @@ if [ "$what" = all ]; then
     need redis-server redis-server
     # Not by pg_createcluster, which comes with pgbackrest too.
     need /usr/lib/postgresql/15/bin/postgres postgresql
+    # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
+    need patchelf patchelf
     need iscsi-inq libiscsi-bin
     need sg_persist sg3-utils
     # A module of QEMU, which has no command.

@@ -7,7 +7,9 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use palisade_tests::lab::hardware::Hardware;
 use palisade_tests::lab::trouble::Result;
-use palisade_tests::lab::{Lab, bmc, cleanup, inside, port, power, shell, wait, watchdog, workload};
+use palisade_tests::lab::{
+    Lab, bmc, cleanup, inside, port, postgres, power, shell, wait, watchdog, workload,
+};
 use palisade_tests::measure::{
     backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi, sites,
     throughput,
@@ -69,17 +71,26 @@ enum Command {
         #[arg(long, requires = "speed", value_parser = backups::WORKS)]
         only: Option<String>,
     },
-    /// Two copies of a real PostgreSQL database, while hosts die, hang, part and return.
+    /// Two copies of a real PostgreSQL database, while an administrator works, and hosts die, hang, part and return.
     Databases {
         /// How many rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// Repeats the faults of a run.
+        /// Repeats the work and the faults of a run.
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// The fence budget in the rounds. With the default of two hosts, most hosts that hang or part are not switched off.
         #[arg(long, conflicts_with_all = ["throughput", "deaths", "hangs"])]
         budget: Option<u8>,
+        /// On a busy machine: a takeover in the rounds may take so much longer than `palisade copy list` has promised.
+        #[arg(long, default_value = "0s", value_parser = |text: &str| parse::duration(text))]
+        slack: Duration,
+        /// Loads so many MiB over a link of 100 Mbit/s instead, while the standby has to count.
+        #[arg(long, value_name = "MIB", conflicts_with_all = ["budget", "throughput", "deaths", "hangs", "restarts"])]
+        load: Option<u64>,
+        /// Measures so many minor upgrades by `palisade copy restart` under `pgbench` instead.
+        #[arg(long, conflicts_with_all = ["budget", "throughput", "deaths", "hangs"])]
+        restarts: Option<usize>,
         /// Compares the throughput of `pgbench` with replication by hand instead, in so many turns.
         #[arg(long, conflicts_with_all = ["deaths", "hangs"])]
         throughput: Option<usize>,
@@ -220,7 +231,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match shell::own_program().and_then(|_| run(Arguments::parse().command)) {
+    let command = Arguments::parse().command;
+    match shell::own_program()
+        .and_then(|_| postgres::provide(&postgres::version()))
+        .and_then(|()| run(command))
+    {
         Ok(code) => code,
         Err(trouble) => {
             eprintln!("lab: {trouble}");
@@ -239,7 +254,11 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { hangs: true, .. } => databases::hangs()?,
-        Command::Databases { rounds, seed, budget, .. } => databases::rounds(rounds, seed, budget)?,
+        Command::Databases { load: Some(mib), .. } => databases::daily::load(mib)?,
+        Command::Databases { restarts: Some(times), .. } => databases::daily::restarts(times)?,
+        Command::Databases { rounds, seed, budget, slack, .. } => {
+            databases::rounds::run(rounds, seed, budget, slack)?
+        }
         Command::Sites { times, is_async } => sites::run(times, is_async)?,
         Command::Drills { losses: Some(times), .. } => drills::real_losses(times)?,
         Command::Drills { count, seed, .. } => drills::interrupted(count, seed)?,

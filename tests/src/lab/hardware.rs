@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use super::shell;
+use super::postgres;
 use super::trouble::{Context, Result, Trouble};
 
 /// Host ids on the wire go up to 31; a lab address is 10.77.x.(id + 1).
@@ -47,6 +47,8 @@ pub struct Hardware {
     /// Whether each host keeps `palisade-jobs` running, as its unit does.
     #[serde(default)]
     pub jobs: bool,
+    /// A version of PostgreSQL that the hosts need beside the one of the run.
+    pub postgres: Option<u32>,
     /// Appended to the cluster file as it stands.
     #[serde(default)]
     pub tables: String,
@@ -237,7 +239,7 @@ impl Hardware {
     /// # Errors
     /// Unknown keys, wrong types, hosts that are not there.
     pub fn read(path: &Path) -> Result<Self> {
-        let hardware: Self = toml::from_str(&shell::read(path)?).during(path.display())?;
+        let hardware: Self = toml::from_str(&postgres::read_with_version(path)?).during(path.display())?;
         hardware.with_addresses().checked().during(path.display())
     }
 
@@ -297,6 +299,7 @@ impl Hardware {
             watchdog: None,
             telemetry: false,
             jobs: false,
+            postgres: None,
             tables: String::new(),
             profile: profile.into(),
             cluster: toml::Table::new(),

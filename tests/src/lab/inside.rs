@@ -18,8 +18,8 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, sethostname};
 
 use super::power::Machine;
-use super::shell;
 use super::trouble::{Context, Result};
+use super::{postgres, shell};
 
 /// As `RestartSec=` in the shipped unit: how long after a crash the agent starts again.
 const RESTART_AFTER: Duration = Duration::from_millis(100);
@@ -74,7 +74,11 @@ fn lay_out(machine: &Machine, signals: &SigSet) -> Result<()> {
     shell::write(Path::new("/sys/class/dmi/id/product_uuid"), &uuid, 0o400)?;
     // Mount points that this machine need not have: made in an overlay, never on its disk.
     fresh("tmpfs", "/mnt", None)?;
-    for (place, name) in [("/etc", "etc"), ("/var/lib", "var")] {
+    // A host with a database can upgrade its programs.
+    let programs = postgres::installed(&postgres::version());
+    let programs = programs.to_str().filter(|_| !machine.folders.is_empty() && programs.exists());
+    let programs = programs.map(|place| (place, "postgres"));
+    for (place, name) in [("/etc", "etc"), ("/var/lib", "var")].into_iter().chain(programs) {
         let (upper, work) = (format!("/mnt/{name}/upper"), format!("/mnt/{name}/work"));
         shell::make_dir(Path::new(&upper))?;
         shell::make_dir(Path::new(&work))?;

@@ -18,6 +18,7 @@ mod link;
 pub mod network;
 pub mod packets;
 pub mod port;
+pub mod postgres;
 pub mod power;
 pub(crate) mod random;
 pub mod services;

@@ -92,6 +92,15 @@ impl Writers {
         client::longest_gap_ms(self.shared.acknowledged().iter().map(|(_, at_ms)| *at_ms), since_ms)
     }
 
+    /// The times between two acknowledged rows since this moment that are longer than `above_ms`.
+    #[must_use]
+    pub fn gaps_ms(&self, since_ms: u64, above_ms: u64) -> Vec<u64> {
+        let rows = self.shared.acknowledged();
+        let pairs = rows.iter().zip(rows.iter().skip(1)).filter(|(_, (_, at_ms))| *at_ms > since_ms);
+        let gaps = pairs.map(|((_, before_ms), (_, at_ms))| at_ms.saturating_sub(*before_ms));
+        gaps.filter(|gap| *gap > above_ms).collect()
+    }
+
     /// Looks whether the database has every row that it has acknowledged.
     ///
     /// # Errors

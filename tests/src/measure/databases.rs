@@ -1,16 +1,19 @@
 //! A PostgreSQL database of which two hosts keep a copy, with real servers and clients, while hosts die, hang, part and return. No
 //! acknowledged row may be missing afterwards.
 
+mod administrator;
+pub mod daily;
+mod promise;
+pub mod rounds;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::bench;
 use crate::lab::hardware::Hardware;
-use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::writers::Writers;
 use crate::lab::{Lab, clock_ms, disk, shell, wait};
-use crate::scenario::check;
 
 const WORKLOAD: &str = "db";
 const ADDRESS: &str = "10.77.1.50";
@@ -25,8 +28,6 @@ const NOTICED: Duration = Duration::from_secs(15);
 /// In the folder of the database's hosts.
 pub(super) const SET_UP: &str = "set-up";
 const TABLE: &str = "runuser -u postgres -- psql -q -c 'create role client superuser login' -c 'create table written (number int primary key)'";
-/// PostgreSQL writes changed settings to its log, which more people can read than its configuration.
-const LOGS_NO_PASSWORD: &str = "cut -d : -f 5 /etc/postgresql/15/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
 
 const FILL: &str =
     "fallocate -l $(df --output=avail -B1 /var/lib/postgresql | tail -1) /var/lib/postgresql/ballast";
@@ -56,51 +57,6 @@ pub(super) enum Fault {
     RebuildOnFullDisk,
     /// The rounds meet this by chance.
     PromotedInTakeover,
-}
-
-const FAULTS: [Fault; 17] = [
-    Fault::PrimaryDies,
-    Fault::StandbyDies,
-    Fault::BothDie,
-    Fault::PrimaryHangs,
-    Fault::StandbyHangs,
-    Fault::HostsPart,
-    Fault::PostmasterStops,
-    Fault::PostmasterIsKilled,
-    Fault::AgentRestarts,
-    Fault::AgentIsKilled,
-    Fault::KeeperIsKilled,
-    Fault::Moves,
-    Fault::DiskFills,
-    Fault::DiskHangs,
-    Fault::StandbyIsPromoted,
-    Fault::PasswordChanges,
-    Fault::RebuildOnFullDisk,
-];
-
-/// Plays so many rounds, each with one to three faults.
-///
-/// # Errors
-/// An acknowledged row is missing, the database ran twice, or it did not come back.
-pub fn rounds(count: usize, seed: u64, budget: Option<u8>) -> Result<()> {
-    let (mut lab, writers) = begin(budget)?;
-    let mut random = Random::new(seed);
-    for round in 1..=count {
-        let begun = clock_ms();
-        let played = play(&mut lab, &writers, &mut random);
-        let checked = played.and_then(|faults| Ok((faults, writers.check()?)));
-        let held = check::invariants(&lab);
-        let (faults, rows) = held
-            .and(checked)
-            .map_err(|trouble| Trouble::new(format!("round {round}: {trouble}\n{}", story(&lab))))?;
-        let (took, gap) = (clock_ms() - begun, writers.longest_gap_ms(begun));
-        println!("round {round}: {faults:?}, {rows} rows, no write for {gap} ms, {took} ms in all");
-    }
-    for host in &lab.hardware.hosts {
-        lab.shell(host, LOGS_NO_PASSWORD)?;
-    }
-    println!("{count} passed, 0 failed");
-    Ok(())
 }
 
 /// Measures `times` deaths of the primary's host, and as many deaths and hangs of the standby's host, until clients have the next acknowledged
@@ -137,8 +93,8 @@ pub fn deaths(times: usize) -> Result<()> {
 
 /// What the databases say, for the person who reads about a failure.
 pub(super) fn story(lab: &Lab) -> String {
-    let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/15/main/palisade-copy.json; echo; \
-        tail -n 2 /etc/postgresql/15/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
+    let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/${PG:-15}/main/palisade-copy.json; echo; \
+        tail -n 2 /etc/postgresql/${PG:-15}/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
     let mut story = lab.dump();
     for host in &lab.hardware.hosts {
         let words = lab.told(host, ask).map_or_else(|trouble| trouble.to_string(), |told| told.text);
@@ -223,35 +179,6 @@ pub(super) fn roles(lab: &Lab) -> Result<(String, String)> {
     Ok((primary, other))
 }
 
-fn play(lab: &mut Lab, writers: &Writers, random: &mut Random) -> Result<Vec<Fault>> {
-    let mut faults = Vec::new();
-    for _ in 0..=random.below(3) {
-        let fault = *random.one_of(&FAULTS)?;
-        // The lab would wait for ever for its own command.
-        let writes = matches!(fault, Fault::DiskFills | Fault::RebuildOnFullDisk | Fault::StandbyIsPromoted);
-        if writes && faults.iter().any(|fault| matches!(fault, Fault::DiskHangs)) {
-            continue;
-        }
-        faults.push(fault);
-        // In the midst of a takeover nobody is the primary.
-        let (primary, other) = roles(lab).unwrap_or_else(|_| ("a".to_owned(), "b".to_owned()));
-        // A fault of a host that is off already is none.
-        drop(inject(lab, fault, &primary, &other));
-        if let [Fault::BothDie] = faults.as_slice() {
-            says_whom_it_waits_for(lab, &other, &primary)?;
-        }
-        wait::pause(Duration::from_millis(random.below(6000)));
-    }
-    return_all(lab, writers)?;
-    Ok(faults)
-}
-
-/// Both copies were complete, so the host that is back alone cannot know whether the other one has gone on.
-fn says_whom_it_waits_for(lab: &Lab, host: &str, other: &str) -> Result<()> {
-    let says = format!("palisade status | grep -q '{WORKLOAD} waits for {other},'");
-    lab.wait_until(WELL, "the reason why nobody starts", |lab| lab.shell(host, &says))
-}
-
 pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()> {
     match fault {
         Fault::PrimaryDies => lab.machine(primary)?.switch_off(),
@@ -266,13 +193,13 @@ pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) ->
         Fault::StandbyHangs => lab.machine(other)?.freeze(true),
         Fault::HostsPart => lab.network.part(&[primary.to_owned()], &[other.to_owned()]),
         Fault::PostmasterStops => {
-            lab.shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/15/main/postmaster.pid)")
+            lab.shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)")
         }
         Fault::PostmasterIsKilled => {
-            lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/15/main/postmaster.pid)")
+            lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)")
         }
         Fault::DiskFills => lab.shell(primary, FILL),
-        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster 15 main promote"),
+        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster ${PG:-15} main promote"),
         Fault::PromotedInTakeover => {
             let begun = clock_ms();
             // The other host then claims the database well before the proof.
@@ -302,8 +229,8 @@ pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) ->
     }
 }
 
-/// Everything is repaired, and both copies have every write again.
-pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
+/// Everything is repaired, and both copies have every write again. Returns the host with the primary, and the other one.
+pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<(String, String)> {
     lab.network.heal(None)?;
     for host in &lab.hardware.hosts {
         let machine = lab.machine(host)?;
@@ -311,10 +238,11 @@ pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
         // A host that was switched off does not thaw.
         drop(machine.freeze(false));
         if machine.is_on() {
-            drop(lab.shell(host, "rm -f /var/lib/postgresql/ballast; kill -CONT $(head -1 /var/lib/postgresql/15/main/postmaster.pid)"));
+            drop(lab.shell(host, "rm -f /var/lib/postgresql/ballast; kill -CONT $(head -1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)"));
         }
     }
-    let repaired = clock_ms();
+    administrator::tidy_up(lab);
+    let (repaired, mut hosts) = (clock_ms(), <_>::default());
     lab.wait_until(WELL, "two complete copies", |lab| {
         for host in &lab.hardware.hosts {
             let machine = lab.machine(host)?;
@@ -324,13 +252,14 @@ pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<()> {
             }
             lab.shell(host, "rm -f /var/lib/postgresql/ballast")?;
         }
-        let (_, other) = roles(lab)?;
+        hosts = roles(lab)?;
         writers.first_after(clock_ms().saturating_sub(500).max(repaired)).during("an acknowledged row")?;
         // The standby itself has to know it, or it could not take over.
-        let listed = lab.cli(&other, &["copy", "list", "--json"])?;
+        let listed = lab.cli(&hosts.1, &["copy", "list", "--json"])?;
         match listed.text.matches("\"complete\":true").count() {
             2.. => Ok(()),
             _ => Err(Trouble::new(listed.text)),
         }
-    })
+    })?;
+    Ok(hosts)
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::budget;
 use super::step::{Action, AgentAct, BmcKnob, DiskAct, Service, ServiceAct};
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, disk, install, packets, shell, wait};
+use crate::lab::{Lab, disk, install, packets, postgres, shell, wait};
 
 /// Where the intruder sits: a machine of the same network that is none of the hosts.
 const INTRUDER: &str = "broker";
@@ -48,7 +48,7 @@ pub fn perform(lab: &mut Lab, scenario: &Path, action: &Action) -> Result<()> {
             packets::send(&lab.network.netns(INTRUDER), &noise)
         }
         Action::Lay { file, host, name, mode } => {
-            let text = shell::read(&scenario.join(file))?;
+            let text = postgres::read_with_version(&scenario.join(file))?;
             shell::write(&lab.configuration_of(host)?.join(name), &text, *mode)
         }
         Action::Run(host, command) => lab.shell(host, command),

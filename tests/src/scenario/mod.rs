@@ -16,7 +16,7 @@ use self::check::Mark;
 use self::step::{Action, Condition, Kind, Step};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, shell};
+use crate::lab::{Lab, postgres, shell};
 use crate::{machines, side_by_side};
 
 /// A look may take that long on a busy machine.
@@ -53,8 +53,10 @@ pub fn play(name: &str) -> Result<()> {
     let dir = [folder(), machines::folder()].map(|folder| folder.join(name));
     let dir = dir.into_iter().find(|dir| dir.join("steps").exists());
     let dir = dir.during(format!("scenario {name}"))?;
-    let steps = parse::parse(&shell::read(&dir.join("steps"))?)?;
-    let mut lab = Lab::build(&Hardware::read(&dir.join("hardware.toml"))?)?;
+    let steps = parse::parse(&postgres::read_with_version(&dir.join("steps"))?)?;
+    let hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    hardware.postgres.map_or(Ok(()), |version| postgres::provide(&version.to_string()))?;
+    let mut lab = Lab::build(&hardware)?;
     let played = play_steps(&mut lab, &dir, &steps);
     // Also after a step that did not hold: a broken invariant is the graver news.
     let held = check::invariants(&lab);

@@ -1,0 +1,139 @@
+//! What a database administrator does in any month. None of it is a fault.
+
+use crate::lab::Lab;
+use crate::lab::random::Random;
+use crate::lab::trouble::{Context, Result};
+
+const PSQL: &str = "runuser -u postgres -- psql -XAtq -v ON_ERROR_STOP=1";
+const CONFIG: &str = "/etc/postgresql/${PG:-15}/main";
+const PROGRAMS: &str = "/usr/lib/postgresql/${PG:-15}/bin";
+/// The end of a command for which the administrator does not wait.
+pub(super) const IN_BACKGROUND: &str = ">/dev/null 2>&1 </dev/null &";
+/// A load writes about 1 KiB of WAL for each row.
+pub(super) const ROWS_PER_MIB: u64 = 1024;
+/// More than a standby may be behind while nothing happens, and little enough for a short round.
+const LOAD_MIB: u64 = 32;
+
+/// The disks of the hosts have 1 GiB. A returning host waits for a checkpoint, which would take minutes after a load.
+const FOR_SHORT_ROUNDS: &str = "max_wal_size = 128MB\\ncheckpoint_completion_target = 0\\n";
+
+/// Settings with the values that an administrator gives them.
+const SETTINGS: [(&str, &[&str]); 5] = [
+    ("synchronous_standby_names", &["", "another"]),
+    ("max_connections", &["40", "70", "100", "150"]),
+    ("max_locks_per_transaction", &["32", "64", "128"]),
+    ("max_standby_streaming_delay", &["-1", "30s"]),
+    ("work_mem", &["4MB", "16MB"]),
+];
+
+/// One piece of work.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Work {
+    /// Adds a setting to `postgresql.conf`, and reloads.
+    Edits(&'static str, &'static str),
+    AltersSystem(&'static str, &'static str),
+    Loads,
+    /// A query on the standby holds up the replay of a `TRUNCATE`.
+    Reports,
+    PausesReplay,
+    Restarts,
+    /// A minor upgrade of both hosts.
+    Upgrades,
+}
+
+/// Makes the tables and settings for the work.
+pub(super) fn prepare(lab: &Lab, primary: &str) -> Result<()> {
+    for host in &lab.hardware.hosts {
+        lab.shell(host, &format!("printf '{FOR_SHORT_ROUNDS}' >>{CONFIG}/postgresql.conf"))?;
+        lab.shell(host, &format!("{PSQL} -c 'select pg_reload_conf()'"))?;
+    }
+    lab.shell(
+        primary,
+        &format!("{PSQL} -c 'create table loaded (n int, t text)' -c 'create table reported ()'"),
+    )
+}
+
+impl Work {
+    pub(super) fn choose(random: &mut Random) -> Result<Self> {
+        let (name, values) = *random.one_of(&SETTINGS)?;
+        let value = *random.one_of(values)?;
+        let (edits, alters) = (Self::Edits(name, value), Self::AltersSystem(name, value));
+        let restarts = *random.one_of(&[Self::Restarts, Self::Upgrades])?;
+        let all =
+            [edits, edits, alters, alters, alters, Self::Loads, Self::Reports, Self::PausesReplay, restarts];
+        random.one_of(&all).copied()
+    }
+
+    /// Whether the workload may run on the other host afterwards.
+    pub(super) fn restarts(self) -> bool {
+        matches!(self, Self::Restarts | Self::Upgrades)
+    }
+
+    pub(super) fn carry_out(self, lab: &Lab, primary: &str, standby: &str) -> Result<()> {
+        let reload = format!("{PSQL} -c 'select pg_reload_conf()'");
+        match self {
+            Self::Edits(name, value) => lab.shell(
+                primary,
+                &format!("echo \"{name} = '{value}'\" >>{CONFIG}/postgresql.conf && {reload}"),
+            ),
+            Self::AltersSystem(name, value) => {
+                lab.shell(primary, &format!("{PSQL} -c \"alter system set {name} = '{value}'\" && {reload}"))
+            }
+            Self::Loads => {
+                let rows = rows(LOAD_MIB * ROWS_PER_MIB);
+                lab.shell(
+                    primary,
+                    &format!("{PSQL} -c 'truncate loaded; insert into loaded {rows}' {IN_BACKGROUND}"),
+                )
+            }
+            Self::Reports => report(lab, primary, standby),
+            Self::PausesReplay => lab.shell(standby, &format!("{PSQL} -c 'select pg_wal_replay_pause()'")),
+            Self::Restarts => restart(lab, primary),
+            Self::Upgrades => upgrade(lab, primary),
+        }
+    }
+}
+
+/// A query with so many rows for a load.
+pub(super) fn rows(count: u64) -> String {
+    format!("select n, repeat($$x$$, 980) from generate_series(1, {count}) n")
+}
+
+fn report(lab: &Lab, primary: &str, standby: &str) -> Result<()> {
+    let query = "select pg_sleep(600), (select count(*) from reported)";
+    lab.shell(standby, &format!("PGAPPNAME=report {PSQL} -c '{query}' {IN_BACKGROUND}"))?;
+    let runs = format!(
+        "{PSQL} -c \"select from pg_stat_activity where application_name = 'report' and wait_event is not null\" | grep -q ''"
+    );
+    lab.wait_until(super::WELL, "the report", |lab| lab.shell(standby, &runs))?;
+    lab.shell(primary, &format!("{PSQL} -c 'truncate reported' {IN_BACKGROUND}"))
+}
+
+/// Ends the reports, and resumes the replay. A host that is off, or whose server does not run, has nothing to end.
+pub(super) fn tidy_up(lab: &Lab) {
+    let ends = "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'report'";
+    let resumes = "select pg_wal_replay_resume() where pg_is_in_recovery()";
+    for host in &lab.hardware.hosts {
+        drop(lab.shell(host, &format!("timeout 5 {PSQL} -c \"{ends}\" -c '{resumes}'")));
+    }
+}
+
+/// Afterwards, the primary has the `max_connections` of its files.
+fn restart(lab: &Lab, host: &str) -> Result<()> {
+    lab.shell(host, &format!("palisade copy restart {} --reason 'a test' --yes", super::WORKLOAD))?;
+    let mut primary = None;
+    lab.wait_until(super::WELL, "a primary", |lab| super::roles(lab).map(|(now, _)| primary = Some(now)))?;
+    let wanted = format!("runuser -u postgres -- {PROGRAMS}/postgres -D {CONFIG} -C max_connections");
+    let is_in_effect = format!("test \"$({PSQL} -c 'show max_connections')\" = \"$({wanted})\"");
+    lab.shell(&primary.during("the primary")?, &is_in_effect)
+}
+
+/// Replaces the server's file as dpkg does. Afterwards, both servers run the new file.
+pub(super) fn upgrade(lab: &Lab, host: &str) -> Result<()> {
+    let replace = format!("cd {PROGRAMS} && cp -p postgres postgres.new && mv postgres.new postgres");
+    lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &replace))?;
+    restart(lab, host)?;
+    let server = "$(head -n 1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)";
+    let is_new = format!("test \"$(readlink /proc/{server}/exe)\" = {PROGRAMS}/postgres");
+    lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &is_new))
+}
