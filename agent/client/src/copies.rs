@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::PartKind;
@@ -65,6 +66,14 @@ pub fn data(kind: &PartKind) -> String {
     let PartKind::OwnCopy(copy) = kind else { return kind.which() };
     // Such settings consist of texts and numbers, which can always be written. systemd would take `${NAME}` for a variable.
     serde_json::to_string(copy).unwrap_or_default().replace('$', "\\u0024")
+}
+
+/// Where the agent reaches the program that keeps the data with this kind and name.
+#[must_use]
+pub fn keeper_socket(run_dir: &Path, kind: &str, name: &str) -> PathBuf {
+    // Two folders such as /a/b and /a-b never share a socket.
+    let name = name.replace('%', "%25").replace('/', "%2F");
+    run_dir.join(format!("copy-{kind}-{name}.sock"))
 }
 
 /// A host with a copy.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data};
+use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_proto::HostId;
@@ -58,7 +58,7 @@ impl Connect for part::OwnCopy {
 impl Copied {
     fn new(of: &Of<'_>, start_conf: Option<PathBuf>) -> Self {
         let (kind, data) = (of.part.kind.name(), data(&of.part.kind));
-        let socket = socket(&of.host.options.run_dir, kind, &of.part.kind.which());
+        let socket = keeper_socket(&of.host.options.run_dir, kind, &of.part.kind.which());
         let argv = ["start", "stop", "status"].map(|verb| {
             let words = [&program(), "keep-copy", verb, kind, &data, &socket.display().to_string()];
             words.map(str::to_owned).to_vec()
@@ -116,17 +116,10 @@ fn program() -> String {
     own.with_file_name(PROGRAM).display().to_string()
 }
 
-/// Where the agent reaches the program that keeps this data.
-fn socket(run_dir: &Path, kind: &str, name: &str) -> PathBuf {
-    // Two folders such as /a/b and /a-b never share a socket.
-    let name = name.replace('%', "%25").replace('/', "%2F");
-    run_dir.join(format!("copy-{kind}-{name}.sock"))
-}
-
-/// The same for the part of this workload whose data is copied, if it has one.
+/// The socket for the part of this workload whose data is copied, if it has one.
 fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
     let part = workload.parts.iter().find(|part| part.kind.copies_data())?;
-    Some(socket(run_dir, part.kind.name(), &part.kind.which()))
+    Some(keeper_socket(run_dir, part.kind.name(), &part.kind.which()))
 }
 
 /// The sockets of all programs that keep a copy on this host.
