@@ -96,6 +96,12 @@ impl LocalCopy {
         &self.known
     }
 
+    /// The configuration names other data, as in a major upgrade of PostgreSQL. Its driver has reported nothing yet, and has got no order.
+    /// The registers still hold (SAFE-13).
+    pub(super) fn turn_to_other_data(&mut self) {
+        *self = Self { known: self.known.clone(), last_order: self.last_order, ..Self::default() };
+    }
+
     /// Without a register beside it, a copy does not say which registers its host has written before: its disk is another one, or it was
     /// just made anew. Then it counts as absent.
     fn told_state(&self) -> CopyState {
