@@ -28,6 +28,7 @@ mod terminal;
 mod this_host;
 mod time;
 mod untouched;
+mod upgrade;
 
 use std::process::ExitCode;
 

@@ -1,6 +1,8 @@
 //! Changes the hosts of a `cluster.toml` as text, so that its comments, its order and its spelling stay. It does not check what the changes
 //! mean: the new text is parsed as any other file.
 
+mod database;
+
 use core::ops::Range;
 
 use toml::Spanned;

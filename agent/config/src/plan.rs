@@ -2,6 +2,7 @@
 
 mod shipped;
 mod step;
+mod upgrade;
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -15,6 +16,7 @@ use crate::source::{Occurrences, Source, Text};
 use crate::workload::Workload;
 use step::RawStep;
 pub use step::{Program, Step};
+pub use upgrade::UpgradeStep;
 
 /// The most plans in the file (SAFE-12): each host keeps the last run of each.
 const PLANS_MAX: usize = 64;

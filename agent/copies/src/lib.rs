@@ -8,6 +8,7 @@ mod keeper;
 mod link;
 mod own;
 mod postgres;
+pub mod upgrade;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -140,7 +141,10 @@ fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, String> {
 }
 
 /// Gives up the rights of root for good.
-fn become_user(name: &str) -> Result<(), String> {
+///
+/// # Errors
+/// A text for people.
+pub fn become_user(name: &str) -> Result<(), String> {
     let user =
         User::from_name(name).ok().flatten().ok_or_else(|| format!("the user {name} does not exist"))?;
     let with_nul = std::ffi::CString::new(name).map_err(|error| error.to_string())?;

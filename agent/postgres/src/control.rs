@@ -39,6 +39,8 @@ pub struct Control {
     pub minimums: BTreeMap<&'static str, u32>,
     /// The size of a file of the WAL.
     pub segment_bytes: u64,
+    /// Whether the pages of the data have checksums.
+    pub has_checksums: bool,
 }
 
 impl Cluster {
@@ -67,5 +69,6 @@ fn read(text: &str) -> Option<Control> {
         },
         minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,
         segment_bytes: value("Bytes per WAL segment")?.parse().ok()?,
+        has_checksums: value("Data page checksum version")? != "0",
     })
 }

@@ -16,6 +16,7 @@ commands! {
     Rebuild(rebuild),
     Origin(origin),
     Setup(setup),
+    Upgrade(upgrade),
 }
 
 /// Show the copies of workloads' data, restart or reload their servers, make one anew, or turn a single database into two copies.

@@ -83,6 +83,8 @@ enum Step {
     Release,
     /// Print how to return the services of the workloads to this host. The removal of the package runs this.
     Returned,
+    /// Read a task of a major upgrade of PostgreSQL from standard input, and carry it out.
+    Upgrade,
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -152,6 +154,10 @@ fn take_step(step: &Step) -> Ended {
             let cluster = configuration(Path::new(CONFIG))?;
             let me = identity::host_in(&cluster);
             print(&me.map(|me| returned::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
+        }
+        Step::Upgrade => {
+            let (task, upgrade) = serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
+            print(&crate::upgrade::carry_out(task, upgrade).map_err(Failure::failed)?);
         }
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {

@@ -58,6 +58,8 @@ fn the_command_line_is_sound() {
         "palisade copy origin shop",
         "palisade copy restart shop --in-place --reason upgrade --yes",
         "palisade copy reload shop",
+        "palisade copy upgrade prepare shop --to 17",
+        "palisade copy upgrade back shop --accept-loss",
         "palisade backup list",
         "palisade backup list shop --json",
         "palisade backup run shop --init",

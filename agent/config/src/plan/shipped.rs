@@ -1,6 +1,6 @@
 //! The plans that every cluster has. They are made from its configuration.
 
-use super::{Plan, Step};
+use super::{Plan, Step, upgrade};
 use crate::cluster::Cluster;
 use crate::workload::Workload;
 
@@ -34,6 +34,7 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
             steps,
         ));
     }
+    plans.extend(cluster.workloads.iter().filter_map(|workload| upgrade::plan(cluster, workload)));
     for name in cluster.hosts.iter().map(|host| &host.name) {
         let steps = vec![
             Step::Ask(format!(

@@ -6,7 +6,7 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::Named;
+use super::{Named, UpgradeStep};
 use crate::error::ConfigError;
 use crate::source::{Source, Text};
 
@@ -52,6 +52,8 @@ pub enum Step {
     RotateKeys,
     /// Take a repaired host back. Only shipped plans have it.
     ReplaceHost(String),
+    /// A step of the major upgrade of a workload's PostgreSQL. Only shipped plans have it.
+    Upgrade(String, UpgradeStep),
 }
 
 /// A program of the administrator's own.
@@ -88,6 +90,7 @@ impl Step {
             Self::RestoreChosen(name) => &["restore", name, "--replace", "--reason", reason, "--at", "TIME"],
             Self::RotateKeys => &["rotate-keys", "--reason", reason],
             Self::ReplaceHost(name) => &["host", "replace", name, "--yes"],
+            Self::Upgrade(name, step) => &["copy", "upgrade", step.command(), name],
             Self::PowerOff => return Some(["systemctl", "poweroff"].map(str::to_owned).to_vec()),
             Self::Run(program) => return Some(program.run.clone()),
             Self::Ask(_) | Self::AskTime(_) | Self::Notify(_) => return None,
@@ -122,6 +125,7 @@ impl fmt::Display for Step {
             Self::PowerOff => f.write_str("shut down every host, and wait until the hosts have booted again"),
             Self::RotateKeys => f.write_str("change the keys of the cluster and the witness"),
             Self::ReplaceHost(name) => write!(f, "take {name} back into the cluster"),
+            Self::Upgrade(name, step) => f.write_str(&step.words(name)),
         }
     }
 }

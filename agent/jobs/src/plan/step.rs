@@ -34,6 +34,7 @@ impl Steps<'_> {
             Step::Start(name) | Step::Resume(name) => Some(Step::Stop(name.clone())),
             Step::Drain(name) => Some(Step::Undrain(name.clone())),
             Step::Undrain(name) => Some(Step::Drain(name.clone())),
+            Step::Upgrade(name, step) => Some(Step::Upgrade(name.clone(), step.inverse()?)),
             Step::Run(program) => {
                 let mut back = program.clone();
                 (back.run, back.done) = (back.undo.take()?, None);
@@ -55,7 +56,7 @@ impl Steps<'_> {
 
     /// Whether it does no harm to run it twice, although nothing tells whether it is done. A message is sent only once anyway.
     pub(super) fn may_be_repeated(step: &Step) -> bool {
-        matches!(step, Step::Backup(_) | Step::Prove(_) | Step::Notify(_))
+        matches!(step, Step::Backup(_) | Step::Prove(_) | Step::Notify(_) | Step::Upgrade(..))
     }
 
     /// Notes in the run what a later step, or the host that goes on, has to know.
@@ -94,6 +95,9 @@ impl Steps<'_> {
         }
         if let Step::ReplaceHost(name) = step {
             return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
+        }
+        if let Step::Upgrade(name, _) = step {
+            return of_workload(name);
         }
         of_workload(self.saved_workload(step)?)
     }
@@ -158,6 +162,7 @@ impl Steps<'_> {
             | Step::Run(_)
             | Step::Ask(_)
             | Step::Notify(_)
+            | Step::Upgrade(..)
             | Step::RotateKeys => return Ok(None),
         }))
     }
@@ -211,7 +216,7 @@ impl Steps<'_> {
         let said = self.program(&words, COMMAND)??;
         self.wait_until_done(step)?;
         // The journal has the words of an order, and the note of a plan with hundreds of them must stay small.
-        Ok(said.filter(|_| self.saved_workload(step).is_some()))
+        Ok(said.filter(|_| self.saved_workload(step).is_some() || matches!(step, Step::Upgrade(..))))
     }
 
     pub(super) fn wait_until_done(&self, step: &Step) -> Result<(), Stopped> {

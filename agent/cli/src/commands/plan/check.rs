@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::jobs::JobFiles;
-use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Step};
+use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Step, UpgradeStep};
 use palisade_jobs::Run;
 use palisade_jobs::plan::check::{lacks_of_members, restores_here};
 
@@ -65,6 +65,9 @@ fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
                 of_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
             )
             .map(drop);
+        }
+        if matches!(step, Step::Upgrade(_, UpgradeStep::Prepare)) {
+            return Hosts::reach(of_cluster(cluster)?).map(drop);
         }
         if *step == Step::RotateKeys { rotate_keys::reach(cluster, None).map(drop) } else { Ok(()) }
     };

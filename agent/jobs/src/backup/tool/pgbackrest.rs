@@ -11,6 +11,7 @@ mod settings;
 mod stored;
 mod supply;
 mod timelines;
+mod upgrade;
 
 use std::fs;
 use std::path::{Path, PathBuf};

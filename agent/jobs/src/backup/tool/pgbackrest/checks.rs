@@ -105,7 +105,7 @@ impl PgBackRest<'_> {
 }
 
 /// `pgBackRest 2.55.1`. A version that cannot be read is left to the first backup.
-fn is_new_enough(said: &str, postgres: u32) -> bool {
+pub(super) fn is_new_enough(said: &str, postgres: u32) -> bool {
     let minor = said
         .split_once(" 2.")
         .and_then(|(_, rest)| rest.split(|end: char| !end.is_ascii_digit()).next()?.parse::<u32>().ok());

@@ -1,0 +1,174 @@
+//! The steps of a major upgrade, each with its conditions.
+
+use std::time::Duration;
+
+use palisade_jobs::backup::BackupHere;
+use palisade_postgres::Cluster;
+
+use super::database::{Database, is_usable};
+use crate::command::Failure;
+use crate::hosts::together;
+use crate::upgrade::{self, Record, Task, Upgrade};
+
+/// The agents have read the copies of a new configuration by then.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(120);
+/// A copy of all data takes less.
+const COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Each step returns its result in one line, which the plan keeps.
+impl Database {
+    pub(super) fn prepare(&self, to: Option<u32>) -> Result<String, Failure> {
+        let (name, old) = (&self.workload.name, &self.configured);
+        let way_on = format!(
+            "If its upgrade to {old} was broken off, run `palisade copy upgrade convert {name}` or `palisade copy upgrade back {name}`"
+        );
+        let is_switched = self.switched().is_ok() && self.require_stopped().is_ok();
+        let copies = self.require_running_here().map_err(|failure| failure.with(is_switched, &way_on))?;
+        if let Some(copy) = copies.hosts.iter().find(|copy| !self.follows(copy)) {
+            return Err(Failure::failed(format!(
+                "the copy on {} lacks data, so there would be only one copy to go back to. See `palisade copy list {name}`",
+                copy.host
+            )));
+        }
+        let earlier = self.prepared()?.map(|record| record.upgrade).filter(|earlier| earlier.old == *old);
+        let version =
+            to.or(earlier.as_ref().map(|earlier| earlier.new.version)).or_else(upgrade::newest_version);
+        let version = version.filter(|version| *version > old.version).ok_or_else(|| {
+            Failure::usage(format!(
+                "{name} has PostgreSQL {}, and no newer version is installed or named. Install one on every host of {name}",
+                old.version
+            ))
+        })?;
+        let upgrade = Upgrade {
+            workload: name.clone(),
+            old: old.clone(),
+            new: Cluster { version, name: old.name.clone() },
+            origin: self.here.name.clone(),
+            has_backup: self.backup().is_some(),
+        };
+        // The settings may have changed since.
+        earlier.map_or(Ok(()), |earlier| self.remove(&earlier))?;
+        self.everywhere(Task::Check, &upgrade)?;
+        let created = self.everywhere(Task::Create, &upgrade);
+        match created.and_then(|_| self.on([&self.here], Task::Rehearse, &upgrade)) {
+            Ok(notes) => {
+                Ok(format!("{name} can be upgraded from {old} to {}{}", upgrade.new, sentences(&notes)))
+            }
+            Err(failure) => {
+                let left = self.remove(&upgrade).err().map(|failure| failure.message);
+                Err(together(&[failure.message].into_iter().chain(left).collect::<Vec<_>>()))
+            }
+        }
+    }
+
+    pub(super) fn switch(&self) -> Result<String, Failure> {
+        let upgrade = Upgrade { origin: self.here.name.clone(), ..self.upgrade()? };
+        self.require_stopped_here()?;
+        if self.configured == upgrade.old {
+            self.everywhere(Task::Reserve, &upgrade)?;
+        }
+        self.configure(&upgrade.new, &upgrade)?;
+        if self.configured == upgrade.old {
+            self.await_copies(NOTICE_TIMEOUT, |copy| !is_usable(copy))?;
+        }
+        Ok(format!("cluster.toml names PostgreSQL {} on every host", upgrade.new))
+    }
+
+    pub(super) fn convert(&self) -> Result<String, Failure> {
+        let (upgrade, name) = (self.switched()?, &self.workload.name);
+        self.require_stopped_here()?;
+        self.everywhere(Task::AwaitOldEnd, &upgrade)?;
+        let notes = self.on([&self.here], Task::Convert, &upgrade).map_err(|failure| {
+            let way_back =
+                format!("The previous data is intact, and `palisade copy upgrade back {name}` returns to it");
+            Failure::failed(format!("{way_back}. {}", failure.message))
+        })?;
+        self.await_copies(NOTICE_TIMEOUT, |copy| copy.host != self.here.name || is_usable(copy))?;
+        Ok(format!("PostgreSQL {} has all data of {}{}", upgrade.new, upgrade.old, sentences(&notes)))
+    }
+
+    pub(super) fn stanza(&self) -> Result<String, Failure> {
+        let name = &self.workload.name;
+        let Some(backup) = self.backup() else { return Ok(format!("{name} has no backup by pgBackRest")) };
+        self.require_running_here()?;
+        let here = BackupHere::new(self.configuration.cluster(), backup, &self.here.name);
+        here.upgrade_stanzas().map_err(Failure::failed)?;
+        Ok(format!("the stanza {} takes the WAL of PostgreSQL {}", backup.name, self.configured))
+    }
+
+    pub(super) fn finish(&self) -> Result<String, Failure> {
+        let upgrade = self.switched()?;
+        self.require_running_here()?;
+        self.on([&self.here], Task::Analyze, &upgrade)?;
+        self.await_copies(COPY_TIMEOUT, |copy| is_usable(copy) && self.follows(copy))?;
+        Ok(format!(
+            "every copy has PostgreSQL {}. When you no longer need the way back, run {}",
+            upgrade.new,
+            self.how_to_drop(&upgrade.old)
+        ))
+    }
+
+    pub(super) fn back(&self, accepts_loss: bool) -> Result<String, Failure> {
+        let (upgrade, name) = (self.upgrade()?, &self.workload.name);
+        let Upgrade { old, new, origin, .. } = &upgrade;
+        let is_switched = self.configured == *new;
+        if is_switched {
+            self.require_stopped()?;
+        }
+        let has_writes = !self.everywhere(Task::FindWrites, &upgrade)?.is_empty();
+        if has_writes && !accepts_loss {
+            return Err(Failure::failed(format!(
+                "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade copy upgrade back {name} --accept-loss`"
+            )));
+        }
+        if has_writes && is_switched {
+            // SAFE-13: the newer registers say nothing about the previous data of these hosts.
+            self.on(self.copy_hosts().filter(|host| host.name != *origin), Task::Outdate, &upgrade)?;
+        }
+        self.configure(old, &upgrade)?;
+        if is_switched {
+            self.await_copies(NOTICE_TIMEOUT, |copy| match copy.host == *origin {
+                true => is_usable(copy),
+                false => !has_writes || !is_usable(copy),
+            })?;
+        }
+        self.everywhere(if has_writes { Task::Forget } else { Task::Release }, &upgrade)?;
+        let mut notes = Vec::new();
+        if has_writes {
+            notes.push(format!("The lost writes stay in {new}, until you run {}", self.how_to_drop(new)));
+            notes.extend(self.backup().map(|backup| {
+                format!(
+                    "After the start, run `palisade copy upgrade stanza {name}` and `palisade backup run {}`",
+                    backup.name
+                )
+            }));
+        }
+        Ok(format!("cluster.toml names PostgreSQL {old} on every host{}", sentences(&notes)))
+    }
+
+    pub(super) fn discard(&self) -> Result<String, Failure> {
+        let Some(Record { upgrade, .. }) = self.prepared()? else {
+            return Ok(format!("no upgrade of {} is prepared", self.workload.name));
+        };
+        if upgrade.new == self.configured {
+            return Ok(format!("nothing was removed, because cluster.toml names PostgreSQL {}", upgrade.new));
+        }
+        self.remove(&upgrade)?;
+        Ok(format!("the unused clusters {} were removed", upgrade.new))
+    }
+
+    fn remove(&self, upgrade: &Upgrade) -> Result<(), Failure> {
+        self.everywhere(Task::Remove, upgrade)?;
+        self.everywhere(Task::Forget, upgrade).map(drop)
+    }
+
+    fn how_to_drop(&self, Cluster { version, name }: &Cluster) -> String {
+        let hosts: Vec<&str> = self.copy_hosts().map(|host| host.name.as_str()).collect();
+        format!("`pg_dropcluster {version} {name}` on {}", hosts.join(" and "))
+    }
+}
+
+/// These sentences after another one.
+fn sentences(notes: &[String]) -> String {
+    notes.iter().flat_map(|note| [". ", note]).collect()
+}

@@ -1,0 +1,179 @@
+//! `initdb` and `pg_upgrade`. The data is always copied, never linked, so the previous cluster can start again.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use palisade_copies::upgrade::mark_upgraded;
+use palisade_postgres::{Cluster, Running, State};
+use palisade_proto::HostId;
+
+use super::{Record, Upgrade, at, become_owner, configuration, remove_file, remove_folder};
+
+/// From this version on, `initdb` switches checksums on by itself.
+const CHECKSUMS_BY_DEFAULT: u32 = 18;
+/// Debian keeps these files of `initdb` outside of the data.
+const INITIAL_FILES: [&str; 3] = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
+/// No standby follows the servers that `pg_upgrade` starts, and no client reaches them.
+const ALONE: &str = "-c synchronous_standby_names= -c ssl=off";
+/// `pg_upgrade` writes this file if extensions have newer versions.
+const EXTENSIONS: &str = "update_extensions.sql";
+/// With this file, PostgreSQL starts as a standby.
+const STANDBY_SIGNAL: &str = "standby.signal";
+/// So many lines of an error and of its report are shown.
+const LINES_MAX: usize = 12;
+
+/// Makes an empty data directory that fits the previous one. `pg_upgrade` brings the encoding and the locale.
+pub(super) fn initialise(Record { upgrade, places, .. }: &Record, data: &Path) -> Result<(), String> {
+    let control = upgrade.old.control(&upgrade.old.data()?)?;
+    let mut initdb = upgrade.new.program("initdb")?;
+    initdb.args(["--no-sync", "--locale=C", "--encoding=UTF8", "--auth=peer", "--pgdata"]).arg(data);
+    initdb.arg(format!("--wal-segsize={}", control.segment_bytes >> 20));
+    initdb.args(control.has_checksums.then_some("--data-checksums"));
+    initdb.args(
+        (!control.has_checksums && upgrade.new.version >= CHECKSUMS_BY_DEFAULT)
+            .then_some("--no-data-checksums"),
+    );
+    if let Some(wal) = &places.wal {
+        initdb.arg("--waldir").arg(wal);
+    }
+    run(&mut initdb)?;
+    INITIAL_FILES.iter().try_for_each(|file| remove_file(&data.join(file)))
+}
+
+/// Runs `pg_upgrade --check` beside the running server. Returns what the upgrade loses, if anything.
+pub(super) fn rehearse(record: &Record) -> Result<String, String> {
+    become_owner()?;
+    pg_upgrade(record, &record.places.data, &["--check"])?;
+    let slots = run(&mut record
+        .upgrade
+        .old
+        .psql("select string_agg(slot_name, ', ') from pg_replication_slots where not temporary")?)?;
+    Ok(match slots.trim() {
+        "" => String::new(),
+        slots => format!("Check afterwards whether these replication slots still exist: {slots}"),
+    })
+}
+
+/// Upgrades the data. It takes the place of the empty data only when it is complete. Returns what is left for the operator, if anything.
+pub(super) fn convert(record: &Record, me: HostId) -> Result<String, String> {
+    let Record { upgrade: Upgrade { old, new, .. }, places, .. } = record;
+    become_owner()?;
+    let (before, stage) = (old.data()?, places.stage());
+    // An earlier run that is still at work would write into the folder that this one deletes.
+    let lock = File::open(old.config_folder()).map_err(at(&old.config_folder()))?;
+    if lock.try_lock().is_err() || Running::processes(&stage).next().is_some() {
+        return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
+    }
+    places.clear(new.version)?;
+    initialise(record, &stage)?;
+    configuration::copy_data_files(old, new, &places.data, &stage)?;
+    as_primary(old, &before, || pg_upgrade(record, &stage, &[]))?;
+    fs::write(stage.join(STANDBY_SIGNAL), "").map_err(at(&stage))?;
+    remove_file(&stage.join("delete_old_cluster.sh"))?;
+    mark_upgraded(&before, &stage, me)?;
+    fs::rename(&stage, &places.data).map_err(at(&places.data))?;
+    let parent = places.data.parent().unwrap_or(&places.data);
+    File::open(parent).and_then(|folder| folder.sync_all()).map_err(at(parent))?;
+    let script = places.data.join(EXTENSIONS);
+    Ok(if script.exists() {
+        format!("To update its extensions, run {} with psql", script.display())
+    } else {
+        String::new()
+    })
+}
+
+/// `pg_upgrade` carries no statistics over.
+pub(super) fn analyze(cluster: &Cluster) -> Result<(), String> {
+    let running = cluster.running().ok_or_else(|| format!("PostgreSQL {cluster} is not running"))?;
+    let mut vacuumdb = cluster.program("vacuumdb")?;
+    vacuumdb.args([
+        "--all",
+        "--analyze-in-stages",
+        "--no-password",
+        "--port",
+        &running.port.to_string(),
+        "--host",
+    ]);
+    // With `synchronous_strict`, it would wait for the copy of all data.
+    vacuumdb.arg(running.sockets).env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0");
+    run(&mut vacuumdb).map(drop)
+}
+
+/// Does something with the previous data as that of a primary that has stopped cleanly. Afterwards, a start by hand makes a standby again.
+fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    let (state, signal) = (old.control(data)?.state, data.join(STANDBY_SIGNAL));
+    if state == State::Standby {
+        return Err(format!(
+            "PostgreSQL {old} has run as a standby since its stop. Go back, and begin the upgrade again"
+        ));
+    }
+    remove_file(&signal)?;
+    let mut recover = old.program("postgres")?;
+    recover.args(["--single", "-D"]).arg(old.config_folder()).arg("postgres");
+    // The host may have lost its power during an earlier attempt.
+    let recovered = if state == State::StoppedPrimary { Ok(()) } else { run(&mut recover).map(drop) };
+    recovered.and_then(|()| work()).and(fs::write(&signal, "").map_err(at(&signal)))
+}
+
+fn pg_upgrade(
+    Record { upgrade: Upgrade { old, new, .. }, .. }: &Record,
+    data: &Path,
+    options: &[&str],
+) -> Result<(), String> {
+    // The new server needs the libraries and limits of its configuration. An agent must not take it for the server that it keeps.
+    let quoted =
+        |path: &Path| format!("'{}'", path.to_string_lossy().replace('\\', r"\\").replace('\'', "''"));
+    let (settings, logins) = (data.join("postgresql.conf"), data.join("palisade-hba.conf"));
+    let text = format!(
+        "include {}\ndata_directory = {}\nhba_file = {}\nident_file = '/dev/null'\nexternal_pid_file = {}\n",
+        quoted(&new.config_file()),
+        quoted(data),
+        quoted(&logins),
+        quoted(&data.join("external.pid"))
+    );
+    fs::write(&settings, text).and_then(|()| fs::write(&logins, "local all all peer\n")).map_err(at(data))?;
+    let mut upgrade = new.program("pg_upgrade")?;
+    upgrade.current_dir(data).args(options).arg("--old-bindir").arg(old.program_file(""));
+    upgrade.arg("--old-datadir").arg(old.config_folder()).arg("--new-datadir").arg(data);
+    upgrade.args(["--old-options", ALONE, "--new-options", &format!("{ALONE} -c archive_mode=off")]);
+    if let Some(running) = old.running() {
+        upgrade.args(["--old-port", &running.port.to_string()]);
+    }
+    let ended = upgrade.stdin(Stdio::null()).output().map_err(at(&new.program_file("pg_upgrade")))?;
+    if !ended.status.success() {
+        let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
+        return Err(format!("pg_upgrade: {}", failure(&said)));
+    }
+    remove_folder(&data.join("pg_upgrade_output.d"))?;
+    [settings, logins].iter().try_for_each(|file| remove_file(file))
+}
+
+/// The check that has failed with the objects that it names, or the end of the output. The reports lie in a folder that may be deleted.
+fn failure(said: &str) -> String {
+    let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let lines: Vec<String> = said.lines().map(words).filter(|line| !line.is_empty()).collect();
+    let begin = lines
+        .iter()
+        .rposition(|line| line.ends_with(" ok") || line.starts_with("---"))
+        .map_or(0, |at| at + 1);
+    let mut lines = lines.into_iter().skip(begin).take(LINES_MAX);
+    let named = said.split(['"', ' ', '\n']).filter(|word| word.contains("/pg_upgrade_output.d/"));
+    let report: String = named.filter_map(|file| fs::read_to_string(file).ok()).collect();
+    let is_error = |line: &&str| ["FATAL:", "ERROR:", "error:"].iter().any(|level| line.contains(level));
+    let has_errors = report.lines().any(|line| is_error(&line));
+    let report = report.lines().filter(|line| !has_errors || is_error(line)).map(words).take(LINES_MAX);
+    let first = lines.next();
+    first.into_iter().chain(report).chain(lines).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+/// The output of a program that has to succeed.
+fn run(command: &mut Command) -> Result<String, String> {
+    let program =
+        Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let ended = command.stdin(Stdio::null()).output().map_err(|error| format!("{program}: {error}"))?;
+    if !ended.status.success() {
+        return Err(format!("{program} has failed: {}", String::from_utf8_lossy(&ended.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+}

@@ -1,0 +1,188 @@
+//! Where the upgraded data lies on this host, and whether it has room there.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+use nix::sys::statvfs::statvfs;
+use palisade_jobs::backup::size;
+use palisade_postgres::Cluster;
+use serde::{Deserialize, Serialize};
+
+use super::{at, remove_folder};
+
+/// For the empty cluster, and the WAL of the upgrade.
+const SPARE_BYTES: u64 = 256 << 20;
+
+/// The folders of the new cluster. None of them has existed before the upgrade.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Places {
+    pub(super) data: PathBuf,
+    /// The target of `pg_wal`, if that is a link in the previous data.
+    pub(super) wal: Option<PathBuf>,
+}
+
+impl Places {
+    pub(super) fn of(old: &Cluster, new: &Cluster) -> Result<Self, String> {
+        let data = old.data()?;
+        Ok(Self {
+            data: successor(&data, old, new),
+            wal: own_wal(&data).map(|wal| successor(&wal, old, new)),
+        })
+    }
+
+    /// `pg_upgrade` works here, where no agent looks.
+    pub(super) fn stage(&self) -> PathBuf {
+        self.data.with_added_extension("palisade-upgrade")
+    }
+
+    /// Fails if a folder exists, is not on a disk of the same kind as before, or lacks room.
+    pub(super) fn check(&self, old: &Cluster) -> Result<(), String> {
+        let data = old.data()?;
+        if let Some(taken) =
+            [&self.data, &self.stage()].into_iter().chain(&self.wal).find(|path| path.exists())
+        {
+            return Err(format!(
+                "the new cluster needs the folder {}, which exists already. Move it away",
+                taken.display()
+            ));
+        }
+        for (before, after) in
+            [(data.clone(), &self.data)].into_iter().chain(own_wal(&data).zip(self.wal.as_ref()))
+        {
+            // Otherwise the data would leave its own disk without a word.
+            let around =
+                before.ancestors().find(|folder| after.starts_with(folder)).unwrap_or(Path::new("/"));
+            if device(after) == device(around) && device(&before) != device(around) {
+                return Err(format!(
+                    "{} is on a disk of its own, and {} would not be. Mount a disk at {}, and give it to the user postgres",
+                    before.display(),
+                    after.display(),
+                    after.parent().unwrap_or(after).display()
+                ));
+            }
+        }
+        let mut needs: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+        let spaces = tablespaces(&data, old.version);
+        for (before, after) in spaces.iter().map(|space| (space, space)).chain([(&data, &self.data)]) {
+            needs.entry(device(after)).or_insert((existing(after), SPARE_BYTES)).1 += bytes_in(before)?;
+        }
+        needs.into_values().try_for_each(|(folder, needed)| has_room(folder, needed))
+    }
+
+    /// Makes the missing folders above those of the new cluster, for the owner of the previous data.
+    pub(super) fn make_parents(&self, new: &Cluster) -> Result<(), String> {
+        let owner = nix::unistd::User::from_name(palisade_postgres::OWNER).ok().flatten();
+        let owner = owner.ok_or("the user postgres does not exist")?;
+        let config = new.config_folder();
+        for path in [&self.data, &config].into_iter().chain(&self.wal) {
+            let missing: Vec<&Path> =
+                path.ancestors().skip(1).take_while(|folder| !folder.exists()).collect();
+            for folder in missing.into_iter().rev() {
+                fs::create_dir(folder)
+                    .and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)))
+                    .and_then(|()| lchown(folder, Some(owner.uid.as_raw()), Some(owner.gid.as_raw())))
+                    .map_err(at(folder))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all data of the new cluster, which has this version.
+    pub(super) fn clear(&self, version: u32) -> Result<(), String> {
+        for data in [self.stage(), self.data.clone()] {
+            // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
+            tablespaces(&data, version).iter().try_for_each(|folder| remove_folder(folder))?;
+            remove_folder(&data)?;
+        }
+        self.wal.as_deref().map_or(Ok(()), remove_folder)
+    }
+}
+
+/// The same path with the new version in it. A path without the version gets a folder beside it, on which a disk can be mounted.
+fn successor(path: &Path, old: &Cluster, new: &Cluster) -> PathBuf {
+    let (from, to) = (old.version.to_string(), new.version.to_string());
+    let parts: Vec<&std::ffi::OsStr> = path.iter().collect();
+    if let Some(at) = parts.iter().rposition(|part| **part == *from) {
+        return parts
+            .iter()
+            .enumerate()
+            .map(|(index, part)| if index == at { to.as_ref() } else { *part })
+            .collect();
+    }
+    // An earlier upgrade may have made such a path.
+    let text = path.components().as_path().to_string_lossy().into_owned();
+    let stem = text.strip_suffix(&format!("-{from}/{}", old.name)).unwrap_or(&text);
+    Path::new(&format!("{stem}-{to}")).join(&new.name)
+}
+
+fn own_wal(data: &Path) -> Option<PathBuf> {
+    let wal = data.join("pg_wal");
+    wal.canonicalize().ok().filter(|_| wal.is_symlink())
+}
+
+/// The folders of this version in the tablespaces of a data directory, such as `PG_15_202209061`.
+fn tablespaces(data: &Path, version: u32) -> Vec<PathBuf> {
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let folders = entries(data.join("pg_tblspc")).filter(|link| link.path().is_symlink());
+    let folders = folders.filter_map(|link| link.path().canonicalize().ok()).flat_map(entries);
+    let prefix = format!("PG_{version}_");
+    folders
+        .filter(|one| one.file_name().to_string_lossy().starts_with(&prefix))
+        .map(|one| one.path())
+        .collect()
+}
+
+fn existing(path: &Path) -> &Path {
+    path.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("/"))
+}
+
+fn device(path: &Path) -> u64 {
+    fs::metadata(existing(path)).map_or(0, |found| found.dev())
+}
+
+fn bytes_in(folder: &Path) -> Result<u64, String> {
+    // `du` also fails for a file that the running server has just deleted, and then prints the sum all the same.
+    let mut du = std::process::Command::new("du");
+    let used = du
+        .args(["--summarize", "--bytes", "--dereference-args", "--exclude=pg_wal", "--"])
+        .arg(folder)
+        .output();
+    let used = String::from_utf8_lossy(&used.map_err(at(Path::new("du")))?.stdout).into_owned();
+    let bytes = used.split_whitespace().next().and_then(|bytes| bytes.parse().ok());
+    bytes.ok_or_else(|| format!("du cannot tell the size of {}", folder.display()))
+}
+
+fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
+    let disk = statvfs(folder).map_err(|error| at(folder)(error.into()))?;
+    #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
+    let free = u64::from(disk.blocks_available()).saturating_mul(u64::from(disk.fragment_size()));
+    if free >= needed {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has {} free, and the new cluster needs {} beside the previous one. Free some space",
+        folder.display(),
+        size(free),
+        size(needed)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_new_data_lies_beside_the_previous_data_and_never_in_it() {
+        let (old, new) = ("15/main".parse().unwrap(), "17/main".parse().unwrap());
+        for (before, after) in [
+            ("/var/lib/postgresql/15/main", "/var/lib/postgresql/17/main"),
+            ("/15/wal/15", "/15/wal/17"),
+            ("/srv/db150/", "/srv/db150-17/main"),
+            ("/srv/db-15/main", "/srv/db-17/main"),
+        ] {
+            assert_eq!(successor(Path::new(before), &old, &new), Path::new(after));
+        }
+    }
+}
