@@ -200,8 +200,10 @@ fn remove(record: &Record) -> Result<(), String> {
 fn await_end(cluster: &Cluster) -> Result<(), String> {
     let socket =
         keeper_socket(Path::new(SOCKET).parent().unwrap_or(Path::new("/")), "postgres", &cluster.to_string());
+    // Its socket stays if it is killed, and its lock does not.
+    let is_kept = || File::open(socket.with_added_extension("lock")).is_ok_and(|lock| lock.try_lock().is_err());
     let begun = Instant::now();
-    while socket.exists() || cluster.running().is_some() {
+    while is_kept() || cluster.running().is_some() {
         if begun.elapsed() > END_TIMEOUT {
             return Err(format!(
                 "PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"
