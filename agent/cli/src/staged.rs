@@ -9,8 +9,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
-use palisade_core::config::part::Systemd;
-use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_agent::run::in_force;
+use palisade_core::config::part::{HandOver, Systemd};
+use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -19,7 +20,7 @@ use crate::command::{Failure, failed};
 use crate::losses::{self, Losses};
 use crate::objections::{self, Judged};
 use crate::parcel::{self, Packed};
-use crate::this_host::output_of;
+use crate::this_host::{self, output_of};
 
 /// The answer of a host to files that have arrived.
 #[derive(Debug, Serialize, Deserialize)]
@@ -123,10 +124,34 @@ fn judged(config: &Packed<'_>) -> (Vec<String>, Vec<String>) {
             let Judged { doubts, mut faults, .. } = objections::judge(&cluster, newest);
             faults.extend(objections::elsewhere(&cluster));
             faults.extend(missing_units(&cluster, load_state));
+            faults.extend(running_additions(&cluster));
             (doubts, faults)
         }
         Err(error) => (Vec::new(), vec![error.to_string()]),
     }
+}
+
+/// SAFE-1: the parts that are added to a workload, and already run on this host. The host of the workload starts them right after its reload.
+fn running_additions(new: &Cluster) -> Vec<String> {
+    let Some(before) = in_force() else { return Vec::new() };
+    let (old, new) = (before.cluster(), this_host::parts_here(new));
+    let is_known = |part: &Part| {
+        old.workloads.iter().flat_map(|workload| &workload.parts).any(|was| was.kind == part.kind)
+    };
+    let grows = |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.may_follow(old));
+    let of = |workload: &Workload| -> Vec<String> {
+        let added = workload.parts.iter().filter(|part| !is_known(part) && !part.kind.copies_data());
+        let running = added.filter_map(|part| part.kind.hand_over()).filter(this_host::runs);
+        let name = &workload.name;
+        running
+            .map(|HandOver { what, end, .. }| {
+                format!(
+                    "{what} is added to workload {name}, but already runs on this host. First run `{end}`"
+                )
+            })
+            .collect()
+    };
+    new.workloads.iter().filter(grows).flat_map(of).collect()
 }
 
 /// Systemd's word for whether a unit exists.

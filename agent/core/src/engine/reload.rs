@@ -73,9 +73,10 @@ impl Engine {
                 self.what(*id)
             ));
         }
-        if let Some(id) = self.workloads.here().keys().filter(runs).find(|id| has_changed(**id, &old, &new)) {
-            // The old one would run on unseen beside the new (SAFE-1).
-            return Err(changed_while_it_runs(&self.what(*id).name));
+        for id in self.workloads.here().keys().filter(runs).filter(|id| has_changed(**id, &old, &new)) {
+            if let Some((old, new)) = old.workload(*id).zip(new.workload(*id)) {
+                self.may_change(old, new)?;
+            }
         }
         if let Some((id, on)) = self.changes_hands(&old, &new) {
             return Err(format!(
@@ -98,19 +99,37 @@ impl Engine {
         Ok(())
     }
 
-    /// SAFE-1: a workload that runs on another host, which has refused to change it. What it is made of would start as another workload
-    /// beside itself.
+    /// Whether this host can give other parts to a workload with which it is busy.
+    fn may_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
+        let name = &old.name;
+        match new.may_follow(old) {
+            true if self.running_here().contains(old.id) => Ok(()),
+            true => Err(format!(
+                "parts of workload {name} were added or removed while it starts or stops on this host: run the command again afterwards"
+            )),
+            // The old one would run on unseen beside the new (SAFE-1).
+            false if new.parts.len() == old.parts.len() => Err(changed_while_it_runs(name)),
+            false => Err(format!(
+                "{}. Without a stop, parts can be added or removed only after the first part, the copied data and the guest",
+                changed_while_it_runs(name)
+            )),
+        }
+    }
+
+    /// SAFE-1: a workload that runs on a host, which has refused to change it or has yet to stop the removed part. What it is made of would
+    /// start as another workload beside itself.
     fn changes_hands(&self, old: &Cluster, new: &Cluster) -> Option<(WorkloadId, &str)> {
         let is_taken = |workload: &&Workload| {
             let others = new.workloads.iter().filter(|other| other.id != workload.id);
             let mut parts = others.flat_map(|workload| &workload.parts);
             has_changed(workload.id, old, new)
-                && parts.any(|part| workload.parts.iter().any(|was| was.kind == part.kind))
+                && parts.any(|part| workload.parts.iter().any(|was| was.kind.starts_the_same(&part.kind)))
         };
         old.workloads.iter().filter(is_taken).find_map(|workload| {
             let mut others = self.electorate.living().filter(|who| *who != self.me);
             let runs = |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.runs(workload.id));
-            Some((workload.id, self.name(others.find(runs)?.host)))
+            let here = self.running_here().contains(workload.id).then_some(self.me);
+            Some((workload.id, self.name(here.or_else(|| others.find(runs))?.host)))
         })
     }
 

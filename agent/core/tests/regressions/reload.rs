@@ -172,3 +172,40 @@ fn alarms_about_a_host_end_with_its_place_in_the_configuration() {
     assert!(bench.has_alarm("bmc-b"), "its place is the same");
     assert!(!bench.has_alarm("bmc-d") && !bench.has_alarm("d is unreachable"));
 }
+
+/// Workload 0 with an address after its program.
+fn with_address() -> Arc<palisade_core::config::Cluster> {
+    let old = text(3, "", &[0]);
+    let program = old.lines().find(|line| line.starts_with("command = ")).unwrap();
+    parsed(&old.replace(program, &format!("parts = [ {{ {program} }}, {{ address = \"10.0.0.50/24\" }} ]")))
+}
+
+/// SAFE-1: b is busy until it has seen that the new part does not run there.
+#[test]
+fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
+    let (b, c, id) = (life(1, 1), life(2, 1), WorkloadId(0));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    bench.live(2_500, &[b, c]);
+    let refused = bench.engine.handle_cluster(with_address(), Time(bench.now)).unwrap_err();
+    assert!(refused.contains("while it starts or stops"), "{refused}");
+    bench.report(WorkloadReport::Started);
+    bench.cluster = with_address();
+    bench.engine.handle_cluster(with_address(), Time(bench.now)).unwrap();
+    bench.live(300, &[b, c]);
+    assert!(bench.told().runs(id));
+    bench.wait(50);
+    let mut word = bench.word(b, bench.now * 1000, &[b, c]);
+    word.busy.insert(id);
+    bench.hear(word);
+    bench.report(WorkloadReport::Added { from: 1 });
+    assert_eq!(bench.acts, [(id, WorkloadAction::Start)]);
+    bench.live(300, &[b, c]);
+    bench.report(WorkloadReport::Added { from: 1 });
+    assert_eq!(bench.acts[1..], [(id, WorkloadAction::Restart { from: 1 })]);
+    bench.report(WorkloadReport::NotAdded("taken".to_owned()));
+    bench.live(300, &[b, c]);
+    assert!(bench.told().runs(id) && bench.has_alarm("without the parts that were added: taken"));
+    bench.report(WorkloadReport::Added { from: 1 });
+    bench.report(WorkloadReport::Started);
+    assert!(bench.acts.len() == 3 && !bench.has_alarm("without the parts"));
+}

@@ -91,7 +91,7 @@ impl Agent {
         self.accepted.keep(setup.written);
         self.outdated = None;
         devices.send(fences::Work::Reload(setup.devices));
-        workloads.send(workload::Work::Reload(setup.cluster.clone()));
+        workloads.send(workload::Work::Reload(setup.cluster.clone(), self.engine.running_here()));
         health.send(setup.cluster.clone());
         let me = setup.me;
         let peers = Membership { cluster: setup.cluster.clone(), me, keyring: setup.keyring.clone() };

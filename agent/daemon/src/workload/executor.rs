@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
-use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId};
+use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
@@ -48,8 +48,8 @@ pub(crate) enum Work {
     Order(WorkloadId, WorkloadAction),
     /// An order of the engine about the copies of a workload's data.
     Copy(WorkloadId, CopyOrder),
-    /// Another configuration.
-    Reload(Arc<Cluster>),
+    /// Another configuration, and the workloads that run on this host.
+    Reload(Arc<Cluster>, WorkloadSet),
 }
 
 /// Runs until `work` closes. It looks at every configured workload first, because a host that has just started sends no heartbeat before
@@ -78,8 +78,8 @@ pub(crate) async fn run(
                     executor.copy(id, order);
                     Vec::new()
                 }
-                Some(Work::Reload(cluster)) => {
-                    executor.reload(cluster);
+                Some(Work::Reload(cluster, running)) => {
+                    executor.reload(cluster, &running);
                     Vec::new()
                 }
                 None => return,
@@ -192,13 +192,14 @@ impl Executor {
             ended,
             reports,
         };
-        executor.reload(cluster);
+        executor.reload(cluster, &WorkloadSet::EMPTY);
         (executor, receiver)
     }
 
-    /// Takes another configuration. The engine accepts none that changes or removes a workload which runs on this host. So only a look can
-    /// be under way with a workload that has changed, and the look has not seen what the new configuration names (SAFE-1).
-    fn reload(&mut self, cluster: Arc<Cluster>) {
+    /// Takes another configuration. The engine accepts none that removes a workload which runs on this host, and only added or removed parts
+    /// for those that are `running`. So only a look can be under way with any other workload that has changed, and the look has not seen
+    /// what the new configuration names (SAFE-1).
+    fn reload(&mut self, cluster: Arc<Cluster>, running: &WorkloadSet) {
         let mut old = std::mem::take(&mut self.entries);
         for workload in &cluster.workloads {
             let spec = Spec::from(workload);
@@ -208,7 +209,11 @@ impl Executor {
                     if entry.task.as_ref().is_some_and(|running| running.task.only_reads()) {
                         entry.interrupt();
                     }
-                    Entry { parts: Arc::new(Parts::new(&spec, &self.host)), spec, ..entry }
+                    let parts = match running.contains(workload.id) || entry.parts.has_removed() {
+                        true => entry.parts.changed(&entry.spec, &spec, &self.host),
+                        false => Parts::new(&spec, &self.host),
+                    };
+                    Entry { parts: Arc::new(parts), spec, ..entry }
                 }
                 None => Entry::new(spec, &self.host),
             };
@@ -219,6 +224,11 @@ impl Executor {
         self.checks.reload(&cluster);
         self.autostart.reload(&cluster);
         self.cluster = cluster;
+        for id in running.iter() {
+            if self.entries.get(&id).is_some_and(|entry| entry.parts.has_removed()) {
+                self.begin_if_idle(id, Task::StopRemoved);
+            }
+        }
         // SAFE-9: whether a workload would start by itself is known before the last look ends, so before a new life may send heartbeats.
         self.read_autostart();
     }
@@ -287,6 +297,8 @@ impl Executor {
 
     fn begin(&mut self, id: WorkloadId, task: Task) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
+        let is_look = task == Task::Order(WorkloadAction::Look);
+        let task = if is_look && entry.parts.has_removed() { Task::StopRemoved } else { task };
         self.tasks += 1;
         let number = self.tasks;
         let (stops, awaits) = Stops::new();
@@ -312,7 +324,10 @@ impl Executor {
     /// Whether the state of a workload is likely to change soon, or is not known yet.
     fn expects_changes(&self) -> bool {
         self.last_start.elapsed() < EARLY
-            || self.entries.values().any(|entry| entry.leftover.is_some() || !entry.was_read)
+            || self
+                .entries
+                .values()
+                .any(|entry| entry.leftover.is_some() || !entry.was_read || entry.parts.added_due().is_some())
     }
 
     /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not.
@@ -366,6 +381,16 @@ impl Executor {
             // The stop comes next, and reports.
             Outcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
             Outcome::Started(result) => self.started(id, result).into_iter().collect(),
+            Outcome::NotAdded(why) => {
+                self.begin_checks(id, false);
+                vec![Report::Workload(id, WorkloadReport::NotAdded(why))]
+            }
+            // The next look reports.
+            Outcome::StoppedRemoved(Ok(())) => Vec::new(),
+            Outcome::StoppedRemoved(Err(error)) => {
+                let why = format!("a part that was removed cannot be stopped: {error}");
+                self.looked(id, Observed::Unknown { why }).into_iter().collect()
+            }
             Outcome::Stopped(result) => vec![Report::Workload(id, stopped(result))],
             Outcome::Killed(result) => vec![Report::Workload(id, self.killed(id, result))],
             Outcome::Migrated(result) => vec![Report::Workload(id, migrated(result))],
@@ -399,23 +424,25 @@ impl Executor {
             }
             Observed::Unknown { why } => RunState::Unknown(why),
         };
-        let workload = self.cluster.workload(id)?;
+        let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
         match &seen {
-            RunState::Running => self.checks.begin(workload, false),
+            RunState::Running => self.begin_checks(id, false),
             RunState::Unknown(_) => {}
             // A paused workload cannot answer, and one that has ended is dealt with as such.
             RunState::Paused | RunState::Partly(_) | RunState::Stopped => self.checks.end(id),
         }
-        if workload.hosts.contains(&self.me) || !matches!(seen, RunState::Unknown(_)) {
+        if may_run_here || !matches!(seen, RunState::Unknown(_)) {
             self.entries.get_mut(&id)?.was_read = true;
         }
-        Some(Report::Workload(id, WorkloadReport::Seen(seen)))
+        let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == RunState::Running);
+        let added = added.and_then(|from| Some(WorkloadReport::Added { from: u8::try_from(from).ok()? }));
+        Some(Report::Workload(id, added.unwrap_or(WorkloadReport::Seen(seen))))
     }
 
     fn started(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> Option<Report> {
         let (why, after) = match result {
             Ok(Observed::Running) => {
-                self.checks.begin(self.cluster.workload(id)?, true);
+                self.begin_checks(id, true);
                 return Some(Report::Workload(id, WorkloadReport::Started));
             }
             Ok(after) => (format!("the workload was started, but then was {after}"), after),
@@ -461,6 +488,14 @@ impl Executor {
             }
             (None, report) => report,
         }
+    }
+
+    /// A part that waits for its first start is not checked, because its silence would move the workload.
+    fn begin_checks(&mut self, id: WorkloadId, started: bool) {
+        let Some((workload, entry)) = self.cluster.workload(id).zip(self.entries.get(&id)) else { return };
+        let mut workload = workload.clone();
+        workload.parts.truncate(entry.parts.added().unwrap_or(usize::MAX));
+        self.checks.begin(&workload, started);
     }
 
     /// Takes the result of a service check.

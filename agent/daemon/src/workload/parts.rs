@@ -3,9 +3,11 @@
 //!
 //! If one part has ended, a start stops the parts after it, and then starts from this part on. The parts before it keep running.
 
+mod changes;
+
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use palisade_core::config::PartKind;
@@ -13,9 +15,12 @@ use palisade_core::config::PartKind;
 use super::autostart::Autostart;
 use super::driver::{Driver, Host, Stops};
 use super::{Observed, PartSpec, Spec, TaskError};
+use changes::Changes;
+pub(super) use changes::NotAdded;
 
 pub(super) struct Parts {
-    parts: Vec<Part>,
+    parts: Vec<Arc<Part>>,
+    changes: Mutex<Changes>,
     /// Whether no part ran at the last look. A start, which may be urgent, then begins without another look.
     none_runs: AtomicBool,
     /// The position of the first part that did not run while others did, or [`UNREAD`] if that is not known. So a start does not have to
@@ -45,8 +50,13 @@ impl Parts {
             let may_be_mounted = before.into_iter().any(|part| matches!(part.kind, PartKind::Ocf(_)));
             Some(Part { driver: Driver::new(spec, at, host)?, name, may_be_mounted, hint: hint(spec, at) })
         };
-        let parts = (0..spec.parts.len()).filter_map(one).collect();
-        Self { parts, none_runs: AtomicBool::new(false), down: AtomicUsize::new(UNREAD) }
+        let parts = (0..spec.parts.len()).filter_map(one).map(Arc::new).collect();
+        Self {
+            parts,
+            changes: Mutex::default(),
+            none_runs: AtomicBool::new(false),
+            down: AtomicUsize::new(UNREAD),
+        }
     }
 
     /// Starts all parts that do not run. If a part does not start, the earlier ones are stopped again, because they are of no use without
@@ -56,10 +66,11 @@ impl Parts {
         begins: &(impl Fn(&str) + Sync),
         mut stops: Stops,
     ) -> Result<Observed, TaskError> {
+        self.stop_removed().await?;
         let from = self.cleared().await?;
         self.none_runs.store(false, Ordering::Relaxed);
-        self.parts.iter().skip(from + 1).for_each(|part| part.driver.prepare());
-        for (at, part) in self.parts.iter().enumerate().skip(from) {
+        self.active().iter().skip(from + 1).for_each(|part| part.driver.prepare());
+        for (at, part) in self.active().iter().enumerate().skip(from) {
             if !part.name.is_empty() {
                 begins(&part.name);
             }
@@ -72,12 +83,12 @@ impl Parts {
             let started = part.named(started, &Observed::Running);
             let started = started.map_err(|error| TaskError { why: error.why + &part.hint, ..error });
             if started != Ok(Observed::Running) {
-                if self.parts.len() == 1 || is_left {
+                if self.active().len() == 1 || is_left {
                     return self.noted(started);
                 }
                 // A part that may still run needs the parts before it until it has ended.
                 let may_run = *after(&started) != Observed::Stopped;
-                let ended = stop(self.parts.get(..at + usize::from(may_run)).unwrap_or_default()).await;
+                let ended = stop(self.active().get(..at + usize::from(may_run)).unwrap_or_default()).await;
                 return self.noted(both(started, ended));
             }
         }
@@ -98,9 +109,9 @@ impl Parts {
     /// Stops the rest of the first part that does not run, and the parts after it. Returns the position of that part.
     async fn cleared(&self) -> Result<usize, TaskError> {
         let down = self.down.swap(UNREAD, Ordering::Relaxed);
-        let from = if down < self.parts.len() {
+        let from = if down < self.active().len() {
             down
-        } else if self.parts.len() == 1 || self.none_runs.load(Ordering::Relaxed) {
+        } else if self.active().len() == 1 || self.none_runs.load(Ordering::Relaxed) {
             return Ok(0);
         } else {
             let seen = self.look().await;
@@ -109,7 +120,7 @@ impl Parts {
             }
             first_down(&seen)
         };
-        let stopped = stop(self.parts.get(from..).unwrap_or_default()).await;
+        let stopped = stop(self.active().get(from..).unwrap_or_default()).await;
         // A part that had to be killed has ended, too.
         match stopped.err().filter(|error| error.after != Observed::Stopped) {
             Some(left) => Err(left),
@@ -118,14 +129,16 @@ impl Parts {
     }
 
     pub(super) async fn stop(&self) -> Result<Observed, TaskError> {
-        self.noted(stop(&self.parts).await)
+        self.stop_removed().await?;
+        self.noted(stop(self.active()).await)
     }
 
     /// Kills all parts at the same time, because SAFE-3 leaves one `KILL_BUDGET` for all of them. The last part, which clients use, comes
     /// first.
     pub(super) async fn kill(&self) -> Result<Observed, TaskError> {
-        let kill = async |part: &Part| part.named(part.driver.kill().await, &Observed::Stopped);
-        let kills = self.parts.iter().rev().map(kill);
+        let kill = async |part: &Arc<Part>| part.named(part.driver.kill().await, &Observed::Stopped);
+        let removed = self.changes().removed.clone();
+        let kills = self.active().iter().chain(&removed).rev().map(kill);
         let killed = all(kills).await;
         self.noted(
             killed.into_iter().find(|one| *one != Ok(Observed::Stopped)).unwrap_or(Ok(Observed::Stopped)),
@@ -133,28 +146,39 @@ impl Parts {
     }
 
     pub(super) async fn status(&self) -> Observed {
-        let names = self.parts.iter().map(|part| part.name.as_str());
+        if self.has_removed() {
+            return Observed::Unknown { why: "a part that was removed has not stopped yet".to_owned() };
+        }
+        let names = self.active().iter().map(|part| part.name.as_str());
         let each = self.look().await;
         let down = first_down(&each);
         let seen = together(names.zip(each).collect());
         let down = if matches!(seen, Observed::Partly { .. }) { down } else { UNREAD };
-        self.none_runs.store(seen == Observed::Stopped, Ordering::Relaxed);
+        self.note_stopped(seen == Observed::Stopped);
         self.down.store(down, Ordering::Relaxed);
         seen
     }
 
     async fn look(&self) -> Vec<Observed> {
-        let mut seen = Vec::with_capacity(self.parts.len());
-        for part in &self.parts {
+        let mut seen = Vec::with_capacity(self.active().len());
+        for part in self.active() {
             seen.push(part.driver.status().await);
         }
         seen
     }
 
     fn noted(&self, result: Result<Observed, TaskError>) -> Result<Observed, TaskError> {
-        self.none_runs.store(*after(&result) == Observed::Stopped, Ordering::Relaxed);
+        self.note_stopped(*after(&result) == Observed::Stopped);
         self.down.store(UNREAD, Ordering::Relaxed);
         result
+    }
+
+    /// After its end, a workload starts with the parts that the configuration has then.
+    fn note_stopped(&self, is_stopped: bool) {
+        self.none_runs.store(is_stopped, Ordering::Relaxed);
+        if is_stopped {
+            *self.changes() = Changes::default();
+        }
     }
 
     /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed.
@@ -173,7 +197,7 @@ impl Parts {
 
     pub(super) async fn migrate(&self, to: &str) -> Result<Observed, TaskError> {
         match self.parts.as_slice() {
-            [part] => part.driver.migrate(to).await,
+            [part] if !self.has_removed() => part.driver.migrate(to).await,
             _ => Err(TaskError {
                 why: "only a workload that consists of a single virtual machine can be live-migrated"
                     .to_owned(),
@@ -232,7 +256,7 @@ async fn all<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
 
 /// Stops the parts in reverse, up to one that does not end. SAFE-1: a part that had to be killed has ended, so the parts before it are
 /// stopped, too.
-async fn stop(parts: &[Part]) -> Result<Observed, TaskError> {
+async fn stop(parts: &[Arc<Part>]) -> Result<Observed, TaskError> {
     let mut result = Ok(Observed::Stopped);
     for part in parts.iter().rev() {
         let stopped = part.named(part.driver.stop().await, &Observed::Stopped);

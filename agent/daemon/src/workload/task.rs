@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::autostart::Autostart;
 use super::driver::Stops;
-use super::parts::Parts;
+use super::parts::{NotAdded, Parts};
 use super::{Observed, STATUS_TIMEOUT, TaskError};
 
 /// Something to do with a workload.
@@ -19,6 +19,8 @@ pub(super) enum Task {
     Order(WorkloadAction),
     /// Read whether the host would start the workload by itself (SAFE-9).
     ReadAutostart,
+    /// Stop the parts that a reload has removed from a running workload.
+    StopRemoved,
 }
 
 impl Task {
@@ -82,6 +84,9 @@ pub(super) enum Outcome {
     Migrated(Result<Observed, TaskError>),
     Looked(Observed),
     Autostart(Autostart),
+    StoppedRemoved(Result<(), TaskError>),
+    /// The added parts did not start, and the others run as before.
+    NotAdded(String),
 }
 
 /// Carries out a task. `begins` is called with the name of each part that begins to start.
@@ -95,6 +100,16 @@ pub(super) async fn carry_out(
 ) -> Outcome {
     match task {
         Task::Order(WorkloadAction::Start) => Outcome::Started(parts.start(begins, stops).await),
+        Task::Order(WorkloadAction::Restart { from })
+            if parts.added().is_some_and(|added| added <= usize::from(from)) =>
+        {
+            match parts.start_added(begins, stops).await {
+                Ok(()) => Outcome::Started(Ok(Observed::Running)),
+                Err(NotAdded::Harmless(why)) => Outcome::NotAdded(why),
+                Err(NotAdded::Left(error)) => Outcome::Started(Err(error)),
+            }
+        }
+        Task::StopRemoved => Outcome::StoppedRemoved(parts.stop_removed().await),
         Task::Order(WorkloadAction::Restart { from }) => {
             Outcome::Started(parts.restart(usize::from(from), begins, stops).await)
         }

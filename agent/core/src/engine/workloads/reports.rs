@@ -16,7 +16,20 @@ impl Engine {
         let state = self.workloads.here.get(&id).copied();
         self.workloads.starting_parts.remove(&id);
         match report {
-            WorkloadReport::Started => self.take_started(id, state),
+            WorkloadReport::Started => {
+                self.forget_not_added(id);
+                self.take_started(id, state);
+            }
+            WorkloadReport::Added { from } => {
+                self.take_seen(id, state, RunState::Running);
+                self.start_added(id, from);
+            }
+            WorkloadReport::NotAdded(why) => {
+                if state == Some(LocalWorkload::Starting) {
+                    self.tell_not_added(id, &why);
+                    self.take_started(id, state);
+                }
+            }
             WorkloadReport::StartFailed(why) => self.take_ended(id, state, &why),
             WorkloadReport::Stopped => self.take_stopped(id, state, String::new()),
             WorkloadReport::Killed(why) => {
@@ -79,6 +92,7 @@ impl Engine {
         if matches!(state, Some(LocalWorkload::Stopping { .. })) {
             self.workloads.here.remove(&id);
             self.workloads.unseen.remove(id);
+            self.forget_not_added(id);
             self.dirty = true;
             self.tell(id, WorkloadState::Stopped, detail, None);
         }

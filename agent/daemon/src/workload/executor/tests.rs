@@ -246,14 +246,14 @@ fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
         test.all().await;
         assert_eq!(test.unfit, Some(Vec::new()));
         // The setting that was read before a reload may be that of another unit.
-        test.executor.reload(test.executor.cluster.clone());
+        test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.order(WorkloadAction::Kill);
         test.step().await;
         assert_eq!(test.task(), Some(Task::ReadAutostart));
         // `palisade push` reports the setting a few seconds after a reload, also if the agent was just looking at the workload.
         test.all().await;
         test.order(WorkloadAction::Look);
-        test.executor.reload(test.executor.cluster.clone());
+        test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.step().await;
         assert_eq!(test.task(), Some(Task::ReadAutostart));
     });
@@ -275,7 +275,8 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
         test.executor.look();
         bench.line_in("1/looking").await;
         let (disk, db) = (command(&bench, "1", SERVICE), command(&bench, "db", "#!/bin/sh\nexit 0\n"));
-        test.executor.reload(cluster(&[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]));
+        test.executor
+            .reload(cluster(&[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]), &WorkloadSet::EMPTY);
         fs::write(&go, "").unwrap();
         let what = "part 1 (command) has stopped".to_owned();
         assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Partly(what))]);
@@ -307,12 +308,12 @@ fn a_reload_keeps_what_is_under_way() {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.order(WorkloadAction::Start);
         let changed = format!("{}\nstop_timeout = \"40s\"", command(&bench, "1", SERVICE));
-        test.executor.reload(cluster(&[changed]));
+        test.executor.reload(cluster(&[changed]), &WorkloadSet::EMPTY);
         assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Start)));
         let reports = test.all().await;
         assert_eq!(reports[0], WorkloadReport::Started);
         // A workload that is gone from the configuration is left as it is.
-        test.executor.reload(cluster(&[]));
+        test.executor.reload(cluster(&[]), &WorkloadSet::EMPTY);
         test.order(WorkloadAction::Stop);
         assert_eq!(test.all().await, [WorkloadReport::StopFailed("no such workload".to_owned())]);
         assert!(alive(&bench.read("1/pid")));
@@ -343,4 +344,62 @@ fn safe_3_all_workloads_are_killed_at_the_same_time() {
     for id in 1..=COUNT {
         assert!(!alive(&bench.read(&format!("{id}/grandchild"))));
     }
+}
+
+/// The line of a workload with these parts.
+fn with_parts(parts: &[&str]) -> Arc<Cluster> {
+    cluster(&[format!("parts = [ {{ {} }} ]", parts.join(" }, { "))])
+}
+
+#[test]
+fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
+    let bench = Bench::in_cgroup();
+    let [db, web] = ["db", "web"].map(|name| command(&bench, name, SERVICE));
+    let broken = command(&bench, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
+    let running = [W].into_iter().collect();
+    run(async {
+        let mut test = Test::new(&bench, std::slice::from_ref(&db)).idle().await;
+        test.order(WorkloadAction::Start);
+        test.all().await;
+        let pid = bench.read("db/pid");
+
+        test.executor.reload(with_parts(&[&db, &web, &broken]), &running);
+        assert_eq!(test.all().await, [WorkloadReport::Added { from: 1 }]);
+        test.order(WorkloadAction::Restart { from: 1 });
+        assert!(
+            matches!(&test.all().await[..], [WorkloadReport::NotAdded(why)] if why.starts_with("part 3"))
+        );
+        assert!(!alive(&bench.read("web/pid")));
+        test.executor.look();
+        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
+
+        test.executor.reload(with_parts(&[&db, &web]), &running);
+        assert_eq!(test.all().await, [WorkloadReport::Added { from: 1 }]);
+        test.order(WorkloadAction::Restart { from: 1 });
+        assert_eq!(test.all().await, [WorkloadReport::Started]);
+        let web_pid = bench.read("web/pid");
+        assert!(alive(&web_pid));
+
+        test.executor.reload(with_parts(&[&db]), &running);
+        assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
+        assert!(!alive(&web_pid) && alive(&pid) && bench.read("db/pid") == pid);
+    });
+}
+
+#[test]
+fn safe_1_a_kill_ends_a_removed_part_that_still_stops() {
+    let bench = Bench::in_cgroup();
+    let slow = SERVICE.replace("stop) ", "stop) [ -e stopping ] || { echo x > stopping; sleep 1000; }; ");
+    let [db, web] = [("db", SERVICE), ("web", &slow)].map(|(name, script)| command(&bench, name, script));
+    run(async {
+        let mut test = Test::new(&bench, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")]).idle().await;
+        test.order(WorkloadAction::Start);
+        test.all().await;
+        let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
+        test.executor.reload(with_parts(&[&db]), &[W].into_iter().collect());
+        bench.line_in("web/stopping").await;
+        test.order(WorkloadAction::Kill);
+        assert_eq!(test.all().await[0], WorkloadReport::Stopped);
+        assert!(!pids.iter().any(|pid| alive(pid)));
+    });
 }
