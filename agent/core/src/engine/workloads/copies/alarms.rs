@@ -21,6 +21,13 @@ impl Engine {
             if !self.workloads.copies.contains_key(&id) {
                 continue;
             }
+            if !workload.copies_data() {
+                use AlarmCode::{CopiesDiverged, CopyFailed, CopyMissing, CopyWaits};
+                for code in [CopiesDiverged, CopyFailed, CopyMissing, CopyWaits] {
+                    self.alarms.clear(&mut self.actions, (id, code));
+                }
+                continue;
+            }
             let single = self.why_single(workload);
             let single = self.lasting(id, single, SINGLE, |copy| &mut copy.single_since);
             self.alarms.set(&mut self.actions, (id, AlarmCode::CopyMissing), single);

@@ -30,7 +30,9 @@ impl Engine {
                 false
             }
         };
-        let primary_of: Vec<WorkloadId> = self.workloads.copies.keys().filter(may_write).copied().collect();
+        let is_copied = |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|one| one.copies_data());
+        let primary_of: Vec<WorkloadId> =
+            self.workloads.copies.keys().filter(may_write).filter(is_copied).copied().collect();
         primary_of.into_iter().for_each(|id| self.guard_copies(id));
         if self.is_admitted() {
             let standby_of = |id: &&WorkloadId| !self.workloads.here.contains_key(*id);

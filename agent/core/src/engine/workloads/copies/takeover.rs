@@ -180,9 +180,11 @@ impl Engine {
     /// The claim is cleared, so every member has answered since it was made. True once the workload may start here: the new register is in
     /// force and on the disk, and the data program waits for every copy that the register names.
     pub(in crate::engine::workloads) fn takes_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
-        let Some(copy) = self.workloads.copies.get(&id) else {
-            return !self.cluster.workload(id).is_some_and(Workload::copies_data);
-        };
+        // This host still answers for a copy that the workload had in an earlier configuration.
+        if !self.cluster.workload(id).is_some_and(Workload::copies_data) {
+            return true;
+        }
+        let Some(copy) = self.workloads.copies.get(&id) else { return false };
         if copy.storing.is_some() {
             return false;
         }
