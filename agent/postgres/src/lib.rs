@@ -6,6 +6,7 @@
 mod control;
 mod log;
 mod lsn;
+mod places;
 mod running;
 
 use std::ffi::OsStr;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use control::{Control, STANDBY_MINIMUMS, State};
 pub use lsn::Lsn;
+pub use places::{LOST_AND_FOUND, Places, bytes_in, is_mount_point, is_used};
 pub use running::Running;
 
 /// The user who owns the data, and the superuser who logs in without a password.
@@ -154,6 +156,18 @@ impl Cluster {
                 .parse()
                 .map_err(|error| format!("the port of PostgreSQL {self}: {error}")),
         }
+    }
+
+    /// The folder of the socket and the port, of the running server or of the next start.
+    ///
+    /// # Errors
+    /// As for [`Cluster::setting`].
+    pub fn socket(&self) -> Result<(PathBuf, u16), String> {
+        if let Some(running) = self.running() {
+            return Ok((running.sockets, running.port));
+        }
+        let folders = self.setting("unix_socket_directories")?;
+        Ok((folders.split(',').next().unwrap_or_default().trim().trim_matches('"').into(), self.port()?))
     }
 
     /// A command that prints the answer of the running server to a query. The columns are separated by `|`.

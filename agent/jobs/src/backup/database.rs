@@ -15,8 +15,9 @@ use std::time::SystemTime;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
-use palisade_client::copies::{COPY_FILE, RESTORING_FILE, postgres_setting};
+use palisade_client::copies::{COPY_FILE, RESTORING_FILE};
 use palisade_core::config::part::Postgres;
+use palisade_postgres::Cluster;
 use serde::{Deserialize, Serialize};
 
 use crate::at;
@@ -43,28 +44,32 @@ impl Database {
         Self { version: part.version, name: part.name.clone() }
     }
 
+    fn cluster(&self) -> Cluster {
+        Cluster { version: self.version, name: self.name.clone() }
+    }
+
     pub(super) fn title(&self) -> String {
-        format!("{}/{}", self.version, self.name)
+        self.cluster().to_string()
     }
 
     /// A file beside `postgresql.conf`.
     pub(super) fn config(&self, name: &str) -> PathBuf {
-        Path::new("/etc/postgresql").join(self.title()).join(name)
+        self.cluster().config_folder().join(name)
     }
 
-    /// Its port and its data directory.
-    pub(super) fn place(&self) -> Result<(String, PathBuf), String> {
-        let text = fs::read_to_string(self.config("postgresql.conf")).unwrap_or_default();
-        let setting = |name: &str| postgres_setting(&text, name);
-        let data = setting("data_directory").ok_or_else(|| {
-            format!("PostgreSQL cluster {} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {} {}`", self.title(), self.version, self.name)
-        })?;
-        Ok((setting("port").unwrap_or_else(|| "5432".to_owned()), data.into()))
+    /// Its data directory.
+    pub(super) fn data(&self) -> Result<PathBuf, String> {
+        self.cluster().data()
+    }
+
+    /// The folder of its socket, and its port.
+    pub(super) fn socket(&self) -> Result<(PathBuf, String), String> {
+        self.cluster().socket().map(|(folder, port)| (folder, port.to_string()))
     }
 
     /// One of the programs of this version, run as PostgreSQL's user.
     pub(super) fn program(&self, name: &str) -> Result<Command, String> {
-        as_postgres(format!("/usr/lib/postgresql/{}/bin/{name}", self.version))
+        as_postgres(self.cluster().program_file(name))
     }
 
     /// Prints the answer of a server to a query. Its columns are separated by `|`.
@@ -77,19 +82,19 @@ impl Database {
 
     /// The answer of the live server to a query.
     pub(super) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
-        Ok(run.ask(&mut self.psql(Path::new(SOCKETS), &self.place()?.0, query)?)?.trim().to_owned())
+        let (sockets, port) = self.socket()?;
+        Ok(run.ask(&mut self.psql(&sockets, &port, query)?)?.trim().to_owned())
     }
 
     /// The timelines of which the live data has the history.
     pub(super) fn timelines(&self) -> Vec<u32> {
-        self.place().map(|(_, data)| timelines(&data).collect()).unwrap_or_default()
+        self.data().map(|data| timelines(&data).collect()).unwrap_or_default()
     }
 
     /// The other clusters on this host that have the same version.
     fn others_of_its_version(&self) -> impl Iterator<Item = Self> {
-        let folders = fs::read_dir(self.config("..")).into_iter().flatten().flatten();
-        let names = folders.filter_map(|folder| folder.file_name().into_string().ok());
-        names.filter(|name| *name != self.name).map(|name| Self { version: self.version, name })
+        let others = Cluster::all().into_iter().map(|Cluster { version, name }| Self { version, name });
+        others.filter(|other| other.version == self.version && other.name != self.name)
     }
 
     /// Stops the standby on this host. It does not start again until the file is closed.
@@ -97,7 +102,7 @@ impl Database {
         let folder = self.config("");
         let held = File::open(&folder).map_err(at(&folder))?;
         held.lock().map_err(at(&folder))?;
-        let (_, data) = self.place()?;
+        let data = self.data()?;
         let control = |words: &[&str]| -> Result<bool, String> {
             let told =
                 self.program("pg_ctl")?.args(words).arg("--pgdata").arg(&data).stdin(Stdio::null()).output();
@@ -124,7 +129,7 @@ impl Database {
 
     /// Prepares restored data for the place of the live data.
     pub(super) fn take_over(&self, staged: &Path, run: &Run<'_>) -> Result<(), String> {
-        let (_, live) = self.place()?;
+        let live = self.data()?;
         // A takeover during the restore has used the number that the restored data has for its timeline.
         if let Some(newest) = used_timeline(staged, &live) {
             return Err(format!(

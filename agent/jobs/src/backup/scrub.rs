@@ -10,7 +10,7 @@ use palisade_client::copies::CORRUPT_FILE;
 use palisade_client::{OrderBody, Outcome, SOCKET, Status};
 use palisade_core::config::{ScrubBy, Verb};
 
-use super::database::{Database, SOCKETS, write_as_postgres};
+use super::database::{Database, write_as_postgres};
 use super::{BackupHere, size};
 use crate::job::{RunsHere, Stopped, Succeeded};
 use crate::program;
@@ -48,8 +48,10 @@ pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
 fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> Result<(), Stopped> {
     let is_standby = database.ask("select pg_is_in_recovery()", run)? == "t";
     let mut check = database.program("pg_amcheck")?;
+    let (sockets, port) = database.socket()?;
     check
-        .args(["--all", "--host", SOCKETS, "--port", &database.place()?.0])
+        .args(["--all", "--port", &port, "--host"])
+        .arg(sockets)
         .args((!is_standby).then_some("--install-missing"));
     let mut found = Vec::new();
     let ended =

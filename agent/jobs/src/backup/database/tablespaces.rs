@@ -120,7 +120,7 @@ impl Scratch<'_> {
             )?;
             relink(link, location)?;
         }
-        let (_, live) = self.database.place()?;
+        let live = self.database.data()?;
         Ok((!linked.is_empty() || !links(&live).is_empty()).then(|| {
             format!("The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS} of the previous data lead to them.")
         }))
@@ -138,14 +138,14 @@ impl Database {
                 super::quoted(&shown.to_string())
             ));
         };
-        let (_, live) = self.place()?;
+        let live = self.data()?;
         if real.starts_with(live.canonicalize().unwrap_or(live)) {
             return Err(format!(
                 "the database has a tablespace in {shown}, inside of its data directory. Restore it with --as DIR"
             ));
         }
         let uses_it = |other: &Self| {
-            let data = other.place().map(|(_, data)| data);
+            let data = other.data();
             data.is_ok_and(|data| {
                 links(&data).iter().any(|(link, _)| link.canonicalize().is_ok_and(|there| there == real))
             })

@@ -89,7 +89,7 @@ impl Tool for PgBackRest<'_> {
     }
 
     fn sources(&self, _: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        Ok(vec![self.database.place()?.1])
+        Ok(vec![self.database.data()?])
     }
 
     fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
@@ -116,7 +116,7 @@ impl Tool for PgBackRest<'_> {
     }
 
     fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
-        let (_, data) = self.database.place()?;
+        let data = self.database.data()?;
         Ok(self.info(run)?.backup.iter().filter_map(|one| one.snapshot(&data, self.repository)).collect())
     }
 
@@ -208,7 +208,7 @@ impl Tool for PgBackRest<'_> {
         check: &prove::Check<'_>,
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
-        let data = below(scratch, &self.database.place()?.1);
+        let data = below(scratch, &self.database.data()?);
         let copy = Scratch::new(&self.database, scratch, &data)?;
         let server = copy.start(run)?;
         server.ask("select count(*) from pg_class", run)?;

@@ -66,7 +66,7 @@ impl PgBackRest<'_> {
         let (identifier, timeline, position, size) = read()
             .ok_or_else(|| format!("PostgreSQL has returned {answer:?} instead of the end of its log"))?;
         let mut timelines = Timelines::default();
-        let file = self.database.place()?.1.join(format!("pg_wal/{timeline:08X}.history"));
+        let file = self.database.data()?.join(format!("pg_wal/{timeline:08X}.history"));
         timelines.read(timeline, &read_file(&file).unwrap_or_default());
         Ok(Live { identifier, history: timelines.history(timeline), timelines, position, size })
     }
@@ -81,7 +81,7 @@ impl PgBackRest<'_> {
             run,
         )?;
         let segment = self.database.ask("select pg_walfile_name(pg_switch_wal())", run)?;
-        let waits = self.database.place()?.1.join(format!("pg_wal/archive_status/{segment}.ready"));
+        let waits = self.database.data()?.join(format!("pg_wal/archive_status/{segment}.ready"));
         while waits.exists() {
             if begun.elapsed() > SENT || self.database.ask(FAILURES, run)? != failures {
                 return Err("PostgreSQL does not archive its log. Its log in /var/log/postgresql says why"
@@ -98,7 +98,7 @@ impl PgBackRest<'_> {
     pub(in crate::backup) fn fill_gaps(&self, run: &Run<'_>) -> Result<Filled, Stopped> {
         leftovers::remove(&self.away_file())?;
         let (info, live) = (self.info(run)?, self.live(run)?);
-        let log = self.database.place()?.1.join("pg_wal");
+        let log = self.database.data()?.join("pg_wal");
         let names = |folder: &std::path::Path| -> BTreeSet<String> {
             let entries = fs::read_dir(folder).into_iter().flatten().flatten();
             entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()

@@ -72,7 +72,7 @@ impl PgBackRest<'_> {
 
     /// A quarter of the disk, in whole GiB.
     fn waiting_max_bytes(&self) -> Result<u64, String> {
-        let (_, data) = self.database.place()?;
+        let data = self.database.data()?;
         let disk = [data.join("pg_wal"), data.clone()]
             .into_iter()
             .chain(data.parent().map(PathBuf::from))
@@ -85,7 +85,7 @@ impl PgBackRest<'_> {
     }
 
     fn settings(&self, repositories: &[Repository], more: &str) -> Result<String, String> {
-        let (port, data) = self.database.place()?;
+        let (data, (sockets, port)) = (self.database.data()?, self.database.socket()?);
         let mut text = format!(
             "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKETS}/palisade-pgbackrest\n\
              compress-type=zst\nexpire-auto=n\n{more}"
@@ -95,8 +95,8 @@ impl PgBackRest<'_> {
                 let _ = writeln!(text, "repo{number}-{name}={value}");
             }
         }
-        let (name, data) = (&self.backup.settings.name, data.display());
-        Ok(format!("{text}[{name}]\npg1-path={data}\npg1-port={port}\npg1-socket-path={SOCKETS}\n"))
+        let (name, data, sockets) = (&self.backup.settings.name, data.display(), sockets.display());
+        Ok(format!("{text}[{name}]\npg1-path={data}\npg1-port={port}\npg1-socket-path={sockets}\n"))
     }
 }
 
