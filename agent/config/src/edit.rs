@@ -123,6 +123,26 @@ impl<'a> Edit<'a> {
         place.is_some()
     }
 
+    /// Gives a workload one more part, as its last one. `only` is the setting of its part if it has no list `parts`, such as `systemd`. Call
+    /// this before [`Edit::replace_part`]. False: the parts are not written in one place.
+    pub fn add_part(&mut self, workload: &str, only: &str, new: &str) -> bool {
+        let Some(table) = self.named("workload", workload) else { return false };
+        let is_whole = |(key, value): &(&Spanned<_>, &Value<'_>)| {
+            self.text.get(key.span().end..value.span().start).is_some_and(|between| between.trim() == "=")
+        };
+        let written = |key: &str| table.get_ref().as_table()?.get_key_value(key).filter(is_whole);
+        let changes = match (written("parts"), written(only)) {
+            (Some((_, parts)), _) => self.with_item(parts, &format!("{{ {new} }}")),
+            (None, Some((key, value))) => {
+                let (start, end) = (key.span().start, value.span().end);
+                vec![(start..start, "parts = [ { ".to_owned()), (end..end, format!(" }}, {{ {new} }} ]"))]
+            }
+            (None, None) => return false,
+        };
+        self.changes.extend(changes);
+        true
+    }
+
     /// Gives a setting of the table with this name another value, which is written as in the file.
     pub fn set(&mut self, kind: &str, name: &str, key: &str, value: &str) {
         let Some(table) = self.named(kind, name) else { return };

@@ -17,14 +17,13 @@ use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::commands::init;
-use crate::database::Database;
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, back, clear, finish, keep, load_state, stage, take};
 use crate::this_host::{self, output_of};
-use crate::{fence_paths, losses, own_data, parcel, returned};
+use crate::{database, fence_paths, losses, own_data, parcel, returned};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
@@ -73,10 +72,14 @@ enum Step {
     Links { peers: Vec<IpAddr> },
     /// Read a configuration from standard input, and print which of its workloads cannot run on this host, and why.
     Unable,
-    /// Print what this host knows about a PostgreSQL cluster, such as 15/main.
-    Database { cluster: String },
-    /// Read the configuration of a PostgreSQL cluster from standard input, and create the cluster here if it is missing.
-    DatabaseReceive { cluster: String },
+    /// Take a step of `palisade copy setup` with a PostgreSQL cluster, such as 15/main.
+    Database {
+        cluster: palisade_postgres::Cluster,
+        #[arg(default_value = "look")]
+        step: database::Step,
+    },
+    /// Read the configuration of a PostgreSQL cluster from standard input, and give it to the cluster of this host.
+    DatabaseReceive { cluster: palisade_postgres::Cluster },
     /// Print the workloads that already run on this host while its agent is not running.
     Running,
     /// Stop the workloads that already run on this host while its agent is not running, and disable their automatic start.
@@ -144,10 +147,10 @@ fn take_step(step: &Step) -> Ended {
                 return Err(Failure::failed(gaps.join("\npalisade: ")));
             }
         }
-        Step::Database { cluster } => print(&json(&Database::parse(cluster)?.look())?),
+        Step::Database { cluster, step } => print(&database::take_step(cluster, *step, &arrived_parcel()?)?),
         Step::DatabaseReceive { cluster } => {
             let parcel = arrived_parcel()?;
-            Database::parse(cluster)?.receive(&unpacked(&parcel)?)?;
+            database::receive(cluster, &unpacked(&parcel)?).map_err(Failure::failed)?;
         }
         Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?))?),
         Step::Returned => {

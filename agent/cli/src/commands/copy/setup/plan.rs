@@ -1,0 +1,227 @@
+//! Which database is copied, to which hosts, and the new cluster.toml. Nothing is changed here.
+
+use std::net::IpAddr;
+
+use palisade_client::status::{CopyStatus, Status};
+use palisade_core::config::{Cluster, PartKind, Workload, Written};
+use palisade_postgres::Cluster as Database;
+
+use super::Options;
+use crate::command::Failure;
+use crate::commands::host::edited;
+use crate::orders;
+
+/// Everything that is known before anything changes.
+pub(super) struct Plan {
+    pub(super) workload: String,
+    pub(super) database: Database,
+    /// The previous configuration, the new one, and the lines that differ.
+    pub(super) before: Written,
+    pub(super) new: Written,
+    pub(super) lines: String,
+    /// Whether the agents run, so that they take over the database at once.
+    pub(super) is_live: bool,
+    /// Whether they have the workload already, and whether it is to run.
+    pub(super) is_guarded: bool,
+    pub(super) was_wanted: bool,
+    /// Whether the previous configuration has the part `postgres`.
+    pub(super) was_copied: bool,
+}
+
+/// Which data, on which hosts, and the new configuration.
+pub(super) fn plan(
+    options: &Options,
+    before: Written,
+    here: &str,
+    status: Option<&Status>,
+) -> Result<Plan, Failure> {
+    let (name, cluster) = (&options.workload, before.cluster());
+    let workload = cluster.workload_named(name);
+    if let Some(with) = options.with.as_deref().filter(|with| cluster.host_named(with).is_none()) {
+        let known: Vec<String> = cluster.hosts.iter().map(|host| host.name.clone()).collect();
+        return Err(orders::unknown(with, &known));
+    }
+    let part = workload.map(database_of).transpose()?;
+    let database = match (&part, &options.cluster) {
+        (Some(Part::Copied(database)), _) => database.clone(),
+        (_, Some(cluster)) => cluster.parse().map_err(Failure::usage)?,
+        (Some(Part::Unit { database: Some(database), .. }), None) => database.clone(),
+        (_, None) => only_database()?,
+    };
+    let state = status.and_then(|status| status.workloads.iter().find(|workload| workload.name == *name));
+    if let Some(state) = state {
+        // SAFE-13: a copy that Palisade keeps may lack writes, and must not become the origin of all others.
+        let is_kept =
+            |copy: &CopyStatus| copy.complete || ["primary", "standby"].contains(&copy.state.as_str());
+        let has_copy = state.copies.as_ref().is_some_and(|copies| copies.hosts.iter().any(is_kept));
+        if has_copy {
+            return Err(Failure::failed(format!(
+                "the data of {name} is copied already: see `palisade copy list {name}`"
+            )));
+        }
+        if let Some(other) = state.on.iter().find(|host| *host != here) {
+            return Err(Failure::failed(format!(
+                "{name} runs on {other}, so the data is there. Run this command on {other}"
+            )));
+        }
+    }
+    let second = second(options, cluster, workload, here)?;
+    let address = options.address.as_deref().map(|text| address(text, workload)).transpose()?.flatten();
+    let postgres = format!("postgres = \"{database}\"");
+    let mut is_written = true;
+    let changed = edited(&before, |edit| {
+        let Some(part) = &part else {
+            let hosts =
+                second.iter().fold(format!("\"{here}\""), |hosts, host| format!("{hosts}, \"{host}\""));
+            let parts = match &address {
+                Some(address) => format!("parts = [\n  {{ {postgres} }},\n  {{ {address} }},\n]"),
+                None => postgres.clone(),
+            };
+            edit.add_workload(&format!("name = \"{name}\"\nhosts = [{hosts}]\n{parts}\n"));
+            return;
+        };
+        let only = if matches!(part, Part::Unit { .. }) { "systemd" } else { "postgres" };
+        is_written &= address.as_ref().is_none_or(|address| edit.add_part(name, only, address));
+        if let Part::Unit { unit, .. } = part {
+            is_written &= edit.replace_part(name, (only, unit), &postgres);
+        }
+        second.iter().for_each(|host| edit.allow(name, host));
+    })?;
+    if !is_written {
+        let address = address.map(|address| format!(", add the part `{address}`")).unwrap_or_default();
+        return Err(Failure::usage(format!(
+            "this command cannot change the part of workload {name} that starts PostgreSQL in cluster.toml. Write `{postgres}` in its place{address}, then run the same command again"
+        )));
+    }
+    Ok(Plan {
+        workload: name.clone(),
+        database,
+        before,
+        new: changed.written,
+        lines: changed.lines,
+        is_live: status.is_some(),
+        is_guarded: state.is_some(),
+        was_wanted: state.is_some_and(|state| state.desired == "running"),
+        was_copied: matches!(part, Some(Part::Copied(_))),
+    })
+}
+
+/// The part for the option `--address`, unless the workload has this address.
+fn address(text: &str, workload: Option<&Workload>) -> Result<Option<String>, Failure> {
+    let read = |(ip, prefix): (&str, &str)| Some((ip.parse::<IpAddr>().ok()?, prefix.parse::<u8>().ok()?));
+    let (ip, prefix) = text.split_once('/').and_then(read).ok_or_else(|| {
+        Failure::usage(format!(
+            "{text:?} is not a valid address. Write it with the prefix length of its network, such as --address 10.0.0.50/24"
+        ))
+    })?;
+    let has_it = workload.is_some_and(|workload| workload.addresses().any(|own| own == ip));
+    Ok((!has_it).then(|| format!("address = \"{ip}/{prefix}\"")))
+}
+
+/// The part of an existing workload that is the database.
+enum Part {
+    /// A unit of systemd. The unit of all clusters does not tell which one.
+    Unit { unit: String, database: Option<Database> },
+    /// The data is to be copied already, and no host has a copy yet.
+    Copied(Database),
+}
+
+fn database_of(workload: &Workload) -> Result<Part, Failure> {
+    let found = workload.parts.iter().find_map(|part| {
+        if let PartKind::Postgres(own) = &part.kind {
+            return Some(Part::Copied(Database { version: own.version, name: own.name.clone() }));
+        }
+        if let PartKind::Systemd(systemd) = &part.kind { of_unit(&systemd.unit) } else { None }
+    });
+    found.ok_or_else(|| {
+        Failure::usage(format!(
+            "workload {} has no part that starts PostgreSQL, such as `systemd = \"postgresql@15-main.service\"`",
+            workload.name
+        ))
+    })
+}
+
+/// `postgresql@15-main.service`, or `postgresql.service`, which starts all clusters.
+fn of_unit(unit: &str) -> Option<Part> {
+    let name = unit.strip_suffix(".service").unwrap_or(unit).strip_prefix("postgresql")?;
+    let database = match name.strip_prefix('@') {
+        Some(instance) => Some(instance.replacen('-', "/", 1).parse().ok()?),
+        None if name.is_empty() => None,
+        None => return None,
+    };
+    Some(Part::Unit { unit: unit.to_owned(), database })
+}
+
+/// Whether this unit starts PostgreSQL as Debian installs it.
+pub(crate) fn is_database(unit: &str) -> bool {
+    of_unit(unit).is_some()
+}
+
+fn only_database() -> Result<Database, Failure> {
+    let all = Database::all();
+    match all.as_slice() {
+        [] => Err(Failure::failed(
+            "this host has no PostgreSQL cluster of Debian (`pg_lsclusters` lists none). Run this command on the host that has the data",
+        )),
+        [one] => Ok(one.clone()),
+        several => {
+            let titles: Vec<String> = several.iter().map(Database::to_string).collect();
+            let what = format!(
+                "this host has several PostgreSQL clusters. Name one: --cluster {}",
+                titles.join(" or ")
+            );
+            Err(Failure::usage(what))
+        }
+    }
+}
+
+/// The host that is added to `hosts` of the workload, if it needs one.
+fn second(
+    options: &Options,
+    cluster: &Cluster,
+    workload: Option<&Workload>,
+    here: &str,
+) -> Result<Option<String>, Failure> {
+    let name = |id| cluster.host(id).map(|host| host.name.clone());
+    let listed: Vec<String> = workload
+        .map(|workload| workload.hosts.iter().filter_map(|host| name(*host)).collect())
+        .unwrap_or_default();
+    if workload.is_some() && !listed.iter().any(|host| host == here) {
+        let what = format!(
+            "`hosts` of workload {} does not contain {here}. Run this command on the host that has the data",
+            options.workload
+        );
+        return Err(Failure::usage(what));
+    }
+    if let Some(with) = &options.with {
+        return Ok(Some(with.clone()).filter(|with| !listed.contains(with)));
+    }
+    if listed.len() > 1 {
+        return Ok(None);
+    }
+    let others: Vec<&str> =
+        cluster.hosts.iter().map(|host| host.name.as_str()).filter(|host| *host != here).collect();
+    match others.as_slice() {
+        [one] => Ok(Some((*one).to_owned())),
+        [] => Err(Failure::usage("the cluster has no other host. Add one with `palisade host add`")),
+        several => {
+            Err(Failure::usage(format!("name the host that gets the copy: --with {}", several.join(" or "))))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_of_a_database_tells_which_one_it_is() {
+        let title = |unit: &str| match of_unit(unit)? {
+            Part::Unit { database, .. } => Some(database.map(|database| database.to_string())),
+            Part::Copied(_) => None,
+        };
+        assert_eq!(title("postgresql@15-my-shop.service"), Some(Some("15/my-shop".to_owned())));
+        assert_eq!(title("postgresql.service"), Some(None));
+        assert_eq!([title("postgresql-backup.service"), title("web.service")], [None, None]);
+    }
+}

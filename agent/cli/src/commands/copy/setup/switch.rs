@@ -1,0 +1,156 @@
+//! Hands the database over to the agents. If any step fails, up to its first start, all hosts get back what they had.
+
+use std::path::Path;
+
+use palisade_client::SOCKET;
+use palisade_core::config::{Verb, Written};
+
+use super::plan::Plan;
+use super::{Copies, Seen};
+use crate::command::{Failure, print};
+use crate::commands::push::{Agree, push_with};
+use crate::database::{self, Needs};
+use crate::effect::{Effect, Waiting};
+use crate::hosts::{Host, PALISADE};
+use crate::parcel::{self, Packed};
+use crate::{orders, socket};
+
+/// The part of the journal's sentence about the reload.
+const REASON: &str = "palisade copy setup";
+
+/// How far the setup has come.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// The other hosts get the configuration of PostgreSQL.
+    Preparing,
+    /// The database is stopped, and changed.
+    Stopping,
+    /// The agents have the new cluster.toml.
+    Starting,
+}
+
+pub(super) fn switch(
+    copies: &Copies<'_>,
+    plan: &Plan,
+    seen: &Seen<'_>,
+    needs: &Needs,
+) -> Result<(), Failure> {
+    copies.all().try_for_each(|host| copies.step(host, "save", "").map(drop))?;
+    let stage = std::cell::Cell::new(Stage::Preparing);
+    let switched = prepare(copies, plan, needs).and_then(|()| {
+        push(copies, &plan.new, &|reports| {
+            reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
+            stage.set(Stage::Stopping);
+            release(plan, copies.here)
+        })?;
+        stage.set(Stage::Starting);
+        if plan.is_live { start(plan, plan.is_guarded) } else { Ok(()) }
+    });
+    // If the agents had the part before, they go on with these files.
+    let Some(failure) = switched.as_ref().err().filter(|_| !plan.was_copied) else {
+        copies.all().for_each(|host| drop(copies.step(host, "forget", "")));
+        return switched;
+    };
+    eprintln!("The setup has failed, and everything is put back as it was");
+    let outcome = match put_back(copies, plan, seen, stage.get()) {
+        Ok(()) if seen.own.runs => {
+            "PostgreSQL runs as before. Correct the cause, then run the same command again".to_owned()
+        }
+        Ok(()) => {
+            "PostgreSQL is as it was before. Correct the cause, then run the same command again".to_owned()
+        }
+        Err(left) => format!("the previous state was NOT restored: {}", left.message),
+    };
+    Err(Failure::failed(format!("{}\npalisade: {outcome}", failure.message)))
+}
+
+/// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
+fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failure> {
+    let files = database::configuration(&plan.database).map_err(Failure::failed)?;
+    let packed: Vec<Packed<'_>> =
+        files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content }).collect();
+    for host in &copies.others {
+        let failed = |why: String| Failure::failed(format!("{}: {why}", host.name));
+        copies.step(host, "prepare", &database::json(needs)?)?;
+        let receive = [PALISADE, "remote", "database-receive", &copies.database];
+        copies.hosts.run(host, &receive, &parcel::pack(&packed)).map_err(failed)?;
+        let there = copies.look(host)?;
+        if (there.port, there.data.as_ref()) != (Some(needs.port), Some(&needs.data.path)) {
+            return Err(failed(there.fault.unwrap_or_else(|| {
+                format!(
+                    "with the configuration of {}, PostgreSQL has another `port` or `data_directory` on this host. Remove them from its own files in conf.d",
+                    copies.here.name
+                )
+            })));
+        }
+    }
+    Ok(())
+}
+
+fn push(copies: &Copies<'_>, written: &Written, agree: Agree<'_>) -> Result<(), Failure> {
+    push_with(copies.hosts, written.cluster(), written.text().as_bytes(), &[], Some(REASON), agree)
+}
+
+/// Stops the database, and declares its data the origin of all copies.
+fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
+    let id = plan.new.cluster().host_named(&here.name).map(|host| host.id);
+    let id = id.ok_or_else(|| Failure::failed("this host is not in the configuration"))?;
+    database::disable_autostart(&plan.database).map_err(Failure::failed)?;
+    if plan.is_guarded {
+        stop(plan)?;
+    }
+    if plan.is_live {
+        database::stop(&plan.database).map_err(Failure::failed)?;
+    }
+    palisade_copies::declare_origin("postgres", &plan.database.to_string(), id).map_err(Failure::failed)
+}
+
+fn stop(plan: &Plan) -> Result<(), Failure> {
+    orders::give(Verb::Stop, &plan.workload, REASON, true)?;
+    Waiting::default().until(Effect::Stopped(&plan.workload)).map(drop)
+}
+
+fn start(plan: &Plan, was_stopped: bool) -> Result<(), Failure> {
+    if was_stopped {
+        orders::give(Verb::Start, &plan.workload, REASON, true)?;
+    }
+    Waiting::default().until(Effect::Runs(&plan.workload)).map(drop)
+}
+
+fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &Seen<'_>, stage: Stage) -> Result<(), Failure> {
+    if stage == Stage::Starting {
+        stop(plan)?;
+        keeps_newest_data(plan, copies.here)?;
+        push(copies, &plan.before, &|_| Ok(()))?;
+    }
+    // The database comes first, and does not wait for a host that has failed.
+    let own = match stage {
+        Stage::Preparing => copies.step(copies.here, "forget", "").map(drop),
+        Stage::Stopping | Stage::Starting => restore(copies, copies.here, seen.own.runs && !plan.is_guarded),
+    };
+    let others: Vec<_> = seen.others.iter().map(|(host, was)| restore(copies, host, was.runs)).collect();
+    own?;
+    if stage > Stage::Preparing && plan.was_wanted {
+        start(plan, true)?;
+    }
+    others.into_iter().collect()
+}
+
+fn restore(copies: &Copies<'_>, host: &Host, starts: bool) -> Result<(), Failure> {
+    copies.step(host, "back", "")?;
+    if starts { copies.step(host, "start", "").map(drop) } else { Ok(()) }
+}
+
+/// SAFE-13: the database has run for a moment, so another host may have writes that this one lacks.
+fn keeps_newest_data(plan: &Plan, here: &Host) -> Result<(), Failure> {
+    let status = socket::status(Path::new(SOCKET))?;
+    let own = status.workloads.iter().filter(|workload| workload.name == plan.workload);
+    let mut copies = own.flat_map(|workload| &workload.copies).flat_map(|copies| &copies.hosts);
+    match copies.find(|copy| copy.complete && copy.host != here.name) {
+        Some(copy) => Err(Failure::failed(format!(
+            "{} already has a complete copy. Correct the cause, then run `palisade workload start {} --reason TEXT`",
+            copy.host, plan.workload
+        ))),
+        None => Ok(()),
+    }
+}

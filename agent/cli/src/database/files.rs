@@ -1,0 +1,129 @@
+//! The configuration and the folders that a host gets before its first copy. The agent then copies the data.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+
+use nix::unistd::User;
+use palisade_postgres::{Cluster, OWNER, Places};
+use zeroize::Zeroizing;
+
+use super::{ALTERED, Needs, START, at, disable_autostart, run, stop};
+use crate::parcel::{Made, Packed};
+
+/// Folders of a configuration are never nested deeper.
+const DEPTH_MAX: usize = 8;
+/// These files differ between the hosts. `log` is a link to the server's log (`man pg_ctlcluster`).
+const OF_HOST: [&str; 2] = [START, "log"];
+
+/// The configuration for the other hosts, except what differs between them. The settings of `ALTER SYSTEM` come last.
+pub(crate) fn configuration(cluster: &Cluster) -> Result<Vec<Made>, String> {
+    let owner = owner()?.uid.as_raw();
+    let read = |path: PathBuf| {
+        let (found, content) =
+            fs::metadata(&path).and_then(|found| Ok((found, fs::read(&path)?))).map_err(at(&path))?;
+        // The file will belong to PostgreSQL's user, and PostgreSQL rejects a key of that user which its group can read.
+        let is_for_group = found.uid() != owner && found.mode() & 0o004 == 0;
+        Ok((path, found.mode() & if is_for_group { 0o700 } else { 0o777 }, Zeroizing::new(content)))
+    };
+    let shared = files_below(&cluster.config_folder()).into_iter().filter(|path| is_shared(path));
+    shared.chain([cluster.data()?.join(ALTERED)]).filter(|path| path.is_file()).map(read).collect()
+}
+
+fn is_shared(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    !name.starts_with("palisade") && !OF_HOST.contains(&name.as_ref())
+}
+
+/// The files and links in a folder, and in its folders.
+pub(super) fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let (mut files, mut folders) = (Vec::new(), vec![folder.to_owned()]);
+    for _ in 0..DEPTH_MAX {
+        let entries = std::mem::take(&mut folders).into_iter().flat_map(fs::read_dir).flatten().flatten();
+        for entry in entries {
+            let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            if is_folder { &mut folders } else { &mut files }.push(entry.path());
+        }
+    }
+    files
+}
+
+/// Stops this host's cluster, and creates the folders that the copy needs.
+pub(super) fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
+    stop(cluster)?;
+    let (owner, data) = (owner()?, &needs.data.path);
+    make_folder(&cluster.config_folder().join("conf.d"), 0o755, &owner)?;
+    disable_autostart(cluster)?;
+    make_folder(data, 0o700, &owner)?;
+    // A disk that was just mounted belongs to root.
+    give(data, 0o700, &owner).map_err(at(data))?;
+    // An old copy is kept here if it cannot be kept beside the data.
+    make_folder(cluster.usual_data().parent().unwrap_or(data), 0o755, &owner)?;
+    let Some(wal) = needs.new_wal_folder(&Places::of(data)) else { return Ok(()) };
+    make_folder(wal, 0o700, &owner)?;
+    give(wal, 0o700, &owner).map_err(at(wal))?;
+    let link = data.join("pg_wal");
+    if link.exists() {
+        for entry in fs::read_dir(&link).map_err(at(&link))?.flatten() {
+            run(Command::new("mv").arg("--").arg(entry.path()).arg(wal))?;
+        }
+        fs::remove_dir(&link).map_err(at(&link))?;
+    }
+    symlink(wal, &link)
+        .and_then(|()| lchown(&link, Some(owner.uid.as_raw()), Some(owner.gid.as_raw())))
+        .map_err(at(&link))
+}
+
+/// Gives this host's cluster the configuration of another host.
+pub(crate) fn receive(cluster: &Cluster, files: &[Packed<'_>]) -> Result<(), String> {
+    let (owner, config) = (owner()?, cluster.config_folder());
+    for own in files_below(&config.join("conf.d")) {
+        let is_read = own.extension().is_some_and(|ending| ending == "conf");
+        if is_read && is_shared(&own) && !files.iter().any(|file| file.path == own) {
+            let name = format!("palisade-unused-{}.txt", own.file_name().unwrap_or_default().display());
+            fs::rename(&own, own.with_file_name(name)).map_err(at(&own))?;
+        }
+    }
+    for file in files {
+        let is_inside =
+            file.path.starts_with(&config) && file.path.components().all(|part| part != Component::ParentDir);
+        // The copy is made from the port that the settings name, which `ALTER SYSTEM` may have set.
+        if !is_inside && file.path != cluster.data()?.join(ALTERED) {
+            return Err(format!(
+                "{} does not belong to the configuration of PostgreSQL",
+                file.path.display()
+            ));
+        }
+        make_folder(file.path.parent().unwrap_or(&config), 0o755, &owner)?;
+        let write = || {
+            drop(fs::remove_file(file.path));
+            let mut new = File::options().write(true).create_new(true).mode(0o600).open(file.path)?;
+            new.write_all(file.content)?;
+            std::os::unix::fs::fchown(&new, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
+            new.set_permissions(Permissions::from_mode(file.mode & 0o777))?;
+            new.sync_all()
+        };
+        write().map_err(at(file.path))?;
+    }
+    Ok(())
+}
+
+/// Creates a folder for PostgreSQL's user, with the folders above it. One that exists stays as it is.
+fn make_folder(folder: &Path, mode: u32, owner: &User) -> Result<(), String> {
+    let missing: Vec<&Path> = folder.ancestors().take_while(|path| !path.exists()).collect();
+    missing.into_iter().rev().try_for_each(|path| {
+        let mode = if path == folder { mode } else { 0o755 };
+        fs::create_dir(path).and_then(|()| give(path, mode, owner)).map_err(at(path))
+    })
+}
+
+fn give(folder: &Path, mode: u32, owner: &User) -> io::Result<()> {
+    std::os::unix::fs::chown(folder, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
+    fs::set_permissions(folder, Permissions::from_mode(mode))
+}
+
+pub(super) fn owner() -> Result<User, String> {
+    User::from_name(OWNER).ok().flatten().ok_or_else(|| format!("the user {OWNER} does not exist"))
+}

@@ -1,0 +1,238 @@
+//! What a database needs of each host that may run it, and whether this host has that. Nothing is changed here.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nix::sys::statvfs::statvfs;
+use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
+use serde::{Deserialize, Serialize};
+
+use super::{ALTERED, run};
+
+/// The setting whose file PostgreSQL rejects if other users can read it.
+pub(super) const KEY: &str = "ssl_key_file";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Needs {
+    pub(crate) port: u16,
+    /// Without the WAL.
+    pub(crate) data: Folder,
+    pub(super) wal_bytes: u64,
+    /// The folder of the WAL, if it is not in the data directory.
+    pub(super) wal: Option<PathBuf>,
+    pub(super) tablespaces: Vec<Folder>,
+    /// The files that PostgreSQL reads, each with its setting. They are not copied.
+    pub(super) files: Vec<(String, PathBuf)>,
+    /// The same for folders in which it writes.
+    pub(super) folders: Vec<(String, PathBuf)>,
+    /// Whether the host that is asked has the data.
+    pub(crate) is_origin: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Folder {
+    pub(crate) path: PathBuf,
+    pub(super) bytes: u64,
+}
+
+/// The results of a check, for people.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Findings {
+    /// Why the setup cannot go on, each with the way out.
+    pub(crate) objections: Vec<String>,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl Needs {
+    /// The size of a copy.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.data.bytes + self.tablespaces.iter().map(|folder| folder.bytes).sum::<u64>()
+    }
+
+    pub(super) fn check(&self, cluster: &Cluster) -> Findings {
+        let (own, mut found) = (Places::of(&self.data.path), Findings::default());
+        found.objections.extend(self.taken_port(cluster));
+        found.objections.extend(self.files.iter().filter_map(|(setting, file)| unusable_file(setting, file)));
+        for (setting, folder) in self.folders.iter().filter(|(_, folder)| !may("-w", folder)) {
+            let folder = folder.display();
+            found.objections.push(format!(
+                "`{setting}` names {folder}, where the user {OWNER} cannot write. Run `install -d -o {OWNER} -g {OWNER} {folder}`"
+            ));
+        }
+        let lost = self.data.path.join(LOST_AND_FOUND);
+        if lost.exists() && !may("-r", &lost) {
+            found.objections.push(format!(
+                "PostgreSQL cannot copy a data directory with {0}, which it cannot read. Run `chown {OWNER}: {0}`",
+                lost.display()
+            ));
+        }
+        if self.is_origin {
+            return found;
+        }
+        found.objections.extend(self.taken_data(cluster));
+        found
+            .objections
+            .extend(self.tablespaces.iter().filter_map(|one| unusable_location(cluster, &own, &one.path)));
+        let wal = own.wal.as_deref().or(self.new_wal_folder(&own));
+        if let Some(wal) = own.wal.as_ref().filter(|wal| !wal.is_dir()) {
+            found
+                .objections
+                .push(format!("pg_wal leads to {}, which does not exist. Mount it", wal.display()));
+        }
+        if let Some(there) =
+            self.wal.as_ref().filter(|_| wal.is_none() && !is_mount_point(&own.data.join("pg_wal")))
+        {
+            found.warnings.push(format!(
+                "the WAL will be in the data directory. To have it in {}, create that folder first, and leave it empty",
+                there.display()
+            ));
+        }
+        found.objections.extend(self.lacking_room(wal.unwrap_or(&own.data.join("pg_wal"))));
+        found
+    }
+
+    /// The folder that this host can use for the WAL as the origin does, if it has no such folder of its own yet.
+    pub(super) fn new_wal_folder(&self, own: &Places) -> Option<&Path> {
+        let has_own = own.wal.is_some() || is_mount_point(&own.data.join("pg_wal"));
+        self.wal.as_deref().filter(|_| !has_own).filter(|wal| match wal.exists() {
+            true => first_entry(wal, &[LOST_AND_FOUND]).is_none(),
+            // Otherwise, the disk that is meant may not be mounted.
+            false => wal.parent().is_some_and(is_mount_point),
+        })
+    }
+
+    fn taken_port(&self, cluster: &Cluster) -> Option<String> {
+        let port = self.port;
+        if let Some(other) = Cluster::all().iter().find(|other| *other != cluster && other.port() == Ok(port))
+        {
+            return Some(format!(
+                "PostgreSQL cluster {other} has the port {port}, which {cluster} needs on all its hosts. Give one of them another port, and restart it"
+            ));
+        }
+        let is_own = cluster.running().is_some_and(|running| running.port == port);
+        let is_taken = || {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
+                .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+        };
+        (!is_own && is_taken()).then(|| {
+            format!("another program listens on the port {port}, which {cluster} needs. `ss -ltnp 'sport = {port}'` names the program")
+        })
+    }
+
+    fn taken_data(&self, cluster: &Cluster) -> Option<String> {
+        let (data, shown) = (&self.data.path, self.data.path.display());
+        if let Some(other) = cluster.other_in(data) {
+            return Some(format!(
+                "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for its data"
+            ));
+        }
+        if data.is_symlink() && !data.exists() {
+            return Some(format!("{shown} leads to a folder that does not exist. Mount it"));
+        }
+        let is_own = cluster.data().is_ok_and(|own| own == *data);
+        let entry = first_entry(data, &[LOST_AND_FOUND, ALTERED, "pg_wal"]).filter(|_| !is_own)?;
+        Some(format!(
+            "{cluster} needs {shown} for its data, but the folder contains {}. Move its files away",
+            entry.display()
+        ))
+    }
+
+    /// Folders on one disk share its room.
+    fn lacking_room(&self, wal: &Path) -> Vec<String> {
+        let folders = self.tablespaces.iter().chain([&self.data]).map(|one| (one.path.as_path(), one.bytes));
+        let mut disks: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+        for (folder, bytes) in folders.chain([(wal, self.wal_bytes)]) {
+            let existing = folder.ancestors().find_map(|path| Some((path, fs::metadata(path).ok()?.dev())));
+            if let Some((path, disk)) = existing {
+                disks.entry(disk).or_insert((path, 0)).1 += bytes;
+            }
+        }
+        let lacks = |(path, needed): (&Path, u64)| {
+            let free = statvfs(path).map_or(0, |disk| disk.blocks_available() * disk.fragment_size());
+            (free < needed).then(|| {
+                format!(
+                    "{} has {} free, and the copy needs {} there. Free some space",
+                    path.display(),
+                    size(free),
+                    size(needed)
+                )
+            })
+        };
+        disks.into_values().filter_map(lacks).collect()
+    }
+}
+
+fn unusable_file(setting: &str, file: &Path) -> Option<String> {
+    let shown = file.display();
+    let Ok(found) = fs::metadata(file) else {
+        return Some(format!(
+            "`{setting}` needs {shown}, which does not exist. Install its package, or copy the file"
+        ));
+    };
+    if !may("-r", file) {
+        return Some(format!(
+            "`{setting}` needs {shown}, which the user {OWNER} cannot read. Correct its permissions"
+        ));
+    }
+    // `check_ssl_key_file_permissions` in PostgreSQL's sources.
+    let forbidden = if found.uid() == 0 { 0o037 } else { 0o077 };
+    (setting == KEY && found.mode() & forbidden != 0).then(|| {
+        format!("PostgreSQL does not start with the key {shown}, because other users have access to it. Run `chown {OWNER}: {shown}` and `chmod 600 {shown}`")
+    })
+}
+
+fn unusable_location(cluster: &Cluster, own: &Places, location: &Path) -> Option<String> {
+    let shown = location.display();
+    // One within the data directory comes with the data.
+    if !location.starts_with(&own.data) && !may("-w", location) {
+        return Some(format!(
+            "{cluster} has a tablespace in {shown}, where the user {OWNER} cannot write. Mount its disk, and run `install -d -o {OWNER} -g {OWNER} -m 0700 {shown}`"
+        ));
+    }
+    if let Some(other) = cluster.other_in(location) {
+        return Some(format!(
+            "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for a tablespace"
+        ));
+    }
+    let is_own = own.tablespaces.values().any(|known| known == location);
+    let unknown = cluster.tablespace_folders(location).into_iter().find(|_| !is_own)?;
+    Some(format!("{} is in the way of a tablespace of {cluster}. Move it away", unknown.display()))
+}
+
+fn first_entry(folder: &Path, except: &[&str]) -> Option<PathBuf> {
+    let mut names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    names.find(|name| !except.iter().any(|other| name == other)).map(PathBuf::from)
+}
+
+/// Whether PostgreSQL's user, with all its groups, passes this test of a file.
+fn may(test: &str, path: &Path) -> bool {
+    run(Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path)).is_ok()
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes {
+        0..0x4000_0000 => format!("{} MiB", bytes.div_ceil(1 << 20)),
+        _ => format!("{}.{} GiB", bytes >> 30, ((bytes & 0x3fff_ffff) * 10) >> 30),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_on_one_disk_share_its_room() {
+        let disk = tempfile::tempdir().unwrap();
+        let free = statvfs(disk.path()).map(|disk| disk.blocks_available() * disk.fragment_size()).unwrap();
+        let folder = |name: &str| Folder { path: disk.path().join(name), bytes: free / 3 * 2 };
+        let mut needs = Needs { data: folder("data"), ..Needs::default() };
+        assert_eq!(needs.lacking_room(disk.path()), [""; 0]);
+        needs.tablespaces.push(folder("fast"));
+        assert!(needs.lacking_room(disk.path()).concat().contains(" free, and the copy needs "));
+    }
+}

@@ -1,0 +1,219 @@
+//! Whether the settings of the database on this host allow copies, and what it needs of the other hosts.
+
+mod contents;
+
+use std::fs::{self, File, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use palisade_postgres::{Cluster, Places, bytes_in, is_mount_point};
+
+use super::needs::{Findings, Folder, KEY, Needs};
+
+/// Settings that should be on, each with what happens otherwise.
+const ADVISED: [(&str, &str); 2] = [
+    ("fsync", "a power failure can destroy all copies"),
+    ("full_page_writes", "a lost host that returns always gets a copy of all data"),
+];
+/// Settings that Palisade writes into `conf.d`, and that take effect only with a start.
+const OWN: [(&str, &str); 2] = [("listen_addresses", "*"), ("wal_log_hints", "on")];
+/// A setting without a meaning, which shows that a file is read.
+const MARK: &str = "palisade.check";
+/// `pg_basebackup` has one connection for the data, and one for the WAL.
+const SENDERS_OF_COPY: usize = 2;
+const LIBRARIES: [&str; 2] = ["shared_preload_libraries", "session_preload_libraries"];
+const SSL_FILES: [&str; 6] =
+    ["ssl_cert_file", KEY, "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+/// The jobs cannot write below these folders (`ProtectSystem=full`).
+const READ_ONLY_FOR_JOBS: [&str; 3] = ["/usr", "/etc", "/boot"];
+
+/// The database on this host.
+#[derive(Debug, Default)]
+pub(crate) struct Origin {
+    pub(crate) findings: Findings,
+    /// What it needs of this host, and of the other hosts.
+    pub(crate) needs_here: Needs,
+    pub(crate) needs_there: Needs,
+    /// The locales of its databases and settings.
+    pub(crate) locales: Vec<String>,
+}
+
+/// Looks at the database that is to get so many `copies` on other hosts.
+pub(crate) fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
+    let data = cluster.data()?;
+    let mut findings = check_settings(cluster, &data)?;
+    findings.objections.extend(overridden(cluster)?);
+    let contents = contents::examine(cluster, &mut findings);
+    let (senders, needed) =
+        (cluster.setting("max_wal_senders")?, contents.senders + copies * SENDERS_OF_COPY);
+    if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
+        findings.objections.push(format!(
+            "`max_wal_senders` is {senders}, and the copies need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
+            needed.max(10)
+        ));
+    }
+    let mut locales = contents.locales;
+    for name in ["lc_messages", "lc_monetary", "lc_numeric", "lc_time"] {
+        locales.extend(Some(cluster.setting(name)?).filter(|one| !one.is_empty() && !locales.contains(one)));
+    }
+    let mut needs = needs(cluster, &data)?;
+    needs.files.extend(contents.included.into_iter().map(|file| ("include".to_owned(), file)));
+    let mut needs_there = needs.clone();
+    let (config, real) = (cluster.config_folder(), |path: &Path| path.parent()?.canonicalize().ok());
+    let is_copied = |file: &Path| {
+        let is_in = |folder: &Path| {
+            real(file).zip(folder.canonicalize().ok()).is_some_and(|(its, folder)| its.starts_with(folder))
+        };
+        is_in(&config) || (is_in(&data) && !file.is_symlink())
+    };
+    needs_there.files.retain(|(_, file)| !is_copied(file));
+    Ok(Origin { findings, needs_here: Needs { is_origin: true, ..needs }, needs_there, locales })
+}
+
+fn check_settings(cluster: &Cluster, data: &Path) -> Result<Findings, String> {
+    let mut found = Findings::default();
+    if cluster.setting("wal_level")? == "minimal" {
+        found
+            .objections
+            .push("`wal_level` is minimal, which allows no copy. Set `wal_level = replica`".to_owned());
+    }
+    for (name, danger) in ADVISED {
+        if cluster.setting(name)? == "off" {
+            found.warnings.push(format!("`{name}` is off, so {danger}"));
+        }
+    }
+    let standbys = cluster.setting("synchronous_standby_names")?;
+    if !standbys.is_empty() && !standbys.contains("palisade") {
+        found.warnings.push(format!(
+            "Palisade sets `synchronous_standby_names`, so commits no longer wait for {standbys}"
+        ));
+    }
+    let (hba, usual) = (cluster.setting("hba_file")?, cluster.config_folder().join("pg_hba.conf"));
+    if Path::new(&hba) != usual {
+        found.objections.push(format!(
+            "`hba_file` is {hba}, and Palisade adds the logins of the copies to {}. Move the file there, and correct `hba_file`",
+            usual.display()
+        ));
+    }
+    if !cluster.socket()?.0.is_absolute() {
+        found.objections.push(
+            "Palisade logs in over PostgreSQL's first socket, which must be in a folder. Set `unix_socket_directories = '/var/run/postgresql'`".to_owned(),
+        );
+    }
+    if Path::new(&cluster.setting("data_directory")?).canonicalize().ok() != data.canonicalize().ok() {
+        found.objections.push(format!(
+            "PostgreSQL runs in {}, and `data_directory` names another folder. Restart it first",
+            data.display()
+        ));
+    }
+    if let Some(folder) = READ_ONLY_FOR_JOBS
+        .into_iter()
+        .find(|folder| data.canonicalize().is_ok_and(|data| data.starts_with(folder)))
+    {
+        found.warnings.push(format!(
+            "`palisade restore` cannot write below {folder}. Add `ReadWritePaths={}` by `systemctl edit palisade-job@.service` on each host",
+            data.parent().unwrap_or(data).display()
+        ));
+    }
+    Ok(found)
+}
+
+/// Why the settings of Palisade would not take effect. A file lies beside the place of those settings while PostgreSQL is asked.
+fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
+    let trial = cluster.config_folder().join("conf.d/palisade.check.conf");
+    let text: String =
+        OWN.iter().chain(&[(MARK, "on")]).map(|(name, value)| format!("{name} = '{value}'\n")).collect();
+    drop(fs::remove_file(&trial));
+    let written = File::create_new(&trial).and_then(|mut file| {
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(text.as_bytes())
+    });
+    let (is_read, values) = (cluster.setting(MARK).is_ok(), OWN.map(|(name, _)| cluster.setting(name)));
+    drop(fs::remove_file(&trial));
+    if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+        return Err(format!("{}: {error}", trial.display()));
+    }
+    if !is_read {
+        return Ok(vec![format!(
+            "PostgreSQL {cluster} does not read the folder conf.d. Create it beside postgresql.conf, and add the line `include_dir = 'conf.d'` at the end of that file"
+        )]);
+    }
+    let mut found = Vec::new();
+    for ((name, wanted), value) in OWN.into_iter().zip(values) {
+        let value = value?;
+        if !value.split(',').any(|one| [wanted, "0.0.0.0"].contains(&one.trim())) {
+            found.push(format!(
+                "Palisade needs `{name} = '{wanted}'`, but a later line sets it to '{value}'. Remove that line. `select * from pg_file_settings where name = '{name}'` shows its file"
+            ));
+        }
+    }
+    Ok(found)
+}
+
+fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
+    let places = Places::of(data);
+    let port = cluster
+        .setting("port")?
+        .parse()
+        .map_err(|error| format!("the port of PostgreSQL {cluster}: {error}"))?;
+    let wal = data.join("pg_wal");
+    let (wal_bytes, is_apart) = (bytes_in(&wal), places.wal.is_some() || is_mount_point(&wal));
+    let tablespace = |location: &PathBuf| Folder {
+        path: location.clone(),
+        bytes: cluster.tablespace_folders(location).iter().map(|folder| bytes_in(folder)).sum(),
+    };
+    let list = |name: &str| -> Result<Vec<String>, String> {
+        let text = cluster.setting(name)?;
+        Ok(text
+            .split(',')
+            .map(|one| one.trim().trim_matches('"').to_owned())
+            .filter(|one| !one.is_empty())
+            .collect())
+    };
+    let (mut files, mut folders) = (Vec::new(), Vec::new());
+    for name in LIBRARIES {
+        files.extend(list(name)?.iter().map(|library| (name.to_owned(), library_file(cluster, library))));
+    }
+    let has_ssl = cluster.setting("ssl")? == "on";
+    for name in SSL_FILES.into_iter().filter(|_| has_ssl) {
+        let file = cluster.setting(name)?;
+        files.extend((!file.is_empty()).then(|| (name.to_owned(), data.join(file))));
+    }
+    let logs = (cluster.setting("logging_collector")? == "on").then_some("log_directory");
+    for name in logs.into_iter().chain(["unix_socket_directories"]) {
+        let outside = list(name)?
+            .into_iter()
+            .map(PathBuf::from)
+            .filter(|one| one.is_absolute() && !one.starts_with(data));
+        folders.extend(outside.map(|folder| (name.to_owned(), folder)));
+    }
+    Ok(Needs {
+        port,
+        data: Folder {
+            path: cluster.setting("data_directory")?.into(),
+            bytes: bytes_in(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
+        },
+        wal_bytes,
+        tablespaces: places.tablespaces.values().map(tablespace).collect(),
+        wal: places.wal,
+        files,
+        folders,
+        is_origin: false,
+    })
+}
+
+/// The file that PostgreSQL loads for the name of a library (PostgreSQL's manual, "Dynamic Loading").
+fn library_file(cluster: &Cluster, library: &str) -> PathBuf {
+    let own = format!("/usr/lib/postgresql/{}/lib", cluster.version);
+    let path = cluster.setting("dynamic_library_path").unwrap_or_default();
+    let folders = if library.contains('/') { vec![""] } else { path.split(':').collect() };
+    let file = |folder: &str, ending: &str| {
+        Path::new(&folder.replace("$libdir", &own)).join(library.replace("$libdir", &own) + ending)
+    };
+    let mut files =
+        ["", ".so"].into_iter().flat_map(|ending| folders.iter().map(move |folder| (*folder, ending)));
+    files
+        .find_map(|(folder, ending)| Some(file(folder, ending)).filter(|file| file.is_file()))
+        .unwrap_or_else(|| file(&own, ".so"))
+}
