@@ -1,10 +1,12 @@
 //! PostgreSQL clusters as Debian installs them. Only an order of the agent lets the server accept writes.
 
 mod followers;
+mod full_copy;
 mod gate;
 mod guard;
 mod lineage;
 mod monitor;
+mod old_copy;
 mod primary;
 mod probe;
 mod problems;

@@ -1,20 +1,19 @@
 //! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyRegister, CopyState};
 
-use super::probe::ROOM;
+use super::full_copy::{self, copy_all, make_aside};
+use super::old_copy::OldCopy;
 use super::server::{Server, standby_name};
-use super::session::{has_checkpoint_there, size_there, start_there, tablespaces_there};
-use super::tablespaces::Tablespaces;
+use super::session::{has_checkpoint_there, start_there};
 use crate::copy_file::CopyFile;
-use crate::files::{at, free_bytes, output, sync_folder};
+use crate::files::{at, output};
 
 /// How a copy is made anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,25 +63,33 @@ pub(super) fn remake(
     let file = CopyFile::new(settings.me, CopyState::Partial, CopyRegister::default());
     let control = server.data.join("global/pg_control");
     let before = CopyFile::read(&server.data, settings.me, control.exists());
+    if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
+        // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
+        full_copy::begin_to_mix(server)?;
+    }
+    if old == Old::Keep {
+        full_copy::keep_old(server)?;
+    }
     if control.exists() {
         // A power failure from now on leaves a copy that nobody starts.
         // On a full disk, only the other way is possible: data without the file is partial, too.
         file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
     }
     server.stop()?;
-    if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
-        // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
-        fs::remove_file(&control).map_err(at(&control))?;
-    }
     let host = settings.hosts.get(&primary).ok_or("the configuration no longer has the primary")?;
     server.write_password(settings)?;
     let address = host.address.to_string();
     let login = server.login(&address, &standby_name(settings.me));
     let start = start_there(server, settings, &address)?;
     let rewound = match old {
-        Old::Rewind if control.exists() => {
-            await_checkpoint(server, settings, &address)?;
-            rewind(server, &login)
+        Old::Rewind if control.exists() && !full_copy::is_needed(server) => {
+            match OldCopy::find(&server.cluster, &server.data)?.foreign_file() {
+                Some(file) => Err(format!("pg_rewind would delete {}", file.display())),
+                None => {
+                    await_checkpoint(server, settings, &address)?;
+                    rewind(server, &login)
+                }
+            }
         }
         Old::Rewind | Old::Keep | Old::Remove => Err(String::new()),
     };
@@ -93,11 +100,11 @@ pub(super) fn remake(
             if !why.is_empty() {
                 eprintln!("PostgreSQL copies all data from the primary, because {why}");
             }
-            let tablespaces = Tablespaces::new(server, tablespaces_there(server, settings, &address)?)?;
-            copy_all(server, &login, old, size_there(server, settings, &address)?, &tablespaces)?
+            copy_all(server, settings, &address, old)?
         }
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;
+    full_copy::finish(server)?;
     Ok((done, source))
 }
 
@@ -132,6 +139,7 @@ fn rewind(server: &Server, login: &str) -> Result<Done, String> {
         Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
         None => None,
     };
+    full_copy::begin_to_mix(server)?;
     output(&mut rewind(&[]))?;
     Ok(Done {
         what: "the copy was changed back to where it had left the primary's data".to_owned(),
@@ -158,11 +166,11 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     if commits.is_empty() {
         return Ok(None);
     }
-    let kept = beside(server, "own-writes");
-    fs::create_dir(&kept).map_err(at(&kept))?;
+    let kept = make_aside(server, "own-writes")?;
+    let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
     let write = || -> std::io::Result<()> {
         fs::write(kept.join("transactions.txt"), commits.join("\n") + "\n")?;
-        let first = segment(position, timeline);
+        let first = segment(position, timeline, segment_bytes);
         for entry in fs::read_dir(&log)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -179,76 +187,13 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     Ok(Some(kept.display().to_string()))
 }
 
-/// The file of the log that holds a position, with segments of 16 MiB. `None`: keep all files.
-fn segment(position: &str, timeline: &str) -> Option<String> {
-    let (high, low) = position.split_once('/')?;
-    let (high, low) = (u64::from_str_radix(high, 16).ok()?, u64::from_str_radix(low, 16).ok()?);
-    Some(format!("{:08X}{high:08X}{:08X}", timeline.parse::<u64>().ok()?, low >> 24))
-}
-
-/// Copies everything into a new folder, which then takes the place of the old one. The primary has so many `bytes`.
-fn copy_all(
-    server: &Server,
-    login: &str,
-    old: Old,
-    bytes: u64,
-    tablespaces: &Tablespaces,
-) -> Result<Done, String> {
-    let new = server.data.with_extension("palisade-new");
-    remove(&new)?;
-    tablespaces.remove_new()?;
-    if old == Old::Remove {
-        tablespaces.remove_old()?;
-        remove(&server.data)?;
-    }
-    // A copy that fills the disk again and again would harm everything else on it.
-    let folder = server.data.parent().unwrap_or(&server.data);
-    let (free, needed) = (free_bytes(folder)?, bytes + ROOM);
-    if free < needed {
-        let way_out = match old {
-            Old::Rewind => "Free some space, or remove the old copy with `palisade copy rebuild`",
-            Old::Keep | Old::Remove => "Free some space",
-        };
-        return Err(format!(
-            "{} has {} MiB free, and a new copy needs {} MiB. {way_out}",
-            folder.display(),
-            free >> 20,
-            needed.div_ceil(1 << 20)
-        ));
-    }
-    let mut copy = server.program("pg_basebackup");
-    copy.arg("--pgdata").arg(&new).arg("--dbname").arg(login).args(tablespaces.options());
-    if let Err(why) = output(copy.args(["--wal-method=stream", "--checkpoint=spread", "--no-slot"])) {
-        remove(&new)?;
-        tablespaces.remove_new()?;
-        return Err(why);
-    }
-    let before = beside(server, "before");
-    let has_old = server.data.exists();
-    if has_old {
-        fs::rename(&server.data, &before).map_err(at(&before))?;
-    }
-    tablespaces.exchange(&new, &before, old == Old::Keep)?;
-    fs::rename(&new, &server.data).map_err(at(&server.data))?;
-    server.data.parent().map_or(Ok(()), sync_folder)?;
-    if has_old && old != Old::Keep {
-        remove(&before)?;
-    }
-    let kept_aside = (has_old && old == Old::Keep).then(|| before.display().to_string());
-    Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
-}
-
-/// A name beside the data, with the time.
-fn beside(server: &Server, what: &str) -> PathBuf {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    server.data.with_file_name(format!("{}.{what}-{now}", server.name))
-}
-
-pub(super) fn remove(folder: &Path) -> Result<(), String> {
-    if !folder.exists() {
-        return Ok(());
-    }
-    output(Command::new("rm").arg("--recursive").arg("--").arg(folder)).map(drop)
+/// The file of the log that holds a position. `None`: keep all files.
+fn segment(position: &str, timeline: &str, segment_bytes: u64) -> Option<String> {
+    Some(format!(
+        "{:08X}{}",
+        timeline.parse::<u32>().ok()?,
+        position.parse::<Lsn>().ok()?.segment(segment_bytes)
+    ))
 }
 
 #[cfg(test)]
@@ -261,6 +206,6 @@ mod tests {
             "pg_rewind: servers diverged at WAL location 0/3000060 on timeline 1\npg_rewind: rewinding";
         assert_eq!(fork(words), Some(("0/3000060".to_owned(), "1".to_owned())));
         assert_eq!(fork("pg_rewind: no rewind required"), None);
-        assert_eq!(segment("16/B374D848", "2").as_deref(), Some("0000000200000016000000B3"));
+        assert_eq!(segment("16/B374D848", "2", 16 << 20).as_deref(), Some("0000000200000016000000B3"));
     }
 }

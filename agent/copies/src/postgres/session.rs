@@ -231,25 +231,6 @@ pub(crate) fn has_checkpoint_there(
     Ok(ask_there(server, settings, address, query)? == "true")
 }
 
-/// The bytes of all databases of the server on another host.
-pub(crate) fn size_there(server: &Server, settings: &CopySettings, address: &str) -> Result<u64, String> {
-    let size =
-        ask_there(server, settings, address, "select sum(pg_database_size(oid))::text from pg_database")?;
-    size.parse().map_err(|_| format!("PostgreSQL has returned {size:?} instead of a number"))
-}
-
-/// The tablespaces of the server on another host, each with its number and its location.
-pub(crate) fn tablespaces_there(
-    server: &Server,
-    settings: &CopySettings,
-    address: &str,
-) -> Result<BTreeMap<String, String>, String> {
-    let query = "select coalesce(json_object_agg(oid, pg_tablespace_location(oid)), '{}')::text from pg_tablespace where pg_tablespace_location(oid) like '/%'";
-    let all = ask_there(server, settings, address, query)?;
-    serde_json::from_str(&all)
-        .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
-}
-
 /// The one text with which the server on another host answers a query.
 pub(super) fn ask_there(
     server: &Server,

@@ -1,0 +1,176 @@
+//! A copy of all data. It is made in a folder within each place of the cluster, and then takes the place of the old copy.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use palisade_client::copies::CopySettings;
+use palisade_postgres::is_used;
+
+use super::old_copy::{self, NEW, OldCopy, remove};
+use super::probe::ROOM;
+use super::remake::{Done, Old};
+use super::server::{Server, standby_name};
+use super::session::ask_there;
+use super::tablespaces::Tablespaces;
+use crate::files::{at, free_bytes, output, sync_folder, write_if_changed};
+
+/// While this file lies beside `postgresql.conf`, the data directory is a mix of two copies, which `pg_rewind` cannot repair.
+const MIXED_FILE: &str = "palisade-mixed";
+/// While this file lies there, the old copy has to be kept, in the folder that the file names. Once the copy counts as partial, the agent no
+/// longer knows that.
+const KEEP_FILE: &str = "palisade-keep";
+/// The name of that file once the old copy is in its folder, until the agent can be told.
+const KEPT_FILE: &str = "palisade-kept";
+
+/// The tablespaces of the primary by their numbers, each with its size and its location. That of the data directory is empty.
+type Sizes = BTreeMap<String, (u64, PathBuf)>;
+
+/// Decides for good that the old copy is kept.
+pub(super) fn keep_old(server: &Server) -> Result<(), String> {
+    if server.config.join(KEEP_FILE).exists() || !server.has_data() {
+        return Ok(());
+    }
+    write_if_changed(
+        &server.config.join(KEEP_FILE),
+        &make_aside(server, "before")?.display().to_string(),
+        0o600,
+    )
+}
+
+/// Whether an earlier attempt has left the old copy in a state that only a copy of all data can follow.
+pub(super) fn is_needed(server: &Server) -> bool {
+    [KEEP_FILE, MIXED_FILE].into_iter().any(|name| server.config.join(name).exists())
+}
+
+/// The new copy has all its files.
+pub(super) fn finish(server: &Server) -> Result<(), String> {
+    [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| remove(&server.config.join(name)))
+}
+
+pub(super) fn begin_to_mix(server: &Server) -> Result<(), String> {
+    write_if_changed(&server.config.join(MIXED_FILE), "", 0o600)
+}
+
+/// Copies everything from the primary at this address.
+pub(super) fn copy_all(
+    server: &Server,
+    settings: &CopySettings,
+    address: &str,
+    old: Old,
+) -> Result<Done, String> {
+    let (cluster, data, new) = (&server.cluster, &server.data, server.data.join(NEW));
+    let sizes = sizes_there(server, settings, address)?;
+    let old_copy = OldCopy::find(cluster, data)?;
+    let locations = sizes.iter().filter(|(_, (_, location))| location.is_absolute());
+    let locations = locations.map(|(oid, (_, location))| (oid.clone(), location.clone())).collect();
+    let tablespaces = Tablespaces::new(cluster, old_copy.places(), locations)?;
+    let wal = old_copy.wal_apart();
+    let remove_new = || {
+        let mut places = tablespaces.locations().chain(wal.as_deref()).chain([data.as_path()]);
+        places.try_for_each(|place| remove(&place.join(NEW)))
+    };
+    remove_new()?;
+    // Release 0.3 made the copy there.
+    remove(&data.with_extension(NEW))?;
+    if old != Old::Remove && is_used(data) && is_other_database(server, settings, address)? {
+        keep_old(server)?;
+    }
+    move_aside(server, &old_copy)?;
+    if old == Old::Remove {
+        begin_to_mix(server)?;
+        old_copy.remove(&new)?;
+    }
+    has_room(
+        data,
+        &sizes,
+        if server.has_data() { ", or remove the old copy with `palisade copy rebuild`" } else { "" },
+    )?;
+    let mut copy = server.program("pg_basebackup");
+    copy.arg("--pgdata").arg(&new).arg("--dbname").arg(server.login(address, &standby_name(settings.me)));
+    copy.args(tablespaces.options()).args(["--wal-method=stream", "--checkpoint=spread", "--no-slot"]);
+    if let Some(wal) = &wal {
+        copy.arg("--waldir").arg(wal.join(NEW));
+    }
+    if let Err(why) = output(&mut copy) {
+        remove_new()?;
+        return Err(why);
+    }
+    begin_to_mix(server)?;
+    tablespaces.link(&new)?;
+    OldCopy::find(cluster, data)?.remove(&new)?;
+    old_copy::move_in(&new, data, || tablespaces.move_in(cluster))?;
+    remove_new()?;
+    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok();
+    Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
+}
+
+/// Whether the data on this host has never been a copy of the primary's, so that it is not ours to delete.
+fn is_other_database(server: &Server, settings: &CopySettings, address: &str) -> Result<bool, String> {
+    let system =
+        ask_there(server, settings, address, "select system_identifier::text from pg_control_system()")?;
+    // SQL shows the number with a sign, and `pg_controldata` without one.
+    let system = system.parse().map_or(system, |number: i64| number.cast_unsigned().to_string());
+    Ok(server.cluster.control(&server.data).is_ok_and(|own| own.system != system))
+}
+
+/// Moves an old copy that has to be kept out of the way.
+fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
+    let file = server.config.join(KEEP_FILE);
+    if !file.exists() {
+        return Ok(());
+    }
+    let kept = fs::read_to_string(&file).map_err(at(&file))?;
+    begin_to_mix(server)?;
+    fs::create_dir_all(&kept).map_err(at(Path::new(&kept)))?;
+    old_copy
+        .move_to(Path::new(&kept))
+        .map_err(|why| format!("{why}. To give up the old copy, delete {}", file.display()))?;
+    eprintln!("the old copy is kept in {kept}");
+    fs::rename(&file, server.config.join(KEPT_FILE)).map_err(at(&file))?;
+    sync_folder(&server.config)
+}
+
+/// Creates a folder with the time in its name, beside the data or else where Debian has data. In the data directory, it would be copied to
+/// other hosts, and deleted by `pg_rewind`.
+pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let name = format!("{}.{what}-{now}", server.cluster.name);
+    let make = |data: &Path| {
+        let folder = data.with_file_name(&name);
+        DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(at(&folder)).map(|()| folder)
+    };
+    make(&server.data.canonicalize().map_err(at(&server.data))?)
+        .or_else(|_| make(&server.cluster.usual_data()))
+}
+
+fn sizes_there(server: &Server, settings: &CopySettings, address: &str) -> Result<Sizes, String> {
+    let query = "select json_object_agg(oid, json_build_array(coalesce(pg_tablespace_size(oid), 0), pg_tablespace_location(oid)))::text from pg_tablespace";
+    let all = ask_there(server, settings, address, query)?;
+    serde_json::from_str(&all)
+        .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
+}
+
+/// A copy that fills a disk again and again would harm everything else on it.
+fn has_room(data: &Path, sizes: &Sizes, way_out: &str) -> Result<(), String> {
+    let mut disks = BTreeMap::new();
+    for (bytes, location) in sizes.values() {
+        let folder = if location.is_absolute() { location } else { data };
+        disks.entry(fs::metadata(folder).map_err(at(folder))?.dev()).or_insert((folder, 0)).1 += bytes;
+    }
+    let data_disk = fs::metadata(data).map_err(at(data))?.dev();
+    for (disk, (folder, bytes)) in disks {
+        let (free, needed) = (free_bytes(folder)?, bytes + if disk == data_disk { ROOM } else { 0 });
+        if free < needed {
+            return Err(format!(
+                "{} has {} MiB free, and a new copy needs {} MiB. Free some space{way_out}",
+                folder.display(),
+                free >> 20,
+                needed.div_ceil(1 << 20)
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,341 @@
+//! The files of the old copy while a new one takes its place.
+//!
+//! No folder of the cluster is renamed or deleted, only its content: each may be a mount point, lie behind a link, or have a parent in which
+//! PostgreSQL's user cannot write. Files that PostgreSQL has not made stay where they are.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use palisade_client::copies::COPY_FILE;
+use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
+
+use super::probe::ROOM;
+use super::tablespaces::{LINKS, relink};
+use crate::files::{at, free_bytes, output, sync_folder};
+
+/// The folder in each place of the cluster that gets the new files.
+pub(super) const NEW: &str = "palisade-new";
+pub(super) const WAL: &str = "pg_wal";
+/// The folder with the control file. Without that file, no program takes the rest for a copy.
+const GLOBAL: &str = "global";
+/// The folder in a kept copy that has its tablespaces.
+const ENCLOSED: &str = "palisade-tablespaces";
+/// A new copy brings most names of a data directory. These are the other ones, and those that take room (PostgreSQL's manual, "Database File
+/// Layout").
+const OF_POSTGRES: [&str; 33] = [
+    "PG_VERSION",
+    "backup_label",
+    "backup_label.old",
+    "backup_manifest",
+    "base",
+    "current_logfiles",
+    GLOBAL,
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    LINKS,
+    "pg_twophase",
+    WAL,
+    "pg_xact",
+    "postgresql.auto.conf",
+    "postmaster.opts",
+    "postmaster.pid",
+    "recovery.conf",
+    "recovery.done",
+    "recovery.signal",
+    "standby.signal",
+    "tablespace_map",
+    "tablespace_map.old",
+    COPY_FILE,
+    ENCLOSED,
+];
+/// The letters in the name of a file of the WAL.
+const SEGMENT_NAME: usize = 24;
+
+pub(super) struct OldCopy<'a> {
+    cluster: &'a Cluster,
+    places: Places,
+}
+
+impl<'a> OldCopy<'a> {
+    /// Creates the data directory and the folder of the WAL if they are missing, as on a new disk.
+    pub(super) fn find(cluster: &'a Cluster, data: &Path) -> Result<Self, String> {
+        let places = Places::of(data);
+        for folder in [&places.data].into_iter().chain(&places.wal).filter(|folder| !folder.is_dir()) {
+            DirBuilder::new().mode(0o700).create(folder).map_err(|error| {
+                format!(
+                    "{0} does not exist, and cannot be created: {error}. Mount its disk, or run `install -d -o postgres -g postgres -m 0700 {0}`",
+                    folder.display()
+                )
+            })?;
+        }
+        for folder in [&places.data].into_iter().chain(&places.wal).chain(places.tablespaces.values()) {
+            if let Some(other) = cluster.other_in(folder) {
+                return Err(format!(
+                    "PostgreSQL cluster {other} also has files in {}. Give one of the clusters another folder",
+                    folder.display()
+                ));
+            }
+        }
+        Ok(Self { cluster, places })
+    }
+
+    pub(super) fn places(&self) -> &Places {
+        &self.places
+    }
+
+    /// The folder of the WAL, if it is a link or a disk.
+    pub(super) fn wal_apart(&self) -> Option<PathBuf> {
+        let wal = self.places.data.join(WAL);
+        (self.places.wal.is_some() || is_mount_point(&wal)).then_some(wal)
+    }
+
+    /// A file that `pg_rewind` would delete although it is not PostgreSQL's: that program deletes all that the primary lacks.
+    pub(super) fn foreign_file(&self) -> Option<PathBuf> {
+        let lost = self.places.data.join(LOST_AND_FOUND);
+        let in_wal =
+            self.wal_apart().into_iter().flat_map(|wal| entries(&wal)).filter(|file| !is_of_wal(name(file)));
+        let in_locations = self.places.tablespaces.values().flat_map(|location| {
+            let own = self.cluster.tablespace_folders(location);
+            entries(location).into_iter().filter(move |file| !own.contains(file))
+        });
+        lost.exists()
+            .then_some(lost)
+            .into_iter()
+            .chain(in_wal)
+            .chain(in_locations)
+            .find(|file| name(file) != NEW)
+    }
+
+    /// Deletes the old copy, with whatever has the name of a file in the `new` one.
+    pub(super) fn remove(&self, new: &Path) -> Result<(), String> {
+        let data = &self.places.data;
+        remove(&data.join(GLOBAL).join("pg_control"))?;
+        remove(&data.join("PG_VERSION"))?;
+        sync_folder(data)?;
+        // Before their links, which prove whose they are.
+        for location in self.places.tablespaces.values() {
+            self.cluster.tablespace_folders(location).iter().try_for_each(|folder| remove(folder))?;
+        }
+        let is_replaced = |file: &Path| OF_POSTGRES.contains(&name(file)) || new.join(name(file)).exists();
+        let locations: Vec<PathBuf> = [data.as_path(), new]
+            .into_iter()
+            .flat_map(|data| Places::of(data).tablespaces.into_values())
+            .collect();
+        let holds_tablespace = |file: &Path| locations.iter().any(|location| location.starts_with(file));
+        let own = self.files(|file| is_replaced(file) && !holds_tablespace(file));
+        own.iter().try_for_each(|file| remove(file))
+    }
+
+    /// Moves the old copy into a folder, where it is a data directory of its own. After an interruption, it moves the rest.
+    pub(super) fn move_to(&self, kept: &Path) -> Result<(), String> {
+        let data = &self.places.data;
+        let mut moves = Vec::new();
+        for (oid, location) in &self.places.tablespaces {
+            let folders = self.cluster.tablespace_folders(location).into_iter();
+            moves.extend(folders.map(|folder| (kept.join(ENCLOSED).join(oid).join(name(&folder)), folder)));
+        }
+        let holds_tablespace =
+            |file: &Path| self.places.tablespaces.values().any(|location| location.starts_with(file));
+        // The file that says that the copy is partial belongs to the place.
+        let files = self.files(|file| !holds_tablespace(file) && name(file) != COPY_FILE).into_iter();
+        moves.extend(files.filter_map(|file| Some((kept.join(file.strip_prefix(data).ok()?), file))));
+        let disk = |path: &Path| path.symlink_metadata().ok().map(|found| found.dev());
+        let needed: u64 =
+            moves.iter().filter(|(_, from)| disk(from) != disk(kept)).map(|(_, from)| bytes_in(from)).sum();
+        let free = free_bytes(kept)?;
+        if needed > 0 && free < needed + ROOM {
+            return Err(format!(
+                "the old copy has to be kept, and needs {} MiB in {}, which has {} MiB free. Free some space there",
+                (needed + ROOM).div_ceil(1 << 20),
+                kept.display(),
+                free >> 20
+            ));
+        }
+        moves.iter().try_for_each(|(to, from)| move_file(from, to))?;
+        // Not within the location, where the next `pg_rewind` would delete them.
+        for oid in entries(&kept.join(ENCLOSED)) {
+            relink(kept, name(&oid), &Path::new("..").join(ENCLOSED).join(name(&oid)))?;
+        }
+        sync_folder(kept)?;
+        sync_folder(data)
+    }
+
+    /// The wanted files and folders of the data directory. A folder that has to stay is replaced by its content.
+    fn files(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+        let is_own = |file: &PathBuf| ![NEW, LOST_AND_FOUND].contains(&name(file));
+        let content = |file: PathBuf| match name(&file) {
+            WAL if self.wal_apart().is_some() => {
+                entries(&file).into_iter().filter(|file| is_of_wal(name(file))).collect()
+            }
+            _ if is_mount_point(&file) => entries(&file).into_iter().filter(is_own).collect(),
+            _ => vec![file],
+        };
+        entries(&self.places.data)
+            .into_iter()
+            .filter(is_own)
+            .filter(|file| is_wanted(file))
+            .flat_map(content)
+            .collect()
+    }
+}
+
+/// Moves a new copy into the data directory. `before_last` puts the tablespaces in place, whose links are there by then.
+pub(super) fn move_in(
+    new: &Path,
+    data: &Path,
+    before_last: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
+    // The first is about the primary's copy, and the second belongs to its disk.
+    let is_wanted = |file: &PathBuf| ![COPY_FILE, LOST_AND_FOUND, NEW, GLOBAL].contains(&name(file));
+    let one = |from: &Path| {
+        let to = data.join(name(from));
+        if !to.is_dir() {
+            return move_file(from, &to);
+        }
+        entries(from).iter().try_for_each(|file| move_file(file, &to.join(name(file))))?;
+        sync_folder(&to)
+    };
+    entries(new).into_iter().filter(is_wanted).try_for_each(|file| one(&file))?;
+    sync_folder(data)?;
+    before_last()?;
+    one(&new.join(GLOBAL))?;
+    sync_folder(data)
+}
+
+/// Between two disks, the original is deleted only when its copy survives a power failure.
+pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
+    let folder = to.parent().unwrap_or(to);
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
+    match fs::rename(from, to) {
+        Err(error) if [ErrorKind::CrossesDevices, ErrorKind::DirectoryNotEmpty].contains(&error.kind()) => {
+            output(Command::new("cp").args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to))?;
+            output(Command::new("sync").args(["--file-system", "--"]).arg(folder))?;
+            remove(from)
+        }
+        moved => moved.map_err(at(from)),
+    }
+}
+
+/// Deletes a file or a folder, and nothing behind a link or on another disk.
+pub(super) fn remove(path: &Path) -> Result<(), String> {
+    match path.symlink_metadata() {
+        Err(_) => Ok(()),
+        Ok(found) if !found.is_dir() => fs::remove_file(path).map_err(at(path)),
+        Ok(_) => {
+            output(Command::new("rm").args(["--recursive", "--one-file-system", "--"]).arg(path)).map(drop)
+        }
+    }
+}
+
+/// Whether PostgreSQL makes a file with this name in the folder of its WAL.
+fn is_of_wal(name: &str) -> bool {
+    let (stem, ending) = name.split_once('.').unwrap_or((name, ""));
+    let is_number = |length| stem.len() == length && stem.chars().all(|one| one.is_ascii_hexdigit());
+    let is_segment =
+        is_number(SEGMENT_NAME) && (["", "partial"].contains(&ending) || ending.ends_with(".backup"));
+    is_segment
+        || (is_number(8) && ending == "history")
+        || stem == "xlogtemp"
+        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
+}
+
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// A name that is not UTF-8 is not PostgreSQL's, so it is left alone as that of the file system's own folder is.
+fn name(file: &Path) -> &str {
+    file.file_name().and_then(OsStr::to_str).unwrap_or(LOST_AND_FOUND)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    const SEGMENT: &str = "000000010000000000000003";
+
+    fn write(root: &Path, text: &str, files: &[&str]) {
+        for file in files.iter().map(|file| root.join(file)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, text).unwrap();
+        }
+    }
+
+    /// An old copy with its WAL and a tablespace elsewhere, among files of others.
+    fn disks() -> (tempfile::TempDir, Cluster) {
+        let disks = tempfile::tempdir().unwrap();
+        let root = disks.path();
+        write(
+            root,
+            "old",
+            &["data/PG_VERSION", "data/global/pg_control", "data/base/1/2", "fast/PG_15_1/1/3"],
+        );
+        write(root, "old", &[&format!("wal/{SEGMENT}"), "wal/00000002.history"]);
+        write(root, "other", &OF_OTHERS);
+        fs::create_dir(root.join("data/pg_tblspc")).unwrap();
+        symlink(root.join("fast"), root.join("data/pg_tblspc/7")).unwrap();
+        symlink(root.join("wal"), root.join("data/pg_wal")).unwrap();
+        (disks, "15/test".parse().unwrap())
+    }
+
+    const OF_OTHERS: [&str; 4] =
+        ["data/lost+found/#12", "wal/notes.txt", "wal/lost+found/#13", "fast/PG_14_1/1/3"];
+
+    #[test]
+    fn a_new_copy_replaces_only_the_files_of_postgres() {
+        let (disks, cluster) = disks();
+        let (root, data) = (disks.path(), disks.path().join("data"));
+        let (new, read) =
+            (data.join(NEW), |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default());
+        write(&data, "other", &["dump.sql"]);
+        write(&new, "new", &["PG_VERSION", "global/pg_control", "base/1/5", "lost+found/#12"]);
+        write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
+        symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
+        let old = OldCopy::find(&cluster, &data).unwrap();
+        assert!(old.foreign_file().is_some());
+        old.remove(&new).unwrap();
+        // A crash before the last step leaves no control file.
+        assert!(move_in(&new, &data, || Err("crash".to_owned())).is_err() && !data.join(GLOBAL).exists());
+        move_in(&new, &data, || Ok(())).unwrap();
+        assert!(data.join(WAL).is_symlink());
+        assert_eq!(
+            ["data/global/pg_control", "data/base/1/5", &format!("wal/{SEGMENT}")].map(read),
+            ["new"; 3]
+        );
+        assert_eq!(["data/base/1/2", "fast/PG_15_1/1/3", "wal/00000002.history"].map(read), [""; 3]);
+        assert_eq!(
+            (OF_OTHERS.map(read), read("data/dump.sql")),
+            (["other"; 4].map(str::to_owned), "other".to_owned())
+        );
+    }
+
+    #[test]
+    fn a_kept_copy_has_its_wal_and_its_tablespaces() {
+        let (disks, cluster) = disks();
+        let (root, kept) = (disks.path(), disks.path().join("kept"));
+        fs::create_dir(&kept).unwrap();
+        for _ in 0..2 {
+            OldCopy::find(&cluster, &root.join("data")).unwrap().move_to(&kept).unwrap();
+        }
+        let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
+        let files = ["kept/base/1/2", "kept/pg_tblspc/7/PG_15_1/1/3", &format!("kept/pg_wal/{SEGMENT}")];
+        assert_eq!(files.map(read), ["old"; 3]);
+        assert_eq!(OF_OTHERS.map(read), ["other"; 4]);
+        assert!(root.join("data/pg_wal").is_symlink() && !root.join("wal").join(SEGMENT).exists());
+    }
+}
