@@ -132,16 +132,3 @@ pub struct CopyDetails {
     #[serde(default)]
     pub server: Option<ServerStatus>,
 }
-
-/// The value of a setting in `postgresql.conf`. The last line about it counts.
-#[must_use]
-pub fn postgres_setting(text: &str, name: &str) -> Option<String> {
-    let value = |line: &str| {
-        let rest = line.trim_start().strip_prefix(name)?.trim_start().strip_prefix('=')?.trim_start();
-        Some(match rest.strip_prefix('\'') {
-            Some(quoted) => quoted.split('\'').next()?.to_owned(),
-            None => rest.split(|end: char| end == '#' || end.is_whitespace()).next()?.to_owned(),
-        })
-    };
-    text.lines().filter_map(value).next_back()
-}
