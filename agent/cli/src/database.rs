@@ -44,7 +44,7 @@ pub(crate) enum Step {
     Save,
     /// Read what the database needs, stop the cluster, and create its folders.
     Prepare,
-    /// Stop the cluster, and put the saved configuration back.
+    /// Put the saved configuration back.
     Back,
     /// Start the cluster without Palisade.
     Start,

@@ -15,6 +15,7 @@ use super::{ALTERED, at, reload_units, run, stop};
 
 /// The files in the data directory that the setup or the first start changes.
 const IN_DATA: [&str; 3] = [ALTERED, COPY_FILE, "standby.signal"];
+const SETTINGS_FILE: &str = "conf.d/palisade.conf";
 /// The program that keeps the copy stops its standby first.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,7 +45,10 @@ pub(super) fn put_back(cluster: &Cluster) -> Result<(), String> {
     fs::metadata(&saved).map_err(at(&saved))?;
     await_keeper(cluster);
     let restore = || {
-        stop(cluster)?;
+        // A server that has never had the settings of Palisade goes on.
+        if config.join(SETTINGS_FILE).exists() && !etc.join(SETTINGS_FILE).exists() {
+            stop(cluster)?;
+        }
         if etc.exists() {
             copy(&etc.join("."), &config.join("."))?;
         }

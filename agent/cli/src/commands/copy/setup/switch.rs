@@ -21,7 +21,7 @@ const REASON: &str = "palisade copy setup";
 /// How far the setup has come.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// The other hosts get the configuration of PostgreSQL.
+    /// The other hosts get the configuration of PostgreSQL, and the database goes on.
     Preparing,
     /// The database is stopped, and changed.
     Stopping,
@@ -38,6 +38,7 @@ pub(super) fn switch(
     copies.all().try_for_each(|host| copies.step(host, "save", "").map(drop))?;
     let stage = std::cell::Cell::new(Stage::Preparing);
     let switched = prepare(copies, plan, needs).and_then(|()| {
+        database::disable_autostart(&plan.database).map_err(Failure::failed)?;
         push(copies, &plan.new, &|reports| {
             reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
             stage.set(Stage::Stopping);
@@ -95,7 +96,6 @@ fn push(copies: &Copies<'_>, written: &Written, agree: Agree<'_>) -> Result<(), 
 fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
     let id = plan.new.cluster().host_named(&here.name).map(|host| host.id);
     let id = id.ok_or_else(|| Failure::failed("this host is not in the configuration"))?;
-    database::disable_autostart(&plan.database).map_err(Failure::failed)?;
     if plan.is_guarded {
         stop(plan)?;
     }
@@ -124,10 +124,7 @@ fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &Seen<'_>, stage: Stage) -> 
         push(copies, &plan.before, &|_| Ok(()))?;
     }
     // The database comes first, and does not wait for a host that has failed.
-    let own = match stage {
-        Stage::Preparing => copies.step(copies.here, "forget", "").map(drop),
-        Stage::Stopping | Stage::Starting => restore(copies, copies.here, seen.own.runs && !plan.is_guarded),
-    };
+    let own = restore(copies, copies.here, seen.own.runs && !plan.is_guarded);
     let others: Vec<_> = seen.others.iter().map(|(host, was)| restore(copies, host, was.runs)).collect();
     own?;
     if stage > Stage::Preparing && plan.was_wanted {
