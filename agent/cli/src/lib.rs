@@ -4,6 +4,7 @@
 mod command;
 
 mod backups;
+mod changed_parts;
 mod commands;
 mod database;
 mod drills;

@@ -8,6 +8,7 @@ use clap::Args;
 use palisade_core::config::{Cluster, SecretRef};
 use zeroize::Zeroizing;
 
+use crate::changed_parts::Running;
 use crate::command::{Ended, Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, configuration};
@@ -32,7 +33,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let cluster = configuration(Path::new(CONFIG))?;
     let hosts = Hosts::reach(of_cluster(&cluster)?)?;
     let text = fs::read(CONFIG).map_err(|error| Failure::failed(format!("{CONFIG}: {error}")))?;
+    let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
     push(&hosts, &cluster, &text, None, options.yes)?;
+    running.await_parts();
     Ok(ExitCode::SUCCESS)
 }
 

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::SOCKET;
 
+use crate::changed_parts::Running;
 use crate::command::{Ended, print};
 use crate::files::CONFIG;
 use crate::socket::reload;
@@ -24,7 +25,9 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     terminal::accept(&losses::of_file(Path::new(CONFIG)), options.yes)?;
+    let running = Running::here();
     let message = reload(Path::new(SOCKET), None)?;
     print(&format!("{message}\n"));
+    running.await_parts();
     Ok(ExitCode::SUCCESS)
 }

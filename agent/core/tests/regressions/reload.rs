@@ -175,9 +175,9 @@ fn alarms_about_a_host_end_with_its_place_in_the_configuration() {
 
 /// Workload 0 with an address after its program.
 fn with_address() -> Arc<palisade_core::config::Cluster> {
-    let old = text(3, "", &[0]);
-    let program = old.lines().find(|line| line.starts_with("command = ")).unwrap();
-    parsed(&old.replace(program, &format!("parts = [ {{ {program} }}, {{ address = \"10.0.0.50/24\" }} ]")))
+    let parts =
+        text(3, "", &[0]).replace("[workload.command]", "[[workload.parts]]\n[workload.parts.command]");
+    parsed(&(parts + "[[workload.parts]]\naddress = \"10.0.0.50/24\"\n"))
 }
 
 /// SAFE-1: b is busy until it has seen that the new part does not run there.

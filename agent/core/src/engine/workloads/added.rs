@@ -14,9 +14,17 @@ impl Engine {
         running.map(|(id, _)| *id).collect()
     }
 
+    /// For `status`, until the driver's next report.
+    pub(super) fn note_changing(&mut self, id: WorkloadId) {
+        if self.workloads.here.get(&id) == Some(&LocalWorkload::Running) {
+            self.workloads.starting_parts.insert(id, "while its parts change".to_owned());
+        }
+    }
+
     /// SAFE-1: they need what any start needs. Another host is busy until it has seen that the new parts do not run there. The driver
     /// reports again at its next look.
     pub(super) fn start_added(&mut self, id: WorkloadId, from: u8) {
+        self.note_changing(id);
         let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
         let workload = self.cluster.workload(id).filter(|_| runs);
         if let Some(cleared_by) = workload.and_then(|workload| self.cleared_in_place(workload)) {

@@ -14,7 +14,9 @@ impl Engine {
     pub fn handle_workload(&mut self, id: WorkloadId, report: WorkloadReport, now: Time) {
         self.begin(now);
         let state = self.workloads.here.get(&id).copied();
-        self.workloads.starting_parts.remove(&id);
+        if !matches!(report, WorkloadReport::Answering(_)) {
+            self.workloads.starting_parts.remove(&id);
+        }
         match report {
             WorkloadReport::Started => {
                 self.forget_not_added(id);

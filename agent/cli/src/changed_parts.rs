@@ -1,0 +1,68 @@
+//! The parts that a reload adds to a running workload, or removes from it. A command ends only when they have started or stopped.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use palisade_client::SOCKET;
+use palisade_client::status::Status;
+use palisade_core::record::AlarmCode;
+
+use crate::command::print;
+use crate::socket;
+
+/// A part that takes longer is named, and goes on without the command.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The workloads that run on these hosts before a reload, each with its host.
+pub(crate) struct Running(Vec<(String, Vec<String>)>);
+
+impl Running {
+    pub(crate) fn here() -> Self {
+        Self(socket::status(Path::new(SOCKET)).iter().map(running).collect())
+    }
+
+    pub(crate) fn on<'a>(hosts: impl Iterator<Item = &'a str>) -> Self {
+        Self(
+            hosts
+                .filter_map(|host| socket::status_at(Path::new(SOCKET), host).ok())
+                .map(|status| running(&status))
+                .collect(),
+        )
+    }
+
+    /// Waits until their parts are those of the new configuration, and prints why some are not.
+    pub(crate) fn await_parts(&self) {
+        let begun = Instant::now();
+        for (host, names) in self.0.iter().filter(|(_, names)| !names.is_empty()) {
+            while let Ok(status) = socket::status_at(Path::new(SOCKET), host) {
+                let changing =
+                    status.workloads.iter().find(|one| names.contains(&one.name) && one.part.is_some());
+                match changing {
+                    Some(_) if begun.elapsed() < TIMEOUT => {
+                        std::thread::park_timeout(POLL_INTERVAL);
+                        continue;
+                    }
+                    Some(workload) => print(&format!(
+                        "warning: the parts of workload {} on {host} are still changing. To see the cause, run `palisade status`\n",
+                        workload.name
+                    )),
+                    None => {}
+                }
+                for (what, alarm) in status.alarms.iter().zip(&status.alarm_codes) {
+                    let is_its = alarm.about.workload.as_ref().is_some_and(|name| names.contains(name));
+                    if is_its && [AlarmCode::WorkloadFailed, AlarmCode::StateUnknown].contains(&alarm.code) {
+                        print(&format!("warning: {what}\n"));
+                    }
+                }
+                break;
+            }
+        }
+    }
+}
+
+fn running(status: &Status) -> (String, Vec<String>) {
+    let here = |hosts: &[String]| hosts.contains(&status.host);
+    let running = status.workloads.iter().filter(|one| here(&one.on) && !here(&one.not_yet_on));
+    (status.host.clone(), running.map(|one| one.name.clone()).collect())
+}
