@@ -1,9 +1,11 @@
 //! PostgreSQL clusters as Debian installs them. Only an order of the agent lets the server accept writes.
 
+mod configuration;
 mod followers;
 mod full_copy;
 mod gate;
 mod guard;
+mod libraries;
 mod lineage;
 mod monitor;
 mod old_copy;
@@ -17,8 +19,10 @@ mod retention;
 mod server;
 mod session;
 mod settings;
+mod slots;
 mod standby;
 mod tablespaces;
+mod upkeep;
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -42,6 +46,7 @@ use server::Server;
 use session::Session;
 use settings::WaitsFor;
 use standby::Standby;
+use upkeep::Upkeep;
 
 /// How often a standby is looked at, which nobody waits for.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +82,7 @@ pub(crate) struct Postgres {
     /// The agent was told that the copy has to be made anew.
     cannot_follow: bool,
     next_look: Instant,
+    upkeep: Option<Upkeep>,
     problems: Problems,
     details: CopyDetails,
     /// Only the program that keeps the copy has one.
@@ -105,6 +111,7 @@ impl Postgres {
             removes_old: false,
             cannot_follow: false,
             next_look: now,
+            upkeep: None,
             problems: Problems::default(),
             details: CopyDetails::default(),
             monitor: None,
@@ -147,6 +154,7 @@ impl Postgres {
         if self.primary.is_some() || self.remaking.is_some() || !std::mem::take(&mut self.cannot_follow) {
             return Ok(());
         }
+        self.upkeep = None;
         let (sender, done) = channel();
         let (server, settings) = (self.server.clone(), self.settings()?.clone());
         // A copy of all data takes hours.
@@ -379,7 +387,7 @@ impl Store for Postgres {
     }
 
     fn promote(&mut self, agent: &Agent) -> Result<(), String> {
-        self.primary = None;
+        (self.primary, self.upkeep) = (None, None);
         self.removes_old = false;
         let settings = self.settings()?.clone();
         let waits_for =
@@ -400,14 +408,18 @@ impl Store for Postgres {
     }
 
     fn demote(&mut self) -> Result<(), String> {
+        if let Some(upkeep) = self.upkeep.take() {
+            upkeep.hand_over();
+        }
         self.forget_primary();
-        self.stop_primary()
+        self.stop_primary().inspect(|()| slots::forget_own(&self.site()))
     }
 
     fn look(&mut self, agent: &Agent) -> Result<(), String> {
         if self.is_remaking()? {
             return Ok(());
         }
+        self.keep_up(false);
         if self.primary.is_some() {
             self.look_at_primary(agent);
             return Ok(());
@@ -421,6 +433,7 @@ impl Store for Postgres {
     }
 
     fn details(&self) -> CopyDetails {
-        self.with_reading(CopyDetails { problem: self.problems.in_words(), ..self.details.clone() })
+        let details = CopyDetails { problem: self.problems.in_words(), ..self.details.clone() };
+        self.upkeep.as_ref().map(Upkeep::findings).unwrap_or_default().add_to(self.with_reading(details))
     }
 }

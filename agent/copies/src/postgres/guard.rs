@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::server::Server;
 use super::session::Session;
 use super::settings::SETTINGS_FILE;
+use super::slots;
 use crate::files::{at, replace, write_if_changed};
 
 /// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
@@ -202,13 +203,24 @@ fn lines(session: &mut Session) -> Result<Vec<Line>, String> {
 
 /// A line that has the last word about a setting, and must not.
 fn overriding<'a>(lines: &'a [Line], own_file: &str) -> Option<&'a Line> {
-    let last = |name: &str| lines.iter().rfind(|line| line.name == name).filter(|line| line.file != own_file);
-    let own =
-        OWN.into_iter().filter_map(last).filter(|line| line.name != "wal_log_hints" || line.value != "on");
-    let fixed = FIXED.into_iter().filter_map(|(name, value)| last(name).filter(|line| line.value != value));
-    let weak =
-        last("synchronous_commit").filter(|line| WEAK_COMMITS.contains(&line.value.to_lowercase().as_str()));
-    own.chain(weak).chain(fixed).next()
+    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(slots::SETTINGS_FILE);
+    let names = OWN.into_iter().chain(["synchronous_commit"]).chain(FIXED.map(|(name, _)| name));
+    let mut last = names.filter_map(|name| lines.iter().rfind(|line| line.name == name));
+    last.find(|line| !is_own(line) && forbids(&line.name, &line.value))
+}
+
+/// Whether a line of another file than Palisade's must not have the last word about this setting.
+pub(super) fn forbids(name: &str, value: &str) -> bool {
+    match name {
+        "wal_log_hints" => value != "on",
+        "synchronous_commit" => WEAK_COMMITS.contains(&value.to_lowercase().as_str()),
+        _ => OWN.contains(&name) || FIXED.iter().any(|fixed| fixed.0 == name && fixed.1 != value),
+    }
+}
+
+/// Whether [`forget_copied_settings`] removes this line.
+pub(super) fn is_forgotten(line: &str) -> bool {
+    OWN.contains(&line.split('=').next().unwrap_or_default().trim())
 }
 
 fn switch_off(line: &Line) -> Result<(), String> {
@@ -228,8 +240,8 @@ fn switch_off(line: &Line) -> Result<(), String> {
 pub(super) fn forget_copied_settings(server: &Server) -> Result<(), String> {
     let path = server.data.join(AUTO_FILE);
     let Ok(old) = fs::read_to_string(&path) else { return Ok(()) };
-    let stays = |line: &&str| !OWN.contains(&line.split('=').next().unwrap_or_default().trim());
-    let kept: String = old.lines().filter(stays).map(|line| format!("{line}\n")).collect();
+    let kept: String =
+        old.lines().filter(|line| !is_forgotten(line)).map(|line| format!("{line}\n")).collect();
     write_if_changed(&path, &kept, 0o600)
 }
 

@@ -11,7 +11,7 @@ use super::guard::Found;
 use super::primary::Primary;
 use super::session::{Failure, Session};
 use super::settings::WaitsFor;
-use super::{Postgres, probe, replay};
+use super::{Postgres, probe, replay, slots};
 use crate::files::{at, output};
 use crate::pause;
 
@@ -137,6 +137,7 @@ impl Postgres {
     ) -> Result<(), String> {
         // Since its start, PostgreSQL waits for a host that does not exist. So no commit can pass before it waits for the right ones.
         self.server.configure(settings, None, &WaitsFor::Hosts(hosts.to_vec()))?;
+        slots::end_copying(&self.site());
         loop {
             match self.guard.look(&self.server, session)? {
                 Found::InEffect => break,
@@ -164,6 +165,7 @@ impl Postgres {
         end: Instant,
     ) -> Result<(), String> {
         self.server.configure(settings, None, &WaitsFor::Hosts(hosts.to_vec()))?;
+        slots::end_copying(&self.site());
         if self.server.cluster.setting("synchronous_standby_names")?
             != WaitsFor::Hosts(hosts.to_vec()).names(settings)
         {

@@ -144,7 +144,7 @@ impl Postgres {
             self.details.cannot_take_over = Some(state.to_owned());
             self.problems.set(Problem::Start, Some(why));
         }
-        if now < self.standby.next_start {
+        if !self.is_time_to_start() {
             return Ok(());
         }
         self.standby.retry_later();

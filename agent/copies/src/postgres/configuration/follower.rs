@@ -1,0 +1,167 @@
+//! A standby fetches the offer of its primary, and compares its own files with it whenever either has changed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use palisade_client::copies::CopySettings;
+
+use super::ledger::Ledger;
+use super::pass::Pass;
+use super::{CONFIRMS, HOST_FILE, Offer, collect, own_lines, sealed, stays_on_host};
+use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
+
+/// Files that have not changed are examined again so often, because a certificate expires and a package is removed.
+const EXAMINE_INTERVAL: Duration = Duration::from_secs(30);
+/// The largest offer that is read.
+const OFFER_BYTES_MAX: u64 = 8 * collect::FILE_BYTES_MAX;
+
+/// What shows that a file has changed: its inode, and the time of its last change.
+type Stamp = (PathBuf, Option<(u64, i64, i64)>);
+
+#[derive(Default)]
+pub(in crate::postgres) struct Follower {
+    /// The version of the primary's file, the start of its server, and what the file offers if it is valid.
+    fetched: Option<(String, String, Option<Offer>)>,
+    /// The name of the session on the primary.
+    session_name: String,
+    /// The state of this host that `findings` are about.
+    examined: Option<(State, Instant)>,
+    findings: Findings,
+}
+
+#[derive(PartialEq, Eq)]
+struct State {
+    stamps: Vec<Stamp>,
+    has_libraries: bool,
+    answers: bool,
+}
+
+impl Follower {
+    /// Reads the offer of the primary if it has changed.
+    pub(in crate::postgres) fn fetch(
+        &mut self,
+        there: &mut Connection,
+        settings: &CopySettings,
+    ) -> Result<(), String> {
+        let mut read = |bytes: u64| -> Result<(Vec<u8>, String, String), String> {
+            let query = format!(
+                "select coalesce(pg_read_binary_file($1, 0, {bytes}, true), ''), {}, current_setting('application_name') \
+                 where not pg_is_in_recovery()",
+                sealed::START
+            );
+            let row =
+                there.query(&query, &[sealed::PATH])?.pop().ok_or("the other host is not the primary")?;
+            let columns = row.try_get(0).and_then(|file| Ok((file, row.try_get(1)?, row.try_get(2)?)));
+            columns.map_err(|error| error.to_string())
+        };
+        let (head, start, name) = read(sealed::VERSION_BYTES as u64)?;
+        self.session_name = name;
+        let known = self.fetched.as_ref().map(|(version, start, _)| (version, start));
+        if known != Some((&sealed::version(&head), &start)) {
+            let (file, start, _) = read(OFFER_BYTES_MAX)?;
+            let version = sealed::version(&file);
+            let offer = sealed::open(file, &settings.password, &start);
+            (self.fetched, self.examined) = (Some((version, start, offer)), None);
+        }
+        Ok(())
+    }
+
+    /// Whether the primary offers its files. Version 0.3 does not.
+    pub(in crate::postgres) fn is_published(&self) -> bool {
+        matches!(self.fetched, Some((_, _, Some(_))))
+    }
+
+    /// Brings the files of this host in line with the offer. Returns whether any has changed.
+    pub(in crate::postgres) fn follow(
+        &mut self,
+        site: &Site,
+        here: &mut Connection,
+        primary: &str,
+        shared: &Shared,
+    ) -> Result<bool, String> {
+        let Some((_, _, Some(offer))) = &self.fetched else { return Ok(false) };
+        let answers = here.query("select", &[]).is_ok();
+        let is_known = |(known, at): &(State, Instant)| {
+            at.elapsed() < EXAMINE_INTERVAL && *known == state(site, offer, answers)
+        };
+        if self.examined.as_ref().is_some_and(is_known) {
+            return Ok(false);
+        }
+        let lines = collect::lines(here).unwrap_or_default();
+        let permit = shared.permit()?;
+        let mut pass = Pass {
+            site,
+            primary,
+            ledger: Ledger::read(site),
+            findings: Findings::default(),
+            has_changed: false,
+        };
+        if let Some(group) = &offer.settings {
+            let read: Vec<&Path> = lines.iter().map(|line| line.sourcefile.as_path()).collect();
+            pass.settings(group, &surplus(site, offer, &pass.ledger, &read))?;
+        }
+        if let Some(group) = &offer.access {
+            pass.access(group, here)?;
+        }
+        pass.has_changed |= own_lines::read_host_file_last(site).unwrap_or_default();
+        if pass.has_changed {
+            site.reload();
+        }
+        pass.ledger.write(site)?;
+        drop(permit);
+        self.examined = Some((state(site, offer, answers), Instant::now()));
+        self.findings = pass.findings;
+        self.findings.notes.extend(collect::overridden(site, &collect::lines(here).unwrap_or_default()));
+        Ok(pass.has_changed)
+    }
+
+    /// Tells the primary that this host has dealt with its offer.
+    pub(in crate::postgres) fn confirm(&mut self, there: &mut Connection) -> Result<(), String> {
+        let Some((version, _, Some(_))) = &self.fetched else { return Ok(()) };
+        let name = format!("{CONFIRMS}{version}");
+        if name != self.session_name {
+            there.query("select set_config('application_name', $1, false)", &[&name])?;
+        }
+        Ok(())
+    }
+
+    pub(in crate::postgres) fn findings(&self) -> Findings {
+        self.findings.clone()
+    }
+}
+
+fn state(site: &Site, offer: &Offer, answers: bool) -> State {
+    let folder = site.cluster.config_folder();
+    let files = offer.groups().flat_map(|group| group.files.keys()).map(|path| site.data.join(path));
+    let folders = offer.groups().flat_map(|group| &group.folders).chain([&folder]);
+    let others =
+        folders.flat_map(|folder| collect::entries(folder)).filter(|path| !stays_on_host(site, path));
+    let stamp = |path: PathBuf| {
+        // Palisade's own files change the time of a folder.
+        let found = fs::metadata(&path).ok().filter(fs::Metadata::is_file);
+        (path, found.map(|found| (found.ino(), found.ctime(), found.ctime_nsec())))
+    };
+    State {
+        stamps: files.chain(others).chain([folder.join(HOST_FILE)]).map(stamp).collect(),
+        has_libraries: offer.groups().all(|group| group.preloads.check(site).is_ok()),
+        answers,
+    }
+}
+
+/// The files of this host that the primary lacks, and that came from a primary, or that PostgreSQL would `read`.
+fn surplus(site: &Site, offer: &Offer, ledger: &Ledger, read: &[&Path]) -> BTreeSet<PathBuf> {
+    let folder = site.cluster.config_folder();
+    let included = collect::entries(&folder.join("conf.d"));
+    let included = included.filter(|path| path.extension().is_some_and(|end| end == "conf"));
+    // Without the primary's rules for logins, it is not known which files are theirs.
+    let shared = ledger.files.keys().filter(|_| offer.access.is_some()).cloned();
+    let all = included.chain(shared).chain(read.iter().map(|path| path.to_path_buf()));
+    let is_offered = |path: &PathBuf| offer.groups().any(|group| group.files.contains_key(path));
+    let is_ours = |path: &PathBuf| {
+        path.starts_with(&folder) && !path.starts_with(&site.data) && !stays_on_host(site, path)
+    };
+    all.filter(|path| is_ours(path) && !is_offered(path) && path.is_file()).collect()
+}

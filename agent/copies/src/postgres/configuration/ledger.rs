@@ -1,0 +1,41 @@
+//! What this host has had in common with the other copies. Only such a file is replaced without a copy, and only such a slot is dropped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+use super::sealed::hex;
+use crate::files::write_if_changed;
+use crate::postgres::upkeep::Site;
+
+/// Beside `postgresql.conf`.
+const NAME: &str = "palisade-shared.json";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::postgres) struct Ledger {
+    /// The digest of what travels of each file.
+    pub(super) files: BTreeMap<PathBuf, String>,
+    /// The replication slots that a primary has had.
+    pub(in crate::postgres) slots: BTreeSet<String>,
+}
+
+impl Ledger {
+    /// Without a readable file, nothing counts as shared.
+    pub(in crate::postgres) fn read(site: &Site) -> Self {
+        let text = fs::read(site.cluster.config_folder().join(NAME)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(in crate::postgres) fn write(&self, site: &Site) -> Result<(), String> {
+        let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
+        write_if_changed(&site.cluster.config_folder().join(NAME), &(text + "\n"), 0o600)
+    }
+}
+
+pub(super) fn digest_of(content: &[u8]) -> String {
+    hex(digest(&SHA256, content).as_ref())
+}

@@ -1,0 +1,141 @@
+//! Replaces the files of a standby so that the change can be taken back. A file that only this host has had is kept aside.
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::HOST_FILE;
+use super::collect::entries;
+use crate::files::{at, sync_folder};
+use crate::postgres::upkeep::Site;
+
+/// The folder for such files, beside `postgresql.conf`.
+const ASIDE: &str = "palisade-replaced";
+/// A tool may put its own file back again and again. Beyond so many files, only the last version of each is added.
+const ASIDE_MAX: usize = 50;
+/// So many of them are named to the operator.
+const NAMED_MAX: usize = 5;
+
+/// The files that were changed so far.
+#[derive(Default)]
+#[must_use]
+pub(super) struct Changes {
+    files: Vec<Change>,
+    has_new_mode: bool,
+}
+
+struct Change {
+    path: PathBuf,
+    /// The previous file, under a name that PostgreSQL does not read.
+    previous: Option<PathBuf>,
+    keeps_previous: bool,
+}
+
+impl Changes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty() && !self.has_new_mode
+    }
+
+    /// Gives a file the mode that it has on the primary. That is never taken back.
+    pub(super) fn set_mode(&mut self, path: &Path, mode: u32) -> io::Result<()> {
+        fs::set_permissions(path, Permissions::from_mode(mode)).inspect(|()| self.has_new_mode = true)
+    }
+
+    /// Gives a file this content and mode, or removes it.
+    pub(super) fn make(
+        &mut self,
+        path: &Path,
+        new: Option<(&[u8], u32)>,
+        keeps_previous: bool,
+    ) -> io::Result<()> {
+        let previous = path.symlink_metadata().is_ok().then(|| path.with_added_extension("palisade-old"));
+        if let Some(previous) = &previous {
+            drop(fs::remove_file(previous));
+            // With a link, the file is never missing. Linux may forbid a link to a file of another user.
+            if new.is_none() || fs::hard_link(path, previous).is_err() {
+                fs::rename(path, previous)?;
+            }
+        }
+        let change = Change { path: path.to_owned(), previous, keeps_previous };
+        if let Some((content, mode)) = new {
+            write(path, content, mode).inspect_err(|_| drop(change.take_back()))?;
+        }
+        self.files.push(change);
+        Ok(())
+    }
+
+    pub(super) fn take_back(self) -> Result<(), String> {
+        self.files.iter().map(|change| change.take_back().map_err(at(&change.path))).fold(Ok(()), Result::and)
+    }
+
+    pub(super) fn keep(self, site: &Site) -> Result<(), String> {
+        let finish = |change: &Change| match &change.previous {
+            Some(previous) if change.keeps_previous => put_aside(site, &change.path, previous),
+            Some(previous) => fs::remove_file(previous).map_err(at(previous)),
+            None => Ok(()),
+        };
+        self.files.iter().map(finish).fold(Ok(()), Result::and)
+    }
+}
+
+impl Change {
+    fn take_back(&self) -> io::Result<()> {
+        let Some(previous) = &self.previous else { return fs::remove_file(&self.path) };
+        fs::rename(previous, &self.path)?;
+        // A rename leaves both names if they are links to the same file.
+        drop(fs::remove_file(previous));
+        Ok(())
+    }
+}
+
+/// Replaces a file as a whole. No other user can read it before it has its mode.
+pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let (new, folder) = (path.with_added_extension("palisade-next"), path.parent().unwrap_or(path));
+    fs::create_dir_all(folder)?;
+    drop(fs::remove_file(&new));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    file.write_all(content)?;
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    sync_folder(folder).map_err(io::Error::other)
+}
+
+fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {
+    let folder = site.cluster.config_folder().join(ASIDE);
+    fs::create_dir_all(&folder).map_err(at(&folder))?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let free =
+        (now..).take(ASIDE_MAX).map(|time| folder.join(format!("{name}.{time}"))).find(|kept| !kept.exists());
+    let kept = free.filter(|_| entries(&folder).count() < ASIDE_MAX);
+    let kept = kept.unwrap_or_else(|| folder.join(format!("{name}.last")));
+    // The data directory may be on another disk.
+    fs::rename(previous, &kept)
+        .or_else(|_| fs::copy(previous, &kept).and_then(|_| fs::remove_file(previous)))
+        .map_err(at(&kept))?;
+    eprintln!(
+        "{} differed from the primary's configuration, and is kept as {}",
+        path.display(),
+        kept.display()
+    );
+    Ok(())
+}
+
+/// Tells of the files that are kept aside, until an operator removes them.
+pub(in crate::postgres) fn replaced_files(site: &Site) -> Option<String> {
+    let folder = site.cluster.config_folder();
+    let names: Vec<String> = entries(&folder.join(ASIDE))
+        .filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
+        .take(NAMED_MAX)
+        .collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "files of this host differed from those of the primary, and are kept in {} ({}). Make changes on the primary, put this host's own settings into {HOST_FILE}, and then remove the folder",
+            folder.join(ASIDE).display(),
+            names.join(", ")
+        )
+    })
+}

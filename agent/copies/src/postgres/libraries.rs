@@ -1,0 +1,185 @@
+//! The libraries and extensions that a standby would need as the primary. PostgreSQL misses most of them only when a client first uses them.
+//! Nothing is loaded here: the files are looked for as PostgreSQL does ("Dynamic Loading" in its manual).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::slots::Slot;
+use super::upkeep::{Connection, Site};
+
+/// How often databases are examined.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// So many databases are examined at a time, because each costs PostgreSQL a new process.
+const DATABASES_MAX: usize = 8;
+/// So many missing things are named in the alarm.
+const NAMED_MAX: usize = 5;
+/// The settings that name libraries.
+const SETTINGS: [&str; 4] =
+    ["shared_preload_libraries", "session_preload_libraries", "local_preload_libraries", "archive_library"];
+
+/// The libraries that the settings of the primary name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Preloads {
+    /// The value of each setting.
+    settings: BTreeMap<String, String>,
+    /// `dynamic_library_path`.
+    search_path: Option<String>,
+}
+
+impl Preloads {
+    pub(super) fn new<'a>(value: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let settings = SETTINGS.iter().filter_map(|name| Some(((*name).to_owned(), value(name)?.to_owned())));
+        Self { settings: settings.collect(), search_path: value("dynamic_library_path").map(str::to_owned) }
+    }
+
+    /// An error names the libraries that this host lacks.
+    pub(super) fn check(&self, site: &Site) -> Result<(), String> {
+        let path = self.search_path.as_deref().unwrap_or("$libdir");
+        let missing =
+            self.settings.iter().flat_map(|(setting, value)| missing_of(site, path, setting, value));
+        let missing: Vec<String> = missing.take(NAMED_MAX).collect();
+        if missing.is_empty() { Ok(()) } else { Err(format!("{} is not installed", missing.join(", and "))) }
+    }
+}
+
+/// What the databases of a standby use, and what its host lacks.
+#[derive(Default)]
+pub(super) struct Inventory {
+    polled: Option<Instant>,
+    /// The database that was examined last.
+    last: String,
+    of_databases: BTreeMap<String, Vec<String>>,
+    of_cluster: Vec<String>,
+}
+
+/// Something that a database or a role needs.
+#[derive(Deserialize)]
+struct Need {
+    name: String,
+    value: String,
+}
+
+impl Inventory {
+    /// Examines some databases when the time has come. What is known stays while the server does not answer.
+    pub(super) fn poll(&mut self, site: &Site, here: &mut Connection, slots: &[Slot]) {
+        if self.polled.is_none_or(|at| at.elapsed() > POLL_INTERVAL)
+            && self.examine(site, here, slots).is_ok()
+        {
+            self.polled = Some(Instant::now());
+        }
+    }
+
+    pub(super) fn problem(&self, site: &Site) -> Option<String> {
+        let missing: Vec<&str> =
+            self.of_cluster.iter().chain(self.of_databases.values().flatten()).map(String::as_str).collect();
+        let more = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
+        (!missing.is_empty()).then(|| {
+            format!(
+                "after a takeover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary",
+                missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
+                more.map(|more| format!(", and {more} more")).unwrap_or_default(),
+                site.cluster.version
+            )
+        })
+    }
+
+    fn examine(&mut self, site: &Site, here: &mut Connection, slots: &[Slot]) -> Result<(), String> {
+        let path = here.texts("select current_setting('dynamic_library_path')", &[])?.concat();
+        let query = "select distinct split_part(one, '=', 1) as name, substr(one, strpos(one, '=') + 1) as value \
+                     from pg_db_role_setting, unnest(setconfig) one where one ~ '^(session|local)_preload_libraries=' order by 1, 2";
+        let of_roles: Vec<Need> = here.rows(query, &[])?;
+        let of_roles = of_roles.iter().flat_map(|need| missing_of(site, &path, &need.name, &need.value));
+        let plugins = slots.iter().filter_map(|slot| Some((slot.plugin.as_ref()?, &slot.slot_name)));
+        let plugins = plugins.filter(|(plugin, _)| !is_installed(site, &path, plugin));
+        self.of_cluster =
+            of_roles
+                .map(|missing| format!("{missing} for a role or a database"))
+                .chain(plugins.map(|(plugin, slot)| {
+                    format!("the output plugin {plugin} of the replication slot {slot}")
+                }))
+                .collect();
+        let query = "select datname::text from pg_database where datallowconn and datconnlimit <> -2";
+        let databases: BTreeSet<String> = here.texts(query, &[])?.into_iter().collect();
+        self.of_databases.retain(|name, _| databases.contains(name));
+        let (before, after): (Vec<_>, Vec<_>) = databases.into_iter().partition(|name| *name <= self.last);
+        for name in after.into_iter().chain(before).take(DATABASES_MAX) {
+            // A database may be dropped meanwhile, and `pg_hba.conf` may close it.
+            if let Ok(missing) = missing_in(site, &path, &name) {
+                self.of_databases.insert(name.clone(), missing);
+            }
+            self.last = name;
+        }
+        Ok(())
+    }
+}
+
+fn missing_in(site: &Site, path: &str, database: &str) -> Result<Vec<String>, String> {
+    let mut session = Connection::here(site, database);
+    // A package knows a version that it cannot install any more by the script that updates it. `case` keeps the cheap questions first.
+    let query = "select extname as name, extversion as value from pg_extension where case \
+                 when extname = 'plpgsql' then false \
+                 when (extname, extversion) in (select name, default_version from pg_available_extensions) then false \
+                 when extname not in (select name from pg_available_extensions) then true \
+                 when (extname, extversion) in (select name, version from pg_available_extension_versions) then false \
+                 else not exists (select from pg_extension_update_paths(extname) where source = extversion) end order by 1";
+    let extensions: Vec<Need> = session.rows(query, &[])?;
+    let query = "select distinct probin from pg_proc where probin is not null \
+                 and prolang = (select oid from pg_language where lanname = 'c') order by 1";
+    let libraries = session.texts(query, &[])?.into_iter().filter(|name| !is_installed(site, path, name));
+    let extensions =
+        extensions.iter().map(|one| format!("version {} of the extension {}", one.value, one.name));
+    let missing = extensions.chain(libraries.map(|name| format!("the library {name}")));
+    Ok(missing.map(|missing| format!("{missing} in database {database}")).collect())
+}
+
+fn missing_of(site: &Site, path: &str, setting: &str, value: &str) -> Vec<String> {
+    let is_there = |name: &str| match setting {
+        "local_preload_libraries" if !name.contains('/') => {
+            is_installed(site, path, &format!("$libdir/plugins/{name}"))
+        }
+        _ => is_installed(site, path, name),
+    };
+    names_in(value)
+        .filter(|name| !is_there(name))
+        .map(|name| format!("the library {name} of `{setting}`"))
+        .collect()
+}
+
+/// The names in the value of a setting that is a list.
+pub(super) fn names_in(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    let names = list.split(move |one| {
+        is_quoted ^= one == '"';
+        one == ',' && !is_quoted
+    });
+    names.map(|name| name.trim().trim_matches('"')).filter(|name| !name.is_empty())
+}
+
+fn is_installed(site: &Site, search_path: &str, name: &str) -> bool {
+    let program = site.cluster.program_file("postgres");
+    let libdir = program.parent().unwrap_or(&program).with_file_name("lib");
+    let expand = |name: &str| -> PathBuf {
+        Path::new(name)
+            .strip_prefix("$libdir")
+            .map_or_else(|_| site.data.join(name), |rest| libdir.join(rest))
+    };
+    // From PostgreSQL 18 on, such a name is also looked for on the search path.
+    let searched = name.strip_prefix("$libdir/").filter(|_| site.cluster.version >= 18).unwrap_or(name);
+    let folders = search_path.split(':').filter(|_| !searched.contains('/'));
+    let mut places = folders.map(|folder| expand(folder).join(searched)).chain([expand(name)]);
+    places.any(|place| place.is_file() || place.with_added_extension("so").is_file())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_has_names_with_and_without_quotes() {
+        let names: Vec<&str> = names_in(r#" a,"$libdir/b, c" , "","#).collect();
+        assert_eq!(names, ["a", "$libdir/b, c"]);
+    }
+}

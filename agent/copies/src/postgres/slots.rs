@@ -1,0 +1,170 @@
+//! Replication slots across a move. PostgreSQL keeps a slot only on the server where it was made.
+//!
+//! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical failover slots itself, if the
+//! standby streams through a slot. Only then does Palisade have slots of its own, and only for a standby that is there.
+
+mod mirror;
+mod own;
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use nix::sys::signal::{Signal, kill};
+use palisade_postgres::{Lsn, Running};
+use serde::Deserialize;
+
+use super::server::ROLE;
+use super::upkeep::{Connection, Shared, Site};
+use crate::files::{at, write_if_changed};
+pub(super) use mirror::{Mirror, Primary};
+pub(super) use own::OwnSlots;
+
+/// The first version of PostgreSQL with failover slots.
+const FAILOVER_SLOTS: u32 = 17;
+/// The settings that failover slots need. The file exists only while there are such slots.
+pub(super) const SETTINGS_FILE: &str = "conf.d/palisade-slots.conf";
+/// PostgreSQL's name for the process that copies failover slots.
+const WORKER: &str = "slotsync worker";
+
+/// A row of `pg_replication_slots`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Slot {
+    pub(super) slot_name: String,
+    /// Only a logical slot has one.
+    pub(super) plugin: Option<String>,
+    temporary: bool,
+    active: bool,
+    xmin: Option<String>,
+    restart_lsn: Option<String>,
+    confirmed_flush_lsn: Option<String>,
+    wal_status: Option<String>,
+    invalidation_reason: Option<String>,
+    failover: bool,
+    synced: bool,
+}
+
+impl Slot {
+    /// From where the slot keeps the WAL.
+    fn restart(&self) -> Option<Lsn> {
+        self.restart_lsn.as_ref()?.parse().ok()
+    }
+
+    fn is_valid(&self) -> bool {
+        self.wal_status.as_deref() != Some("lost") && self.invalidation_reason.is_none()
+    }
+
+    /// Whether a standby of Palisade streams through it.
+    fn is_own(&self) -> bool {
+        let number = self.slot_name.strip_prefix(ROLE).and_then(|rest| rest.strip_prefix('_'));
+        self.plugin.is_none() && number.is_some_and(|number| number.parse::<u8>().is_ok())
+    }
+
+    /// Whether a user's program expects to find it again.
+    fn is_of_user(&self) -> bool {
+        !self.temporary && !self.is_own()
+    }
+}
+
+pub(super) fn list(server: &mut Connection) -> Result<Vec<Slot>, String> {
+    server.rows("select * from pg_replication_slots order by slot_name", &[])
+}
+
+pub(super) fn names_of_users(slots: &[Slot]) -> BTreeSet<String> {
+    slots.iter().filter(|slot| slot.is_of_user()).map(|slot| slot.slot_name.clone()).collect()
+}
+
+/// Tells of the primary's slots that no standby can have.
+pub(super) fn lost_by_a_move(site: &Site, slots: &[Slot]) -> Vec<String> {
+    let lost = slots.iter().filter(|slot| slot.is_of_user() && slot.plugin.is_some() && !slot.failover);
+    let names: Vec<&str> = lost.map(|slot| slot.slot_name.as_str()).collect();
+    let why = if site.cluster.version < FAILOVER_SLOTS {
+        "PostgreSQL copies logical slots to a standby only from version 17 on. A subscriber then needs a new slot and a new copy of its tables"
+    } else {
+        "PostgreSQL copies only failover slots to a standby. Set `failover = true` for the subscription, or create the slot with `failover => true`"
+    };
+    let slot = if names.len() == 1 { "slot" } else { "slots" };
+    let note = format!(
+        "a move or a takeover loses the logical replication {slot} {}, because {why}",
+        names.join(", ")
+    );
+    if names.is_empty() { Vec::new() } else { vec![note] }
+}
+
+pub(super) fn is_streaming(here: &mut Connection) -> bool {
+    here.query("select from pg_stat_wal_receiver where status = 'streaming'", &[])
+        .is_ok_and(|rows| !rows.is_empty())
+}
+
+/// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
+pub(super) fn stream_without_slot(site: &Site, here: &mut Connection, shared: &Shared) {
+    if site.cluster.config_folder().join(SETTINGS_FILE).exists() && !is_streaming(here) {
+        // The next round tries again.
+        drop(configure(site, "", shared));
+    }
+}
+
+/// Before a promotion, and after the server was told to forget its primary. The promotion waits for the process that copies slots, which may
+/// wait for an answer of a dead host.
+pub(super) fn end_copying(site: &Site) {
+    if site.cluster.version < FAILOVER_SLOTS {
+        return;
+    }
+    if fs::remove_file(site.cluster.config_folder().join(SETTINGS_FILE)).is_ok() {
+        site.reload();
+    }
+    for pid in Running::processes(&site.data) {
+        let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        if title.trim_end_matches(['\0', ' ']).ends_with(&format!(": {WORKER}")) {
+            // It may have ended by itself.
+            let _ = kill(pid, Signal::SIGTERM);
+        }
+    }
+}
+
+/// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
+pub(super) fn forget_own(site: &Site) {
+    if site.running().is_some() {
+        return;
+    }
+    drop(fs::remove_file(site.cluster.config_folder().join(SETTINGS_FILE)));
+    for entry in fs::read_dir(site.data.join("pg_replslot")).into_iter().flatten().flatten() {
+        let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
+        // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
+        if slot.is_own() {
+            drop(fs::rename(entry.path(), entry.path().with_added_extension("tmp")));
+        }
+    }
+}
+
+/// Gives the server these settings, or none.
+fn configure(site: &Site, settings: &str, shared: &Shared) -> Result<(), String> {
+    let path = site.cluster.config_folder().join(SETTINGS_FILE);
+    let text =
+        format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
+    let wanted = (!settings.is_empty()).then_some(text);
+    if fs::read_to_string(&path).ok() == wanted {
+        return Ok(());
+    }
+    let _permit = shared.permit()?;
+    match wanted {
+        Some(text) => write_if_changed(&path, &text, 0o600)?,
+        None => fs::remove_file(&path).map_err(at(&path))?,
+    }
+    site.reload();
+    Ok(())
+}
+
+fn drop_slot(server: &mut Connection, name: &str) -> Result<(), String> {
+    server.query("select pg_drop_replication_slot($1::name)", &[name]).map(drop)
+}
+
+/// The position that a query returns.
+fn position(server: &mut Connection, query: &str) -> Result<Lsn, String> {
+    server.texts(query, &[])?.concat().parse()
+}
+
+/// Whether a slot that keeps so much WAL is about to fill the disk: it keeps more than is left.
+fn fills_disk(site: &Site, kept_bytes: u64) -> bool {
+    crate::files::free_bytes(&site.data.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
+}

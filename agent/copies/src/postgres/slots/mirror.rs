@@ -1,0 +1,259 @@
+//! The slots of a standby: it has those of the primary, as far as PostgreSQL allows, and none that keeps its WAL for ever.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use palisade_postgres::Lsn;
+use palisade_proto::HostId;
+
+use super::{FAILOVER_SLOTS, Slot, WORKER, configure, drop_slot, fills_disk, list, names_of_users, position};
+use crate::postgres::configuration::Ledger;
+use crate::postgres::server::standby_name;
+use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
+
+/// An unused slot that a person has made on the standby is an alarm when it keeps so much WAL.
+const UNUSED_BYTES_MAX: u64 = 1 << 30;
+/// The names of the temporary slots of a standby begin with this.
+const HOLDS: &str = "palisade_holds_";
+/// They are dropped after so long if PostgreSQL does not begin its copies.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+const CREATE: &str = "select from pg_create_physical_replication_slot($1::name, $2::boolean)";
+
+/// The primary, as a standby sees it.
+pub(in crate::postgres) struct Primary<'a> {
+    pub(in crate::postgres) name: &'a str,
+    pub(in crate::postgres) slots: &'a [Slot],
+    /// Whether it drops the slot of a standby that is gone. Version 0.3 does not.
+    pub(in crate::postgres) drops_own_slots: bool,
+}
+
+impl Primary<'_> {
+    fn has_failover_slot(&self, name: &str) -> bool {
+        self.movable().any(|slot| slot.failover && slot.slot_name == name)
+    }
+
+    /// The slots that a standby can have.
+    fn movable(&self) -> impl Iterator<Item = &Slot> {
+        self.slots
+            .iter()
+            .filter(|slot| slot.is_of_user() && slot.is_valid() && (slot.plugin.is_none() || slot.failover))
+    }
+}
+
+#[derive(Default)]
+pub(in crate::postgres) struct Mirror {
+    /// Since when temporary slots stand in for failover slots.
+    held_since: Option<Instant>,
+    findings: Findings,
+}
+
+impl Mirror {
+    pub(in crate::postgres) fn findings(&self) -> &Findings {
+        &self.findings
+    }
+
+    pub(in crate::postgres) fn keep(
+        &mut self,
+        site: &Site,
+        (here, there): (&mut Connection, &mut Connection),
+        primary: &Primary<'_>,
+        me: HostId,
+        shared: &Shared,
+    ) -> Result<(), String> {
+        let slots = list(here);
+        // Only PostgreSQL's own process can drop a slot that it has copied.
+        let has_copies = slots.as_ref().is_ok_and(|slots| slots.iter().any(|slot| slot.synced));
+        let copies = site.cluster.version >= FAILOVER_SLOTS
+            && primary.drops_own_slots
+            && (has_copies || primary.movable().any(|slot| slot.failover));
+        // At a slot in its way, PostgreSQL's process gives up for 10 s.
+        let is_in_way = |slot: &Slot| !slot.synced && primary.has_failover_slot(&slot.slot_name);
+        let is_free = slots.as_ref().is_ok_and(|slots| !slots.iter().any(is_in_way));
+        let own = copies.then(|| standby_name(me));
+        let refusal = stream_through_slot(site, there, primary, own, is_free, shared)?;
+        let (slots, mut findings) = (slots?, Findings::default());
+        if !slots.is_empty() || primary.movable().next().is_some() {
+            // No row: the server has been promoted meanwhile.
+            let replayed = position(here, "select pg_last_wal_replay_lsn()::text where pg_is_in_recovery()")?;
+            self.hold_horizon(here, primary, &slots, copies)?;
+            drop_leftovers(site, here, primary, (&slots, replayed), &mut findings, shared)?;
+            let mut failures = copy_physical(here, primary, replayed)?;
+            failures.extend(refusal);
+            findings.notes.extend(not_ready(here, primary, failures.first())?);
+        }
+        self.findings = findings;
+        Ok(())
+    }
+
+    /// A previous primary has to drop its failover slots before PostgreSQL copies them. A copy begins at the oldest row and WAL that any slot
+    /// of the standby holds, and is complete only when the subscriber has passed that point. So a temporary slot holds them meanwhile.
+    fn hold_horizon(
+        &mut self,
+        here: &mut Connection,
+        primary: &Primary<'_>,
+        slots: &[Slot],
+        copies: bool,
+    ) -> Result<(), String> {
+        let has_begun =
+            |origin: &Slot| slots.iter().any(|slot| slot.synced && slot.slot_name == origin.slot_name);
+        let is_needed = copies && !primary.movable().filter(|origin| origin.failover).all(has_begun);
+        if !is_needed || self.held_since.is_none_or(|since| since.elapsed() > HOLD_TIMEOUT) {
+            for slot in slots.iter().filter(|slot| slot.temporary && slot.slot_name.starts_with(HOLDS)) {
+                drop_slot(here, &slot.slot_name)?;
+            }
+        }
+        let previous = slots
+            .iter()
+            .filter(|slot| !slot.synced && slot.failover && primary.has_failover_slot(&slot.slot_name));
+        for (number, slot) in previous.enumerate().filter(|_| is_needed) {
+            let copy = "select from pg_copy_logical_replication_slot($1::name, $2::name, true)";
+            // Without it, the copy only takes longer.
+            drop(here.query(copy, &[&slot.slot_name, &format!("{HOLDS}{number}")]));
+            self.held_since = Some(Instant::now());
+        }
+        Ok(())
+    }
+}
+
+/// Has the standby stream through the slot with this name and copy failover slots, or not. Returns why the primary has rejected the slot.
+fn stream_through_slot(
+    site: &Site,
+    there: &mut Connection,
+    primary: &Primary<'_>,
+    name: Option<String>,
+    may_copy: bool,
+    shared: &Shared,
+) -> Result<Option<String>, String> {
+    let Some(name) = name else { return configure(site, "", shared).map(|()| None) };
+    let exists = primary.slots.iter().any(|slot| slot.slot_name == name && slot.is_own());
+    // The slot keeps no WAL until the standby uses it.
+    if !exists && let Err(why) = there.query(CREATE, &[&name, "false"]) {
+        return configure(site, "", shared).map(|()| Some(format!("{}: {why}", primary.name)));
+    }
+    let settings = format!(
+        "primary_slot_name = '{name}'\nhot_standby_feedback = on\nsync_replication_slots = {may_copy}\n"
+    );
+    configure(site, &settings, shared).map(|()| None)
+}
+
+/// Drops the slots that are left from this host's time as the primary, and the copies of slots that the primary no longer has.
+fn drop_leftovers(
+    site: &Site,
+    here: &mut Connection,
+    primary: &Primary<'_>,
+    (slots, replayed): (&[Slot], Lsn),
+    findings: &mut Findings,
+    shared: &Shared,
+) -> Result<(), String> {
+    let known = Ledger::read(site);
+    for slot in slots.iter().filter(|slot| !slot.active && !slot.temporary) {
+        let name = &slot.slot_name;
+        let kept_bytes = slot.restart().map_or(0, |restart| replayed.since(restart));
+        let is_logical = slot.plugin.is_some();
+        let origin = primary.movable().find(|origin| origin.slot_name == *name);
+        // A standby cannot create a failover slot, and before version 16 it cannot create any logical slot.
+        let is_of_a_primary =
+            known.slots.contains(name) || slot.failover || (is_logical && site.cluster.version < 16);
+        let why = match origin {
+            _ if slot.synced => None,
+            _ if slot.is_own() => Some("it is left from this host's time as the primary"),
+            _ if fills_disk(site, kept_bytes) => Some("it keeps more WAL than the disk has left"),
+            // `xmin` does not advance here, and would hold up vacuum on the primary.
+            Some(origin) => (is_logical || origin.failover || slot.xmin.is_some() || !slot.is_valid())
+                .then_some("a copy of the primary's slot takes its place"),
+            None => {
+                is_of_a_primary.then_some("the primary does not have it, and it would keep the WAL for ever")
+            }
+        };
+        if let Some(why) = why {
+            // The server may be about to be promoted.
+            drop(shared.permit()?);
+            drop_slot(here, name)?;
+            eprintln!("the replication slot {name} was dropped on this standby, because {why}");
+        } else if origin.is_none() && kept_bytes > UNUSED_BYTES_MAX {
+            findings.problems.push(format!(
+                "the unused replication slot {name} keeps more than {} GiB of WAL on this standby. Start its client, or run `select pg_drop_replication_slot('{name}')` on this host",
+                UNUSED_BYTES_MAX >> 30
+            ));
+        }
+    }
+    let (mut ledger, left) = (known.clone(), names_of_users(&list(here)?));
+    ledger.slots.retain(|name| left.contains(name));
+    ledger.slots.extend(primary.movable().map(|slot| slot.slot_name.clone()));
+    if ledger == known { Ok(()) } else { shared.permit().and_then(|_permit| ledger.write(site)) }
+}
+
+/// Creates the physical slots of the primary, and advances them to where they are there. Returns what has failed.
+fn copy_physical(here: &mut Connection, primary: &Primary<'_>, replayed: Lsn) -> Result<Vec<String>, String> {
+    let mut failures = Vec::new();
+    let physical = || primary.movable().filter(|slot| slot.plugin.is_none());
+    let slots = list(here)?;
+    for origin in physical() {
+        let name = &origin.slot_name;
+        let copy = slots.iter().find(|slot| slot.slot_name == *name);
+        // A slot that keeps no WAL cannot be advanced, and one whose origin keeps none would never be.
+        let is_unlike =
+            copy.is_some_and(|copy| !copy.active && copy.restart().is_some() != origin.restart().is_some());
+        if is_unlike {
+            drop_slot(here, name)?;
+        }
+        if is_unlike || copy.is_none() {
+            failures.extend(here.query(CREATE, &[name, &origin.restart().is_some().to_string()]).err());
+        }
+        if let Some(target) = origin.restart().map(|restart| restart.min(replayed).to_string()) {
+            let advance = "select pg_replication_slot_advance(slot_name, $2::pg_lsn)::text from pg_replication_slots \
+                           where slot_name = $1 and not active and restart_lsn < $2::pg_lsn";
+            failures.extend(here.query(advance, &[name, &target]).err());
+        }
+    }
+    Ok(failures)
+}
+
+/// Tells of the slots that a move would lose now, although this standby could have them.
+fn not_ready(
+    here: &mut Connection,
+    primary: &Primary<'_>,
+    why: Option<&String>,
+) -> Result<Option<String>, String> {
+    let slots = list(here)?;
+    let copy_of = |origin: &Slot| {
+        slots.iter().find(|slot| {
+            slot.slot_name == origin.slot_name
+                && slot.is_valid()
+                && !slot.temporary
+                && slot.synced == origin.failover
+        })
+    };
+    let is_behind = |origin: &Slot| {
+        copy_of(origin).is_none_or(|copy| copy.confirmed_flush_lsn != origin.confirmed_flush_lsn)
+    };
+    if primary.movable().any(|origin| origin.failover && is_behind(origin)) {
+        // After a quiet time, PostgreSQL's process sleeps for up to 30 s. This signal only wakes it.
+        let workers =
+            here.texts("select pid::text from pg_stat_activity where backend_type = $1", &[WORKER])?;
+        for pid in workers.iter().filter_map(|pid| pid.parse().ok()) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGUSR1);
+        }
+    }
+    let mut names = Vec::new();
+    for origin in primary.movable() {
+        // A new copy begins at the last restartpoint. The WAL before that is here only as long as `wal_keep_size` keeps it.
+        let lacks_wal = |copy: &Slot| !origin.failover && copy.restart() > origin.restart();
+        match copy_of(origin) {
+            Some(copy) if !lacks_wal(copy) || has_wal(here, origin.restart())? => {}
+            Some(_) | None => names.push(origin.slot_name.as_str()),
+        }
+    }
+    let why = why.map_or("A copy is complete when the client of the slot has caught up. PostgreSQL's log on this host has the details", String::as_str);
+    Ok((!names.is_empty()).then(|| {
+        format!("a move or a takeover would now lose replication slots that this host has no complete copy of: {}. {why}", names.join(", "))
+    }))
+}
+
+/// Whether this server still has the file with this position.
+fn has_wal(here: &mut Connection, position: Option<Lsn>) -> Result<bool, String> {
+    let size = here.texts("select setting from pg_settings where name = 'wal_segment_size'", &[])?.concat();
+    let segment = position.unwrap_or_default().segment(size.parse().unwrap_or_default());
+    Ok(!here.query("select from pg_ls_waldir() where substr(name, 9) = $1", &[&segment])?.is_empty())
+}

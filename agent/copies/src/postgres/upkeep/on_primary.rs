@@ -1,0 +1,62 @@
+//! One round on the primary.
+
+use palisade_client::copies::CopySettings;
+
+use super::{Connection, Findings, Lasting, Shared, Site, Work, lock};
+use crate::postgres::configuration::Publisher;
+use crate::postgres::slots::{self, OwnSlots};
+
+pub(super) struct OnPrimary {
+    site: Site,
+    settings: CopySettings,
+    here: Connection,
+    publisher: Publisher,
+    own_slots: OwnSlots,
+    lost_slots: Vec<String>,
+    failure: Lasting,
+}
+
+impl OnPrimary {
+    pub(super) fn new(site: Site, settings: CopySettings) -> Self {
+        Self {
+            here: Connection::here(&site, "postgres"),
+            publisher: Publisher::default(),
+            own_slots: OwnSlots::default(),
+            lost_slots: Vec::new(),
+            failure: Lasting::default(),
+            site,
+            settings,
+        }
+    }
+
+    /// Returns whether the standbys have all changes.
+    fn round(&mut self, shared: &Shared) -> Result<bool, String> {
+        let slots = slots::list(&mut self.here)?;
+        self.lost_slots = slots::lost_by_a_move(&self.site, &slots);
+        let counted = lock(&shared.counted).clone();
+        let kept = self.own_slots.keep(&self.site, &mut self.here, &slots, &counted, shared);
+        let names = slots::names_of_users(&slots);
+        let published = self.publisher.publish(&self.site, &mut self.here, &self.settings, names, shared);
+        kept.and(published)
+    }
+}
+
+impl Work for OnPrimary {
+    fn poll(&mut self, shared: &Shared) -> bool {
+        let done = self.round(shared);
+        self.failure.set(done.clone().err());
+        // After a failure, waiting does not help.
+        done.unwrap_or(true)
+    }
+
+    fn findings(&self) -> Findings {
+        let mut findings = self.publisher.findings();
+        findings.notes.extend_from_slice(&self.lost_slots);
+        findings.problems.extend(self.failure.why().map(|why| {
+            format!(
+                "the configuration and the replication slots of PostgreSQL do not reach the standbys: {why}"
+            )
+        }));
+        findings
+    }
+}

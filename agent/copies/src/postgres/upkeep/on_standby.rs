@@ -1,0 +1,122 @@
+//! One round on a standby.
+
+use std::sync::atomic::Ordering;
+
+use palisade_client::copies::CopySettings;
+use palisade_proto::HostId;
+
+use super::{Connection, Findings, Lasting, Shared, Site, Work};
+use crate::postgres::configuration::{Follower, replaced_files};
+use crate::postgres::libraries::Inventory;
+use crate::postgres::slots::{self, Mirror, Slot};
+
+pub(super) struct OnStandby {
+    site: Site,
+    settings: CopySettings,
+    /// The name of the primary's host, and the connection to it. `None`: the configuration no longer has that host.
+    primary: Option<(String, Connection)>,
+    here: Connection,
+    follower: Follower,
+    mirror: Mirror,
+    inventory: Inventory,
+    /// The slots of the primary, as they were last seen.
+    slots_there: Vec<Slot>,
+    failure: Lasting,
+    unpublished: Lasting,
+}
+
+impl OnStandby {
+    pub(super) fn new(site: Site, settings: CopySettings, primary: HostId) -> Self {
+        let primary = settings.hosts.get(&primary);
+        Self {
+            primary: primary.map(|host| {
+                (host.name.clone(), Connection::there(host.address, site.port, &settings.password))
+            }),
+            here: Connection::here(&site, "postgres"),
+            follower: Follower::default(),
+            mirror: Mirror::default(),
+            inventory: Inventory::default(),
+            slots_there: Vec::new(),
+            failure: Lasting::default(),
+            unpublished: Lasting::default(),
+            site,
+            settings,
+        }
+    }
+
+    fn round(&mut self, shared: &Shared) -> Result<(), String> {
+        let Some((name, there)) = &mut self.primary else { return Ok(()) };
+        let (site, here) = (&self.site, &mut self.here);
+        let asked = self.follower.fetch(there, &self.settings).and_then(|()| slots::list(there));
+        self.slots_there = asked.inspect_err(|_| slots::stream_without_slot(site, here, shared))?;
+        let is_published = self.follower.is_published();
+        self.unpublished.set((!is_published).then(|| name.clone()));
+        if self.follower.follow(site, here, name, shared)? {
+            shared.has_changed_files.store(true, Ordering::Relaxed);
+        }
+        let primary = slots::Primary { name, slots: &self.slots_there, drops_own_slots: is_published };
+        let mirrored = self.mirror.keep(site, (here, there), &primary, self.settings.me, shared);
+        self.follower.confirm(there).and(mirrored)
+    }
+}
+
+impl Work for OnStandby {
+    fn poll(&mut self, shared: &Shared) -> bool {
+        let failure = self.round(shared).err();
+        // Other alarms tell of a primary that is gone, and of a standby that does not run.
+        self.failure.set(failure.filter(|_| slots::is_streaming(&mut self.here)));
+        self.inventory.poll(&self.site, &mut self.here, &self.slots_there);
+        true
+    }
+
+    fn findings(&self) -> Findings {
+        let mut findings = self.follower.findings();
+        findings.add(self.mirror.findings());
+        findings.problems.extend(self.inventory.problem(&self.site));
+        findings.problems.extend(self.failure.why().map(|why| {
+            format!(
+                "the configuration and the replication slots of PostgreSQL do not follow the primary: {why}"
+            )
+        }));
+        findings.notes.extend(replaced_files(&self.site));
+        findings.notes.extend(self.unpublished.why().map(|host| {
+            format!("{host} does not offer its configuration of PostgreSQL. Until Palisade is upgraded there, make each change on all hosts")
+        }));
+        findings
+    }
+}
+
+/// Takes the files from any host that runs a primary.
+pub(super) struct BeforeStart {
+    site: Site,
+    settings: CopySettings,
+    follower: Follower,
+}
+
+impl BeforeStart {
+    pub(super) fn new(site: Site, settings: CopySettings) -> Self {
+        Self { site, settings, follower: Follower::default() }
+    }
+}
+
+impl Work for BeforeStart {
+    fn poll(&mut self, shared: &Shared) -> bool {
+        let Self { site, settings, follower } = self;
+        let mut others = settings.hosts.iter().filter(|(id, _)| **id != settings.me).map(|(_, host)| host);
+        let primary = others.find(|host| {
+            follower
+                .fetch(&mut Connection::there(host.address, site.port, &settings.password), settings)
+                .is_ok()
+        });
+        if let Some(host) = primary
+            && follower.follow(site, &mut Connection::here(site, "postgres"), &host.name, shared) == Ok(true)
+        {
+            shared.has_changed_files.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    fn findings(&self) -> Findings {
+        self.follower.findings()
+    }
+}
