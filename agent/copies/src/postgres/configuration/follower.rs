@@ -18,8 +18,8 @@ const EXAMINE_INTERVAL: Duration = Duration::from_secs(30);
 /// The largest offer that is read.
 const OFFER_BYTES_MAX: u64 = 8 * collect::FILE_BYTES_MAX;
 
-/// What shows that a file has changed: its inode, and the time of its last change.
-type Stamp = (PathBuf, Option<(u64, i64, i64)>);
+/// What shows that a file has changed: its inode and the time of its last change, and who may write its folder.
+type Stamp = (PathBuf, Option<(u64, i64, i64)>, Option<(u32, u32)>);
 
 #[derive(Default)]
 pub(in crate::postgres) struct Follower {
@@ -99,18 +99,19 @@ impl Follower {
             findings: Findings::default(),
             has_changed: false,
         };
-        if let Some(group) = &offer.settings {
-            let read: Vec<&Path> = lines.iter().map(|line| line.sourcefile.as_path()).collect();
-            pass.settings(group, &surplus(site, offer, &pass.ledger, &read))?;
-        }
-        if let Some(group) = &offer.access {
-            pass.access(group, here)?;
-        }
+        let read: Vec<&Path> = lines.iter().map(|line| line.sourcefile.as_path()).collect();
+        let surplus = surplus(site, offer, &pass.ledger, &read);
+        let settings = offer.settings.as_ref().map_or(Ok(()), |group| pass.settings(group, &surplus));
+        let access = offer.access.as_ref().map_or(Ok(()), |group| pass.access(group, here));
         pass.has_changed |= own_lines::read_host_file_last(site).unwrap_or_default();
         if pass.has_changed {
             site.reload();
         }
-        pass.ledger.write(site)?;
+        if let Err(why) = settings.and(access).and(pass.ledger.write(site)) {
+            pass.findings
+                .problems
+                .push(format!("Palisade cannot change the configuration of PostgreSQL on this host: {why}"));
+        }
         drop(permit);
         self.examined = Some((state(site, offer, answers), Instant::now()));
         self.findings = pass.findings;
@@ -142,7 +143,9 @@ fn state(site: &Site, offer: &Offer, answers: bool) -> State {
     let stamp = |path: PathBuf| {
         // Palisade's own files change the time of a folder.
         let found = fs::metadata(&path).ok().filter(fs::Metadata::is_file);
-        (path, found.map(|found| (found.ino(), found.ctime(), found.ctime_nsec())))
+        let folder = path.parent().and_then(|folder| fs::metadata(folder).ok());
+        let rights = folder.map(|folder| (folder.uid(), folder.mode()));
+        (path, found.map(|found| (found.ino(), found.ctime(), found.ctime_nsec())), rights)
     };
     State {
         stamps: files.chain(others).chain([folder.join(HOST_FILE)]).map(stamp).collect(),

@@ -18,6 +18,8 @@ const UNUSED_BYTES_MAX: u64 = 1 << 30;
 const HOLDS: &str = "palisade_holds_";
 /// They are dropped after so long if PostgreSQL does not begin its copies.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+/// For so long after a failover slot has moved, PostgreSQL's process is woken. Each of its attempts may write to the log.
+const WAKE_TIME: Duration = Duration::from_secs(3);
 const CREATE: &str = "select from pg_create_physical_replication_slot($1::name, $2::boolean)";
 
 /// The primary, as a standby sees it.
@@ -43,6 +45,8 @@ impl Primary<'_> {
 
 #[derive(Default)]
 pub(in crate::postgres) struct Mirror {
+    /// The positions of the primary's failover slots, and when they last changed.
+    moved: Option<(Vec<Option<String>>, Instant)>,
     /// Since when temporary slots stand in for failover slots.
     held_since: Option<Instant>,
     findings: Findings,
@@ -80,9 +84,25 @@ impl Mirror {
             drop_leftovers(site, here, primary, (&slots, replayed), &mut findings, shared)?;
             let mut failures = copy_physical(here, primary, replayed)?;
             failures.extend(refusal);
+            self.wake_worker(here, primary)?;
             findings.notes.extend(not_ready(here, primary, failures.first())?);
         }
         self.findings = findings;
+        Ok(())
+    }
+
+    /// After a quiet time, PostgreSQL's process sleeps for up to 30 s. This signal only wakes it.
+    fn wake_worker(&mut self, here: &mut Connection, primary: &Primary<'_>) -> Result<(), String> {
+        let origins = primary.movable().filter(|origin| origin.failover);
+        let positions: Vec<_> = origins.map(|origin| origin.confirmed_flush_lsn.clone()).collect();
+        self.moved.take_if(|(before, _)| *before != positions);
+        if self.moved.get_or_insert_with(|| (positions, Instant::now())).1.elapsed() < WAKE_TIME {
+            let workers =
+                here.texts("select pid::text from pg_stat_activity where backend_type = $1", &[WORKER])?;
+            for pid in workers.iter().filter_map(|pid| pid.parse().ok()) {
+                let _ = kill(Pid::from_raw(pid), Signal::SIGUSR1);
+            }
+        }
         Ok(())
     }
 
@@ -225,17 +245,6 @@ fn not_ready(
                 && slot.synced == origin.failover
         })
     };
-    let is_behind = |origin: &Slot| {
-        copy_of(origin).is_none_or(|copy| copy.confirmed_flush_lsn != origin.confirmed_flush_lsn)
-    };
-    if primary.movable().any(|origin| origin.failover && is_behind(origin)) {
-        // After a quiet time, PostgreSQL's process sleeps for up to 30 s. This signal only wakes it.
-        let workers =
-            here.texts("select pid::text from pg_stat_activity where backend_type = $1", &[WORKER])?;
-        for pid in workers.iter().filter_map(|pid| pid.parse().ok()) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGUSR1);
-        }
-    }
     let mut names = Vec::new();
     for origin in primary.movable() {
         // A new copy begins at the last restartpoint. The WAL before that is here only as long as `wal_keep_size` keeps it.
