@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, Placed, Workload, WorkloadReason, WorkloadState,
+    Alarm, AlarmCleared, AlarmCode, Desired, Event, Operator, Placed, Verb, Workload, WorkloadReason,
+    WorkloadState,
 };
 
 use super::super::Moment;
@@ -128,6 +129,11 @@ impl<'a> Finder<'a> {
             return (stays != stayed).then_some(Sign::Wanted);
         }
         if let Some(order) = Fact::<Operator>::of(moment) {
+            // Of the steps of a restart or a reload, only the restart of the primary stops the workload.
+            let stops = order.order == Some(Verb::RestartCopy) && self.runs_on == Some(moment.writer());
+            if order.order.is_some_and(Verb::is_copy_task) && !stops {
+                return None;
+            }
             let sign = if order.refused.is_some() { Sign::Refused } else { Sign::Ordered };
             return self.is_about(order.about.workload.as_ref()).then_some(sign);
         }

@@ -113,9 +113,19 @@ impl<'a> Course<'a> {
             Some(behind) => Reason::Host(behind),
             None => match self.each::<Operator>().next_back() {
                 Some(refused) => Reason::Order(refused),
-                None => Reason::Unknown { first: self.is_first_start() },
+                None => match self.alarm_about_copy() {
+                    Some(alarm) => Reason::Alarm { alarm, host: None, lacks: Vec::new() },
+                    None => Reason::Unknown { first: self.is_first_start() },
+                },
             },
         }
+    }
+
+    /// The newest alarm about a copy that stands, if the workload itself was neither stopped nor started.
+    fn alarm_about_copy(&self) -> Option<Fact<'a, Alarm>> {
+        let codes = [AlarmCode::CopyMissing, AlarmCode::CopyFailed, AlarmCode::CopyWaits].map(Some);
+        let alarm = self.each::<Alarm>().rfind(|alarm| codes.contains(&alarm.code) && alarm.stands(self.all));
+        alarm.filter(|_| self.each::<Workload>().next().is_none())
     }
 
     /// Why its host stopped it. `None`: operators have stopped it.
