@@ -256,6 +256,7 @@ fn a_host_is_not_safe_to_take_away_if_the_other_copy_cannot_take_over() {
 
     let with = |answered, why: Option<&str>| {
         let mut status = well();
+        status.workloads.truncate(1);
         let workload = &mut status.workloads[0];
         let (primary, other) = (workload.on[0].clone(), workload.can_run_on.clone().unwrap().remove(0));
         workload.can_run_on = Some(vec![other.clone()]);

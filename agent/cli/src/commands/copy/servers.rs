@@ -107,7 +107,7 @@ impl Servers<'_> {
         match (copy.answered, &copy.server) {
             (false, _) => Some(format!("{host} does not report its copy. See `palisade status` on {host}")),
             (true, None) => Some(format!(
-                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, end the process `palisade keep-copy keep` on {host}, which then starts again"
+                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, end the process with the arguments `keep-copy keep` on {host}, which then starts again"
             )),
             (true, Some(_)) => None,
         }
