@@ -191,17 +191,18 @@ fn remove(record: &Record) -> Result<(), String> {
         ));
     }
     await_end(new)?;
-    become_owner()?;
     record.places.clear(new.version)?;
     remove_folder(&new.config_folder())
 }
 
 /// The program that keeps a copy ends some time after the configuration has dropped its cluster. Until then, it may start the server.
+/// Afterwards, this process has the rights of the data's owner.
 fn await_end(cluster: &Cluster) -> Result<(), String> {
     let socket =
         keeper_socket(Path::new(SOCKET).parent().unwrap_or(Path::new("/")), "postgres", &cluster.to_string());
     // Its socket stays if it is killed, and its lock does not.
-    let is_kept = || File::open(socket.with_added_extension("lock")).is_ok_and(|lock| lock.try_lock().is_err());
+    let is_kept =
+        || File::open(socket.with_added_extension("lock")).is_ok_and(|lock| lock.try_lock().is_err());
     let begun = Instant::now();
     while is_kept() || cluster.running().is_some() {
         if begun.elapsed() > END_TIMEOUT {
@@ -211,7 +212,10 @@ fn await_end(cluster: &Cluster) -> Result<(), String> {
         }
         std::thread::park_timeout(POLL_INTERVAL);
     }
-    Ok(())
+    become_owner()?;
+    // A killed server leaves this file. Debian's programs then ask the port, and take the server of the other version for this one.
+    let pid_file = cluster.setting("external_pid_file").ok().filter(|file| !file.is_empty());
+    pid_file.map_or(Ok(()), |file| remove_file(Path::new(&file)))
 }
 
 /// Root follows no link in the folders of PostgreSQL, which their owner can change.
