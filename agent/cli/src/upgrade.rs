@@ -191,7 +191,7 @@ fn remove(record: &Record) -> Result<(), String> {
         ));
     }
     await_end(new)?;
-    record.places.clear(new.version)?;
+    record.places.clear(new)?;
     remove_folder(&new.config_folder())
 }
 

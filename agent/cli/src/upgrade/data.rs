@@ -65,7 +65,7 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<String, String> {
     if lock.try_lock().is_err() || Running::processes(&stage).next().is_some() {
         return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
     }
-    places.clear(new.version)?;
+    places.clear(new)?;
     initialise(record, &stage)?;
     configuration::copy_data_files(old, new, &places.data, &stage)?;
     as_primary(old, &before, || pg_upgrade(record, &stage, &[]))?;

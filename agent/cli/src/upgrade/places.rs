@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
 use palisade_jobs::backup::size;
-use palisade_postgres::Cluster;
+use palisade_postgres::{Cluster, bytes_in};
 use serde::{Deserialize, Serialize};
 
 use super::{at, remove_folder};
@@ -64,9 +64,9 @@ impl Places {
             }
         }
         let mut needs: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
-        let spaces = tablespaces(&data, old.version);
+        let spaces = tablespaces(&data, old);
         for (before, after) in spaces.iter().map(|space| (space, space)).chain([(&data, &self.data)]) {
-            needs.entry(device(after)).or_insert((existing(after), SPARE_BYTES)).1 += bytes_in(before)?;
+            needs.entry(device(after)).or_insert((existing(after), SPARE_BYTES)).1 += bytes_to_copy(before);
         }
         needs.into_values().try_for_each(|(folder, needed)| has_room(folder, needed))
     }
@@ -89,11 +89,11 @@ impl Places {
         Ok(())
     }
 
-    /// Deletes all data of the new cluster, which has this version.
-    pub(super) fn clear(&self, version: u32) -> Result<(), String> {
+    /// Deletes all data of the new cluster.
+    pub(super) fn clear(&self, new: &Cluster) -> Result<(), String> {
         for data in [self.stage(), self.data.clone()] {
             // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
-            tablespaces(&data, version).iter().try_for_each(|folder| remove_folder(folder))?;
+            tablespaces(&data, new).iter().try_for_each(|folder| remove_folder(folder))?;
             remove_folder(&data)?;
         }
         self.wal.as_deref().map_or(Ok(()), remove_folder)
@@ -122,16 +122,10 @@ fn own_wal(data: &Path) -> Option<PathBuf> {
     wal.canonicalize().ok().filter(|_| wal.is_symlink())
 }
 
-/// The folders of this version in the tablespaces of a data directory, such as `PG_15_202209061`.
-fn tablespaces(data: &Path, version: u32) -> Vec<PathBuf> {
-    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-    let folders = entries(data.join("pg_tblspc")).filter(|link| link.path().is_symlink());
-    let folders = folders.filter_map(|link| link.path().canonicalize().ok()).flat_map(entries);
-    let prefix = format!("PG_{version}_");
-    folders
-        .filter(|one| one.file_name().to_string_lossy().starts_with(&prefix))
-        .map(|one| one.path())
-        .collect()
+/// The folders of this cluster's version in the tablespaces of a data directory.
+fn tablespaces(data: &Path, cluster: &Cluster) -> Vec<PathBuf> {
+    let locations = palisade_postgres::Places::of(data).tablespaces;
+    locations.values().flat_map(|location| cluster.tablespace_folders(location)).collect()
 }
 
 fn existing(path: &Path) -> &Path {
@@ -142,16 +136,10 @@ fn device(path: &Path) -> u64 {
     fs::metadata(existing(path)).map_or(0, |found| found.dev())
 }
 
-fn bytes_in(folder: &Path) -> Result<u64, String> {
-    // `du` also fails for a file that the running server has just deleted, and then prints the sum all the same.
-    let mut du = std::process::Command::new("du");
-    let used = du
-        .args(["--summarize", "--bytes", "--dereference-args", "--exclude=pg_wal", "--"])
-        .arg(folder)
-        .output();
-    let used = String::from_utf8_lossy(&used.map_err(at(Path::new("du")))?.stdout).into_owned();
-    let bytes = used.split_whitespace().next().and_then(|bytes| bytes.parse().ok());
-    bytes.ok_or_else(|| format!("du cannot tell the size of {}", folder.display()))
+/// `pg_upgrade` copies no WAL.
+fn bytes_to_copy(folder: &Path) -> u64 {
+    let wal = folder.join("pg_wal");
+    bytes_in(folder).saturating_sub(if wal.is_symlink() { 0 } else { bytes_in(&wal) })
 }
 
 fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
