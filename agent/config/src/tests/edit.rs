@@ -164,3 +164,22 @@ fn a_part_becomes_another_one_where_it_stands() {
     assert!(lines.starts_with("+\n+ [[workload]]\n+ id = 2\n+ name = \"shop\"\n"), "{lines}");
     assert_eq!(Cluster::parse(&new, "x").unwrap_or_else(|error| panic!("{error}")).workloads.len(), 2);
 }
+
+#[test]
+fn a_part_is_added_after_one_that_is_replaced() {
+    let hosts = [host('a'), host('b')].join("\n");
+    let workload = |part: &str| {
+        format!("{HEAD}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\n{part}\n")
+    };
+    let address = "address = \"10.0.0.50/24\"";
+    for before in ["systemd = 'pg.service'", "parts = [ { systemd = 'pg.service' } ]"] {
+        let (new, _) = edited(&workload(before), |edit| {
+            assert!(edit.add_part("db", "systemd", address));
+            assert!(edit.replace_part("db", ("systemd", "pg.service"), "postgres = \"15/main\""));
+        });
+        assert_eq!(new, workload(&format!("parts = [ {{ postgres = \"15/main\" }}, {{ {address} }} ]")));
+    }
+    for apart in ["[workload.systemd]\nunit = 'pg.service'", "[[workload.parts]]\nsystemd = 'pg.service'"] {
+        edited(&workload(apart), |edit| assert!(!edit.add_part("db", "systemd", address)));
+    }
+}

@@ -48,6 +48,15 @@ pub(super) fn plan(
         (Some(Part::Unit { database: Some(database), .. }), None) => database.clone(),
         (_, None) => only_database()?,
     };
+    if let Some(Part::Unit { unit, database: started }) = &part {
+        let started = started.clone().map_or_else(Database::all, |one| vec![one]);
+        if let Some(other) = started.iter().find(|other| **other != database) {
+            return Err(Failure::usage(format!(
+                "{unit} of workload {name} starts PostgreSQL cluster {other}, which would stop for good. Give each cluster a workload of its own, with a unit such as postgresql@{}-{}.service",
+                other.version, other.name
+            )));
+        }
+    }
     let state = status.and_then(|status| status.workloads.iter().find(|workload| workload.name == *name));
     if let Some(state) = state {
         // SAFE-13: a copy that Palisade keeps may lack writes, and must not become the origin of all others.
