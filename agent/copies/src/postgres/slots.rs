@@ -36,6 +36,7 @@ pub(super) struct Slot {
     temporary: bool,
     active: bool,
     xmin: Option<String>,
+    catalog_xmin: Option<String>,
     restart_lsn: Option<String>,
     confirmed_flush_lsn: Option<String>,
     wal_status: Option<String>,

@@ -180,8 +180,12 @@ fn drop_leftovers(
             _ if slot.is_own() => Some("it is left from this host's time as the primary"),
             _ if fills_disk(site, kept_bytes) => Some("it keeps more WAL than the disk has left"),
             // `xmin` does not advance here, and would hold up vacuum on the primary.
-            Some(origin) => (is_logical || origin.failover || slot.xmin.is_some() || !slot.is_valid())
-                .then_some("a copy of the primary's slot takes its place"),
+            Some(origin) => (is_logical
+                || origin.failover
+                || slot.xmin.is_some()
+                || slot.catalog_xmin.is_some()
+                || !slot.is_valid())
+            .then_some("a copy of the primary's slot takes its place"),
             None => {
                 is_of_a_primary.then_some("the primary does not have it, and it would keep the WAL for ever")
             }
