@@ -14,6 +14,8 @@ use crate::files::at;
 
 /// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
 const COMPARED_BYTES: usize = 16 << 10;
+/// The header of the next record begins within so many bytes after the last one that is not zero.
+const COMPARED_ZEROS: u64 = 16 << 10;
 /// A `pg_switch_wal()` leaves zeros up to the end of the file. They are skipped in such steps.
 const STEP_BYTES: u64 = 64 << 10;
 
@@ -77,15 +79,19 @@ pub(super) fn obstacle(
     Ok(differs.then_some("it has writes that the primary lacks"))
 }
 
-/// The last bytes before `end` that are not just zeros, with their offset.
+/// The last bytes before `end` that are not just zeros, with their offset. Some of the zeros after them belong to them: the file of an
+/// earlier timeline agrees with the primary's up to its last record, and says nothing about the WAL after it.
 fn last_records(file: &File, mut end: u64) -> std::io::Result<Option<(u64, Vec<u8>)>> {
+    let applied = end;
     while end > 0 {
         let begin = end.saturating_sub(STEP_BYTES);
         let mut bytes = vec![0; usize::try_from(end - begin).unwrap_or_default()];
         file.read_exact_at(&mut bytes, begin)?;
         if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
             let first = last.saturating_sub(COMPARED_BYTES);
-            return Ok(Some((begin + first as u64, bytes.drain(first..=last).collect())));
+            let zeros = (applied - begin - last as u64 - 1).min(COMPARED_ZEROS);
+            let records = bytes.drain(first..=last).chain((0..zeros).map(|_| 0)).collect();
+            return Ok(Some((begin + first as u64, records)));
         }
         end = begin;
     }
