@@ -39,7 +39,7 @@ impl Workload {
         let (fewer, more) = if old.len() < new.len() { (&old, &new) } else { (&new, &old) };
         let mut rest = more.iter();
         let only_adds_or_removes = fewer.iter().all(|part| rest.any(|other| is_same(part, other)));
-        let restarts_guest = fewer.iter().any(|part| part.kind.migrates());
+        let restarts_guest = fewer.iter().any(|part| matches!(part.kind, PartKind::Libvirt(_)));
         // SAFE-13: copied data starts only with a takeover, which asks the other copies.
         let touches_data = more.iter().any(|part| part.kind.copies_data());
         kept > 0 && only_adds_or_removes && !restarts_guest && !touches_data

@@ -369,7 +369,7 @@ fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
         assert!(
             matches!(&test.all().await[..], [WorkloadReport::NotAdded(why)] if why.starts_with("part 3"))
         );
-        assert!(!alive(&bench.read("web/pid")));
+        assert!(bench.dir.path().join("web/oom").exists() && !bench.dir.path().join("web/pid").exists());
         test.executor.look();
         assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
 
