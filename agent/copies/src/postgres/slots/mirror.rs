@@ -12,7 +12,8 @@ use crate::postgres::configuration::Ledger;
 use crate::postgres::server::standby_name;
 use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
 
-/// An unused slot that a person has made on the standby is an alarm when it keeps so much WAL.
+/// A standby keeps no more WAL for a physical slot that is unused on the primary, so that a dead client does not fill both disks at once. An
+/// unused slot that a person has made on the standby is an alarm from then on.
 const UNUSED_BYTES_MAX: u64 = 1 << 30;
 /// The names of the temporary slots of a standby begin with this.
 const HOLDS: &str = "palisade_holds_";
@@ -179,6 +180,9 @@ fn drop_leftovers(
             _ if slot.synced => None,
             _ if slot.is_own() => Some("it is left from this host's time as the primary"),
             _ if fills_disk(site, kept_bytes) => Some("it keeps more WAL than the disk has left"),
+            Some(origin) if is_deserted(origin, replayed) => {
+                Some("its client has not read the WAL for too long")
+            }
             // `xmin` does not advance here, and would hold up vacuum on the primary.
             Some(origin) => (is_logical
                 || origin.failover
@@ -195,6 +199,11 @@ fn drop_leftovers(
             drop(shared.permit()?);
             drop_slot(here, name)?;
             eprintln!("the replication slot {name} was dropped on this standby, because {why}");
+        } else if slot.synced && fills_disk(site, kept_bytes) {
+            findings.problems.push(format!(
+                "the failover slot {name} keeps more WAL on this standby than its disk has left. Start its subscriber, or drop the slot on {}",
+                primary.name
+            ));
         } else if origin.is_none() && kept_bytes > UNUSED_BYTES_MAX {
             findings.problems.push(format!(
                 "the unused replication slot {name} keeps more than {} GiB of WAL on this standby. Start its client, or run `select pg_drop_replication_slot('{name}')` on this host",
@@ -208,6 +217,11 @@ fn drop_leftovers(
     if ledger == known { Ok(()) } else { shared.permit().and_then(|_permit| ledger.write(site)) }
 }
 
+fn is_deserted(origin: &Slot, replayed: Lsn) -> bool {
+    let kept_bytes = origin.restart().map_or(0, |restart| replayed.since(restart));
+    origin.plugin.is_none() && !origin.active && kept_bytes > UNUSED_BYTES_MAX
+}
+
 /// Creates the physical slots of the primary, and advances them to where they are there. Returns what has failed.
 fn copy_physical(here: &mut Connection, primary: &Primary<'_>, replayed: Lsn) -> Result<Vec<String>, String> {
     let mut failures = Vec::new();
@@ -215,6 +229,13 @@ fn copy_physical(here: &mut Connection, primary: &Primary<'_>, replayed: Lsn) ->
     let slots = list(here)?;
     for origin in physical() {
         let name = &origin.slot_name;
+        if is_deserted(origin, replayed) {
+            failures.push(format!(
+                "The client of {name} is not connected, and more than {} GiB behind",
+                UNUSED_BYTES_MAX >> 30
+            ));
+            continue;
+        }
         let copy = slots.iter().find(|slot| slot.slot_name == *name);
         // A slot that keeps no WAL cannot be advanced, and one whose origin keeps none would never be.
         let is_unlike =
