@@ -97,7 +97,7 @@ pub enum CopyMessage {
     /// The data accepts no more writes, although the agent has not ordered it.
     Ended,
     /// For people, whenever it has changed.
-    Details(CopyDetails),
+    Details(Box<CopyDetails>),
 }
 
 /// What people want to know about a host's copy. No takeover is decided by it.

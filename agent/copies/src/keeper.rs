@@ -164,7 +164,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
         said = why;
         let details = store.details();
         if details != told {
-            agent.tell(&CopyMessage::Details(details.clone()));
+            agent.tell(&CopyMessage::Details(Box::new(details.clone())));
             told = details;
         }
     }

@@ -53,7 +53,7 @@ impl Agent {
                 alarms.iter().for_each(|alarm| tracing::warn!("{alarm}"));
                 self.absent = alarms;
             }
-            Input::CopyDetails(id, details) => self.take_copy_details(id, details, now),
+            Input::CopyDetails(id, details) => self.take_copy_details(id, *details, now),
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) enum Input {
     /// Workloads that may run here and are not installed.
     Absent(Vec<String>),
     /// About this host's copy of a workload's data, for people.
-    CopyDetails(WorkloadId, CopyDetails),
+    CopyDetails(WorkloadId, Box<CopyDetails>),
     /// The configuration was read again.
     Setup(Result<Box<Setup>, String>),
 }

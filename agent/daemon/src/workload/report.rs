@@ -14,7 +14,7 @@ pub(crate) enum Report {
     /// About the copies of a workload's data, for the engine.
     Copy(WorkloadId, CopyReport),
     /// About this host's copy of a workload's data, for people.
-    Details(WorkloadId, CopyDetails),
+    Details(WorkloadId, Box<CopyDetails>),
     /// Why this host must not be armed (SAFE-9), for the engine.
     Unfit(Vec<String>),
     /// Alarms about workloads that may run on this host and are not installed.
