@@ -165,10 +165,15 @@ fn check(Upgrade { old, new, has_backup, .. }: &Upgrade) -> Result<(), String> {
     if *has_backup {
         BackupHere::can_save_version(*version)?;
     }
-    if new.config_folder().exists() {
+    if new.exists() {
         return Err(format!(
             "a PostgreSQL cluster {new} exists already. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
         ));
+    }
+    if new.config_folder().exists() {
+        // `pg_dropcluster` leaves the files that it does not know.
+        let folder = new.config_folder();
+        return Err(format!("the folder {} is left from an earlier cluster. Remove it", folder.display()));
     }
     Places::of(old, new)?.check(old)
 }
