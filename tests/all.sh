@@ -120,6 +120,7 @@ emulating() {
     # Most of its time is the wait for the watchdogs. The lab itself forwards the frames between the sites, so it needs a session of its own.
     step "a site is lost, and comes back" setsid --wait "$target/shipped/lab" sites
     [ -z "$deep" ] || step "the same with an asynchronous copy" setsid --wait "$target/shipped/lab" sites --async
+    step "copied databases: faults" "$target/shipped/lab" databases --rounds 4 --only-faults
     await machines
     step "guests" "$target/shipped/lab" guests
 }

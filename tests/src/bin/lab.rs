@@ -85,6 +85,9 @@ enum Command {
         /// On a busy machine: a takeover in the rounds may take so much longer than `palisade copy list` has promised.
         #[arg(long, default_value = "0s", value_parser = |text: &str| parse::duration(text))]
         slack: Duration,
+        /// Every round has faults, and nothing else.
+        #[arg(long)]
+        only_faults: bool,
         /// Loads so many MiB over a link of 100 Mbit/s instead, while the standby has to count.
         #[arg(long, value_name = "MIB", conflicts_with_all = ["budget", "throughput", "deaths", "hangs", "restarts"])]
         load: Option<u64>,
@@ -256,8 +259,8 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Databases { hangs: true, .. } => databases::hangs()?,
         Command::Databases { load: Some(mib), .. } => databases::daily::load(mib)?,
         Command::Databases { restarts: Some(times), .. } => databases::daily::restarts(times)?,
-        Command::Databases { rounds, seed, budget, slack, .. } => {
-            databases::rounds::run(rounds, seed, budget, slack)?
+        Command::Databases { rounds, seed, budget, slack, only_faults, .. } => {
+            databases::rounds::run(rounds, seed, budget, slack, only_faults)?
         }
         Command::Sites { times, is_async } => sites::run(times, is_async)?,
         Command::Drills { losses: Some(times), .. } => drills::real_losses(times)?,

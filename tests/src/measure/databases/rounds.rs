@@ -55,12 +55,12 @@ struct Round {
 ///
 /// # Errors
 /// An acknowledged row is missing, a takeover was late, the database ran twice, or it did not come back.
-pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration) -> Result<()> {
+pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration, only_faults: bool) -> Result<()> {
     let (mut lab, writers) = begin(budget)?;
     administrator::prepare(&lab, &roles(&lab)?.0)?;
     let (mut random, mut takeovers) = (Random::new(seed), Vec::new());
     for number in 1..=count {
-        let (round, begun) = (Round::choose(&mut random)?, clock_ms());
+        let (round, begun) = (Round::choose(&mut random, only_faults)?, clock_ms());
         let faults: Vec<Fault> = round.faults.iter().map(|(fault, _)| *fault).collect();
         let name = format!("round {number}: {:?} {faults:?}", round.work);
         let played = round.play(&mut lab, &writers, slack);
@@ -87,13 +87,13 @@ pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration) -> Resu
 }
 
 impl Round {
-    fn choose(random: &mut Random) -> Result<Self> {
+    fn choose(random: &mut Random, only_faults: bool) -> Result<Self> {
         let mut work = (0..=random.below(3)).map(|_| Work::choose(random)).collect::<Result<Vec<_>>>()?;
         // An administrator restarts nothing while the replay is held up.
         let holds_replay = |work: &Work| matches!(work, Work::Reports | Work::PausesReplay);
         work.sort_by_key(holds_replay);
         let mut faults: Vec<(Fault, Duration)> = Vec::new();
-        let count = if random.below(FAULTY) == 0 { 1 + random.below(3) } else { 0 };
+        let count = if random.below(FAULTY) == 0 || only_faults { 1 + random.below(3) } else { 0 };
         for _ in 0..count {
             let fault = *random.one_of(&FAULTS)?;
             // The lab would wait for ever for its own command.
@@ -104,9 +104,9 @@ impl Round {
             }
         }
         Ok(Self {
-            work,
+            work: if only_faults { Vec::new() } else { work },
             pause: Duration::from_millis(random.below(AFTER_WORK_MS)),
-            takes_over: faults.is_empty() || random.below(2) == 0,
+            takes_over: faults.is_empty() || (random.below(2) == 0 && !only_faults),
             asks_standby: random.below(2) == 0,
             faults,
         })
