@@ -22,7 +22,11 @@ impl Virsh {
                 if ["failed to get domain", "Domain not found"].iter().any(|said| why.contains(said)) =>
             {
                 let all = self.run(&["list", "--all", "--name"], timeout).await?;
-                if all.lines().any(|name| name.trim() == self.name) { Err(why) } else { Ok(State::Absent) }
+                if !all.lines().any(|name| name.trim() == self.name) {
+                    return Ok(State::Absent);
+                }
+                // A migration may have brought it here between the two questions.
+                self.order("domstate", &[], timeout).await.map(|state| State::from(state.as_str()))
             }
             Err(why) => Err(why),
         }
