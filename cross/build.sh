@@ -63,7 +63,7 @@ export SOURCE_DATE_EPOCH
 
 # A build by other settings (quicker ones, say) may be of any size.
 witness_max=1000000
-palisade_max=12900000
+palisade_max=13800000
 agent_max=9000000
 jobs_max=5200000
 web_max=6000000
