@@ -360,7 +360,9 @@ impl Store for Postgres {
                     self.following = Some(host);
                     self.forget_crash();
                     self.standby.next_start = Instant::now();
-                    self.server.configure(&settings, Some(host), &WaitsFor::NotPromoted)?;
+                    let was_primary =
+                        self.file(settings.me).register.by.is_some_and(|by| by.host == settings.me);
+                    self.server.follow(&settings, host, was_primary)?;
                     self.next_look = Instant::now();
                 }
             }

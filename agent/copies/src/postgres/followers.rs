@@ -31,9 +31,12 @@ pub(super) struct Standby {
 }
 
 /// The standbys that are connected. After a broken connection, a host's old row may stay for a minute, so the newest row comes first.
+///
+/// SAFE-13: a standby first reports the end of its own WAL, even if that has left the primary's history. Only what was sent to it counts.
 pub(super) fn standbys(session: &mut Session) -> Result<Vec<Standby>, String> {
     let rows = session.polled(
-        "select application_name, coalesce(state, ''), coalesce(write_lsn, '0/0')::text, coalesce(flush_lsn, '0/0')::text, \
+        "select application_name, coalesce(state, ''), least(coalesce(write_lsn, '0/0'), coalesce(sent_lsn, '0/0'))::text, \
+         least(coalesce(flush_lsn, '0/0'), coalesce(sent_lsn, '0/0'))::text, \
          coalesce(replay_lsn, '0/0')::text from pg_stat_replication \
          where application_name like 'palisade\\_%' and state in ('catchup', 'streaming') order by backend_start desc",
     )?;

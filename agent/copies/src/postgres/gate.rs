@@ -79,10 +79,15 @@ impl Gate {
                 Some(target) => self.is_proved = !self.hosts.iter().any(|host| lacks(host, target)),
             }
         }
+        let is_late = self.begun.elapsed() >= TIMEOUT;
+        if is_late && self.position.is_none() {
+            // No commit waits below a position that a diverged standby has once reported. A new file gets the WAL past it sooner.
+            session.rows("select pg_switch_wal()")?;
+        }
         let target = self.position.unwrap_or(end);
         Ok(match self.is_proved {
             true => Step::Proved,
-            false if self.begun.elapsed() < TIMEOUT => Step::Waits,
+            false if !is_late => Step::Waits,
             false => {
                 Step::Late(self.hosts.iter().copied().filter(|host| lacks(host, target)).collect(), target)
             }

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,8 @@ pub(crate) struct Server {
     pub(crate) config: PathBuf,
     /// `wal_keep_size`. Zero: as the last keeper has left it.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
+    /// The standby logs in under a name for which no commit waits.
+    pub(super) is_on_trial: Arc<AtomicBool>,
 }
 
 /// The name under which the standby on this host logs in to the primary.
@@ -69,6 +71,7 @@ impl Server {
             data,
             cluster,
             kept_wal_mib: Arc::default(),
+            is_on_trial: Arc::default(),
         })
     }
 

@@ -25,6 +25,8 @@ const NOBODY: &str = "palisade_not_promoted";
 pub(super) const TEST: &str = "palisade_test";
 /// The name of a third one. It marks a list of standbys that do not count, of which `synchronous_strict` wants one to have each write.
 const STRICT: &str = "palisade_strict";
+/// The name of a standby that may have writes which the primary lacks.
+const ON_TRIAL: &str = "palisade_on_trial";
 
 /// The standbys that must have a write before PostgreSQL acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +80,12 @@ impl Server {
         waits_for: &WaitsFor,
     ) -> Result<(), String> {
         let host = primary.and_then(|host| settings.hosts.get(&host));
-        let login = host.map(|host| self.login(&host.address.to_string(), &standby_name(settings.me)));
+        let name = if self.is_on_trial.load(Ordering::Relaxed) {
+            ON_TRIAL.to_owned()
+        } else {
+            standby_name(settings.me)
+        };
+        let login = host.map(|host| self.login(&host.address.to_string(), &name));
         self.write_password(settings)?;
         let text = format!(
             "# Written by the Palisade agent, which overwrites all changes.\n\
@@ -98,6 +105,26 @@ impl Server {
         write_if_changed(&self.config.join(SETTINGS_FILE), &text, 0o600)?;
         self.allow_logins(settings)?;
         self.reload()
+    }
+
+    /// Follows the primary on this host from now on.
+    ///
+    /// SAFE-13: a standby first reports the end of its own WAL, and the primary takes that for a confirmation of all its commits up to this
+    /// position. So a previous primary that may have writes of its own is on trial, until it receives the new primary's WAL.
+    pub(super) fn follow(
+        &self,
+        settings: &CopySettings,
+        primary: HostId,
+        was_primary: bool,
+    ) -> Result<(), String> {
+        let login = settings
+            .hosts
+            .get(&primary)
+            .map(|host| self.login(&host.address.to_string(), &standby_name(settings.me)));
+        let may_be_ahead =
+            was_primary && self.written("primary_conninfo") != login && !self.is_stopped_primary();
+        self.is_on_trial.store(may_be_ahead, Ordering::Relaxed);
+        self.configure(settings, Some(primary), &WaitsFor::NotPromoted)
     }
 
     /// The value that [`Server::configure`] has written for a setting, which need not be in effect.

@@ -1,5 +1,6 @@
 //! The server on this host accepts no writes: it is kept running, follows the primary, and says whether it could take over.
 
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -268,6 +269,10 @@ impl Postgres {
         }
         if !reading.is_receiving {
             return Ok(());
+        }
+        if self.server.is_on_trial.swap(false, Ordering::Relaxed) {
+            let renamed = self.server.configure(settings, Some(primary), &WaitsFor::NotPromoted);
+            renamed.inspect_err(|_| self.server.is_on_trial.store(true, Ordering::Relaxed))?;
         }
         if settings.reports_age
             && let Some(ms) = session.age_ms()?

@@ -103,7 +103,7 @@ fn report(lab: &Lab, primary: &str, standby: &str) -> Result<()> {
     let query = "select pg_sleep(600), (select count(*) from reported)";
     lab.shell(standby, &format!("PGAPPNAME=report {PSQL} -c '{query}' {IN_BACKGROUND}"))?;
     let runs = format!(
-        "{PSQL} -c \"select from pg_stat_activity where application_name = 'report' and wait_event is not null\" | grep -q ''"
+        "{PSQL} -c \"select 1 from pg_stat_activity where application_name = 'report' and wait_event is not null\" | grep -q ''"
     );
     lab.wait_until(super::WELL, "the report", |lab| lab.shell(standby, &runs))?;
     lab.shell(primary, &format!("{PSQL} -c 'truncate reported' {IN_BACKGROUND}"))
