@@ -110,7 +110,8 @@ impl Server {
     /// Follows the primary on this host from now on.
     ///
     /// SAFE-13: a standby first reports the end of its own WAL, and the primary takes that for a confirmation of all its commits up to this
-    /// position. So a previous primary that may have writes of its own is on trial, until it receives the new primary's WAL.
+    /// position. So a copy that may be ahead is on trial, until it receives the new primary's WAL. That is a previous primary, or a standby
+    /// that has received more from the previous primary than the new one has.
     pub(super) fn follow(
         &self,
         settings: &CopySettings,
@@ -121,8 +122,9 @@ impl Server {
             .hosts
             .get(&primary)
             .map(|host| self.login(&host.address.to_string(), &standby_name(settings.me)));
-        let may_be_ahead =
-            was_primary && self.written("primary_conninfo") != login && !self.is_stopped_primary();
+        let may_be_ahead = (was_primary || settings.hosts.len() > 2)
+            && self.written("primary_conninfo") != login
+            && !self.is_stopped_primary();
         self.is_on_trial.store(may_be_ahead, Ordering::Relaxed);
         self.configure(settings, Some(primary), &WaitsFor::NotPromoted)
     }
