@@ -3,7 +3,7 @@
 #   sh cross/build.sh [--no-sbom] [--only palisade|witness|witness-tls] [TARGET...]     aarch64, armv7, x86_64; all three unless said
 # Installs what is missing and says so. The last lines name the files, as target/TRIPLE/PROFILE/NAME; beside each one lies
 # NAME.cdx.json, its software bill of materials, unless --no-sbom comes first. The same commit gives the same bytes, in whatever folder
-# it is built.
+# it is built. With PALISADE_PROFILE=lab, the programs are built for tests: see profile.sh.
 set -eu
 cd "$(dirname "$0")/.."
 folder=$(pwd -P)
@@ -14,7 +14,8 @@ fail() {
     exit 1
 }
 
-sbom=yes
+. cross/profile.sh
+sbom=$release
 if [ "${1-}" = --no-sbom ]; then
     sbom=
     shift
@@ -75,7 +76,7 @@ if env | grep '^CARGO_PROFILE_' | grep -qv '^CARGO_PROFILE_DEV_'; then
 fi
 
 # The one puts the list of all libraries into each program, where `cargo audit bin` reads it; the other writes it beside.
-sh tests/tool.sh cargo-auditable ${sbom:+cargo-cyclonedx}
+sh tests/tool.sh ${release:+cargo-auditable} ${sbom:+cargo-cyclonedx}
 sh tests/packages.sh cross jq=jq readelf=binutils
 
 wanted() {
@@ -110,7 +111,7 @@ program() {
     export CARGO_ENCODED_RUSTFLAGS="$flags"
     # By itself: cargo joins the features of what it builds together, and the witness would get the agent's TLS.
     # No compiler here writes a date, and a new one would have all that stands on C built anew with each commit.
-    env -u SOURCE_DATE_EPOCH cargo auditable build --quiet --locked --profile "$profile" --target "$triple" -p "$package" \
+    env -u SOURCE_DATE_EPOCH cargo ${release:+auditable} build --quiet --locked --profile "$profile" --target "$triple" -p "$package" \
         ${feature:+--features "$feature"}
     built=$out/$triple/$profile/$package
     [ "$built" = "$file" ] || cp -p "$built" "$file"
@@ -163,11 +164,11 @@ for target; do
         program palisade-witness board palisade-witness "$witness"
     fi
     if wanted palisade; then
-        program palisade dist palisade "$palisade_max"
+        program palisade "$agent_profile" palisade "${release:+$palisade_max}"
         # Built by the same call.
         for built in "palisade-agent $agent_max" "palisade-jobs $jobs_max" "palisade-web $web_max"; do
-            bytes_max=${measured:+${built#* }}
-            built=$out/$triple/dist/${built% *}
+            bytes_max=${release:+${measured:+${built#* }}}
+            built=$out/$triple/$agent_profile/${built% *}
             sh cross/elf.sh "$built" "$machine" "${bytes_max:-0}"
             made="$made$built
 "

@@ -5,6 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 out=${CARGO_TARGET_DIR:-target}
+. cross/profile.sh
 [ $# -gt 0 ] || set -- x86_64 aarch64 armv7
 
 fail() {
@@ -30,7 +31,8 @@ changelog() {
 package() {
     name=$1 target=$2 profile=$3
     changelog "$name" >"$out/$target/$profile/package/changelog.Debian.gz"
-    cargo deb --quiet --no-build --no-strip --package "$name" --target "$target" --profile "$profile" --output "$out/debian/" >/dev/null
+    [ -n "$release" ] && fast= || fast=--fast
+    cargo deb --quiet --no-build --no-strip $fast --package "$name" --target "$target" --profile "$profile" --output "$out/debian/" >/dev/null
 }
 
 sh cross/stage.sh "$@"
@@ -40,7 +42,7 @@ for machine; do
     aarch64) target=aarch64-unknown-linux-musl architecture=arm64 ;;
     armv7) target=armv7-unknown-linux-gnueabihf architecture=armhf ;;
     esac
-    package palisade "$target" dist
+    package palisade "$target" "$agent_profile"
     package palisade-witness "$target" board
     for name in palisade palisade-witness; do
         file=$out/debian/${name}_$version-1_$architecture.deb

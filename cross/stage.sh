@@ -5,6 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 out=${CARGO_TARGET_DIR:-target}
+. cross/profile.sh
 
 fail() {
     echo "stage: $*" >&2
@@ -21,7 +22,7 @@ done
 # What comes from the command line itself, by a program that runs here.
 papers() {
     sh cross/build.sh --only palisade "$(uname -m)"
-    program=$out/$(uname -m)-unknown-linux-musl/dist/palisade
+    program=$out/$(uname -m)-unknown-linux-musl/$agent_profile/palisade
     rm -rf "$out/papers"
     "$program" man "$out/papers/man" >/dev/null
     gzip -9n "$out"/papers/man/*.[15]
@@ -77,14 +78,14 @@ common() {
     mkdir -p "$doc"
     third_party "$name" "$target" | gzip -9n >"$doc/third-party.gz"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
-    gzip -9n <"$built.cdx.json" >"$doc/sbom.cdx.json.gz"
+    [ -z "$release" ] || gzip -9n <"$built.cdx.json" >"$doc/sbom.cdx.json.gz"
 }
 
 agent() {
-    common palisade "$1" dist
-    put 755 "$out/$1/dist/palisade-agent" bin/palisade-agent
-    put 755 "$out/$1/dist/palisade-jobs" bin/palisade-jobs
-    put 755 "$out/$1/dist/palisade-web" bin/palisade-web
+    common palisade "$1" "$agent_profile"
+    put 755 "$out/$1/$agent_profile/palisade-agent" bin/palisade-agent
+    put 755 "$out/$1/$agent_profile/palisade-jobs" bin/palisade-jobs
+    put 755 "$out/$1/$agent_profile/palisade-web" bin/palisade-web
     for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-plan@.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done

@@ -1,19 +1,24 @@
 #!/bin/sh
-# All tests: installs what is missing, then runs every step. Goes on after a failure; the last line counts, and the exit status is 0 only
-# when nothing failed.
-#   sh tests/all.sh           simulation, exploration, mutants and fuzzing at the size for every change
-#   sh tests/all.sh --deep    at the size for a change of the core, and for a release
+# All tests: installs what is missing, then runs every step. Goes on after a failure. The last lines name what was left out, the last one
+# counts, and the exit status is 0 only when nothing failed.
+#   sh tests/all.sh --quick   before a commit: format, lints, unit tests and a few scenarios
+#   sh tests/all.sh           for every change: every kind of check, with small samples
+#   sh tests/all.sh --deep    for a change of the core, and for a release: all that exists, with the programs of a release
 set -u
 cd "$(dirname "$0")/.." || exit 1
+quick= deep=
 case "$*" in
-    '') deep= ;;
+    '') ;;
+    --quick) quick=yes ;;
     --deep) deep=yes ;;
-    *) echo "all.sh: \`$*\` is not a valid option. The only one is --deep" >&2; exit 2 ;;
+    *) echo "all.sh: \`$*\` is not a valid option. Valid are --quick and --deep" >&2; exit 2 ;;
 esac
 began=$(date +%s)
 # The same for all that is built here, so that it is built once.
 export CARGO_INCREMENTAL=0 CARGO_TERM_COLOR=never
 [ -z "$deep" ] && cases=64 || cases=2000
+[ -z "$deep" ] && PALISADE_PROFILE=lab || PALISADE_PROFILE=dist
+export PALISADE_PROFILE
 export PROPTEST_CASES="${PROPTEST_CASES:-$cases}"
 target=${CARGO_TARGET_DIR:-target}
 work=$(mktemp -d)
@@ -69,6 +74,21 @@ step() {
     echo "PASS $name: $passed ($seconds s)"
 }
 
+# A step that `--quick` leaves out.
+usual() {
+    if [ -z "$quick" ]; then step "$@"; else echo "$1" >>"$work/without-usual"; fi
+}
+
+# A step that only `--deep` runs.
+deep() {
+    if [ -n "$deep" ]; then step "$@"; else echo "$1" >>"$work/without-deep"; fi
+}
+
+# left_out FILE HEADING
+left_out() {
+    [ ! -e "$work/$1" ] || { echo "$2:" && sort "$work/$1" | paste -sd ';' | sed 's/;/; /g' | fold -sw 140 | sed 's/^/    /'; }
+}
+
 # One side says that something is there, the other one waits for it.
 mkfifo "$work/tools" "$work/built" "$work/previous" "$work/shipped" "$work/packed" "$work/scenarios" "$work/machines"
 there() {
@@ -85,9 +105,11 @@ shipped() {
     await built
     rm -rf "$target/shipped"
     mkdir -p "$target/shipped"
-    cp "$target/debug/lab" "$target/x86_64-unknown-linux-musl/dist/palisade" "$target/x86_64-unknown-linux-musl/dist/palisade-agent" \
-        "$target/x86_64-unknown-linux-musl/dist/palisade-jobs" "$target/x86_64-unknown-linux-musl/dist/palisade-web" \
-        "$target/x86_64-unknown-linux-musl/board/palisade-witness" "$target/shipped"
+    built=$target/x86_64-unknown-linux-musl
+    cp "$target/debug/lab" "$built/board/palisade-witness" "$target/shipped" || return 1
+    for program in palisade palisade-agent palisade-jobs palisade-web; do
+        cp "$built/$PALISADE_PROFILE/$program" "$target/shipped" || return 1
+    done
 }
 
 # What a step's command is run by: nothing, or `yielding`.
@@ -99,30 +121,33 @@ yielding() {
     setsid --wait nice -n 10 sh -c 'echo 10 >/proc/self/autogroup; exec "$@"' sh "$@"
 }
 
-# The longest chain, so it begins first, and goes before the other builds: scenarios, machines and guests wait for it, and it ends with an
-# optimisation of the whole agent on one processor.
+lab=$target/shipped/lab
+
+# The longest chain, so it begins first, and goes before the other builds: scenarios, machines and guests wait for it.
 packing() {
-    step "tools" sh tests/tool.sh cargo-auditable cargo-cyclonedx cargo-deb cargo-deny
+    usual "tools" sh tests/tool.sh cargo-deb cargo-deny
     there tools
-    step "packages" shipped
+    usual "packages" shipped
     there shipped
-    step "packages for other systems" sh -c "sh cross/rpm.sh x86_64 && sh cross/tar.sh x86_64"
+    usual "packages for other systems" sh -c "sh cross/rpm.sh x86_64 && sh cross/tar.sh x86_64"
     there packed
     beside=yielding
-    step "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
+    usual "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
+    [ -n "$deep" ] || echo "the programs of a release: link-time optimisation, size limits, lists of libraries" >>"$work/without-deep"
 }
 
 # The emulated processors of the guests take all that there is. Beside the machines, both would miss their time-outs.
 emulating() {
     await scenarios
     [ -z "$deep" ] && broken=2 || broken=100
-    step "restores that are broken off" "$target/shipped/lab" backups --broken $broken
+    usual "restores that are broken off" "$lab" backups --broken $broken
     # Most of its time is the wait for the watchdogs. The lab itself forwards the frames between the sites, so it needs a session of its own.
-    step "a site is lost, and comes back" setsid --wait "$target/shipped/lab" sites
-    [ -z "$deep" ] || step "the same with an asynchronous copy" setsid --wait "$target/shipped/lab" sites --async
-    step "copied databases: faults" "$target/shipped/lab" databases --rounds 4 --only-faults
+    usual "a site is lost, and comes back" setsid --wait "$lab" sites
+    deep "a site with an asynchronous copy is lost" setsid --wait "$lab" sites --async
+    usual "copied databases: faults" "$lab" databases --rounds 4 --only-faults
     await machines
-    step "guests" "$target/shipped/lab" guests
+    usual "guests" "$lab" guests
+    deep "guests: drbd-rounds, drbd-scrub" "$lab" guests drbd-rounds drbd-scrub
 }
 
 # What computes. It lets the tests that wait for a peer or a time-out go first: a compiler beside them would disturb them.
@@ -130,35 +155,36 @@ computing() {
     beside=yielding
     # `cargo fmt` does not see files that a macro declares.
     step "format" sh -c 'cargo fmt --all --check && find agent -path "*/commands/*.rs" -exec rustfmt --check {} +'
-    step "the agent of the previous version: build" sh tests/previous.sh
+    usual "the agent of the previous version: build" sh tests/previous.sh
     there previous
     # Its long parts take one processor each, so they begin beside the others.
-    step "simulation: build" cargo nextest run --no-run --locked --cargo-profile sim -p palisade-simulation --features mutants
+    usual "simulation: build" cargo nextest run --no-run --locked --cargo-profile sim -p palisade-simulation --features mutants
     step "clippy" cargo clippy --quiet --locked --workspace --all-targets -- -D warnings
-    step "documentation" env RUSTDOCFLAGS="-D warnings" \
-        cargo doc --quiet --locked --workspace --no-deps --document-private-items
-    step "protocol without std, on a Cortex-M4" \
+    # With the environment that `cargo clippy` has set, and the features that an example selects, no crate is checked again.
+    usual "documentation" env RUSTDOCFLAGS="-D warnings" RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver" \
+        CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+        cargo doc --quiet --locked --workspace --lib --bins --example reservations --no-deps --document-private-items
+    usual "protocol without std, on a Cortex-M4" \
         cargo build --quiet --locked -p palisade-proto --no-default-features --target thumbv7em-none-eabihf
     await tools
-    step "dependencies: licences, sources, bans" cargo deny --locked check bans licenses sources
+    usual "dependencies: licences, sources, bans" cargo deny --locked check bans licenses sources
     # The advisory database is fetched from the network; a machine that cannot reach it says so and is not counted.
-    if cargo deny --locked fetch db >/dev/null 2>&1; then
-        step "dependencies: advisories" cargo deny --locked check advisories
+    if [ -n "$quick" ] || cargo deny --locked fetch db >/dev/null 2>&1; then
+        usual "dependencies: advisories" cargo deny --locked check advisories
     else
-        echo "NOT CHECKED dependencies: advisories (the advisory database cannot be reached)"
+        echo "dependencies: advisories (the advisory database cannot be reached)" >>"$work/unchecked"
     fi
-    step "simulation and exploration" cargo nextest run --locked --cargo-profile sim -p palisade-simulation --features mutants \
+    usual "simulation and exploration" cargo nextest run --locked --cargo-profile sim -p palisade-simulation --features mutants \
         --no-fail-fast --status-level all
-    step "mutants" "$target/sim/mutants" ${deep:+--search}
-    step "mutants in regression tests" cargo nextest run --locked -p palisade-core --features mutants --test regressions mutants::
-    if [ -n "$deep" ]; then
-        step "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
-        step "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
-        step "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
-        step "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
-        step "exploration" "$target/sim/explore"
-        step "fuzzing" sh tests/fuzz.sh 120
-    fi
+    usual "mutants" "$target/sim/mutants" ${deep:+--search}
+    usual "mutants in regression tests" cargo nextest run --locked -p palisade-core --features mutants --test regressions mutants::
+    deep "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
+    deep "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
+    deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
+    deep "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
+    deep "simulation: recovery times" "$target/sim/sim" --recovery 1000
+    deep "exploration of all scenes" "$target/sim/explore"
+    deep "fuzzing" sh tests/fuzz.sh 120
 }
 
 # What mostly waits: for a peer, a time-out, a boot. It goes before all that computes beside it, or it would be late.
@@ -168,41 +194,59 @@ waiting() {
         --no-fail-fast --test-threads "$(($(nproc) * 4))" --status-level all
     # Its wrong clock is a library's doing, and the agent of the packages is static.
     step "scenarios: a wrong clock" "$target/debug/lab" scenario clock-wrong
+    [ -z "$quick" ] || step "scenarios: a few" "$target/debug/lab" scenario silent-death-three silent-death-two-witness operator-drains
     step "units" sh systemd/check.sh
     await shipped
     await previous
     # shellcheck disable=SC2046 # a list of names
-    step "scenarios" "$target/shipped/lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
+    usual "scenarios" "$lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
     # A browser takes the processors that the hosts of other scenarios need.
-    step "scenarios: the page" "$target/shipped/lab" scenario --jobs 2 web-page web-fleet
+    usual "scenarios: the page" "$lab" scenario --jobs 2 web-page web-fleet
     there scenarios
     # The compilers beside it delay a takeover.
-    step "copied databases" "$target/shipped/lab" databases --rounds 6 --slack 20s
-    if [ -n "$deep" ]; then
-        step "PostgreSQL 17: build" sh tests/postgres.sh
-        # shellcheck disable=SC2046 # a list of names
-        step "scenarios: PostgreSQL 17" env PG=17 "$target/shipped/lab" scenario --jobs 4 $(cd tests/scenarios && ls -d copy-*)
-        step "copied databases: PostgreSQL 17" env PG=17 "$target/shipped/lab" databases --rounds 20 --seed 2 --slack 20s
-        step "scenarios: a major upgrade" "$target/shipped/lab" scenario major-upgrade
-    fi
+    usual "copied databases" "$lab" databases --rounds 6 --slack 20s
+    deep "PostgreSQL 17: build" sh tests/postgres.sh
+    # shellcheck disable=SC2046 # a list of names
+    deep "scenarios: PostgreSQL 17" env PG=17 "$lab" scenario --jobs 4 $(cd tests/scenarios && ls -d copy-*)
+    deep "scenarios: a major upgrade" "$lab" scenario major-upgrade
     [ -z "$deep" ] && drills=3 steps=3,6 || drills=100 steps=1,2,3,4,5,6,7,8,9,10
-    step "drills that are interrupted" "$target/shipped/lab" drills --count $drills
-    step "a plan whose host dies" "$target/shipped/lab" plans --steps $steps
-    # The name of each disaster has a colon.
-    step "disasters" "$target/shipped/lab" disasters "database: corrupted" partition ${deep:+:}
-    step "units: duties" sh systemd/duties.sh "$target/shipped"
+    usual "drills that are interrupted" "$lab" drills --count $drills
+    usual "a plan whose host dies" "$lab" plans --steps $steps
+    usual "disasters" "$lab" disasters "database: corrupted" partition
+    usual "units: duties" sh systemd/duties.sh "$target/shipped"
     await packed
-    # shellcheck disable=SC2046 # a list of names; those that are left out take minutes
-    step "machines" "$target/shipped/lab" machines --jobs 3 \
-        $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxE "${deep:+nothing but }(services|postgres-17|from-nothing|two-sites)")
+    long="services postgres-17 from-nothing two-sites"
+    # shellcheck disable=SC2046,SC2086 # lists of names
+    usual "machines" "$lab" machines --jobs 3 $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxF "$(printf '%s\n' $long)")
+    # shellcheck disable=SC2086 # a list of names
+    deep "machines: $long" "$lab" machines --jobs 3 $long
     there machines
-    # The rest of it builds agent and witness for each architecture, some of it twice: `sh cross/test.sh`.
-    step "a board" sh cross/test.sh refuses board
+    usual "a board" sh cross/test.sh refuses board
+}
+
+# What measures a time, or builds for minutes on all processors. Nothing runs beside it.
+alone() {
+    deep "the demonstration" sh tests/demo.sh
+    deep "other architectures, and the same bytes twice" sh cross/test.sh units lab same
+    deep "recovery budgets, and benchmarks of agent, witness and fence devices" "$lab" bench
+    deep "benchmark: Pacemaker" "$lab" bench --pacemaker
+    deep "benchmark: baselines" cargo run --quiet --locked --release -p palisade-core --example baselines
+    deep "benchmark: recordings" cargo nextest run --locked --release -p palisade-agent --run-ignored only --no-capture what_recording_a_step_costs
+    deep "no suspicion on a busy machine" "$lab" quiet
+    deep "all disasters" "$lab" disasters
+    deep "drills: real losses" "$lab" drills --losses 10
+    deep "benchmark: backups" "$lab" backups --speed 3
+    deep "benchmark: a long list of backups" sh tests/backups/list-speed.sh "$target/shipped"
+    deep "copied databases: 100 rounds" "$lab" databases --rounds 100
+    deep "copied databases: 100 rounds with PostgreSQL 17" env PG=17 "$lab" databases --rounds 100 --seed 2
+    for option in hangs deaths=10 load=2048 restarts=5 throughput=5; do
+        deep "copied databases: ${option%=*}" "$lab" databases --$option
+    done
 }
 
 # A shell reads a script as it goes on; as a function it is read whole, and may be edited meanwhile.
 main() {
-    step "setup" sh tests/setup.sh all || { echo "0 passed, 1 failed"; exit 1; }
+    step "setup" sh tests/setup.sh "$([ -z "$quick" ] && echo all || echo quick)" || { echo "0 passed, 1 failed"; exit 1; }
     packing &
     lanes=$!
     # Without the benchmarks, which are examples.
@@ -221,6 +265,7 @@ main() {
     done
     # shellcheck disable=SC2086 # numbers of processes
     wait $lanes
+    alone
 
     echo
     echo "seconds of each step, total and CPU:"
@@ -230,6 +275,9 @@ main() {
     sed -nE -e 's/^ *PASS \[ *([0-9.]+)s\] (\([ 0-9/]+\) )?(.*)/\1 \3/p' -e 's/^ *PASS (.*) \(([0-9.]+) s\).*/\2 \1/p' "$work/tests" |
         sort -nr | head -n 10 | awk '{ seconds = $1; $1 = ""; printf "%6.1f%s\n", seconds, $0 }'
     [ ! -e "$work/failures" ] || printf 'what failed:\n%s\n' "$(cat "$work/failures")"
+    left_out without-usual "left out, and run without --quick"
+    left_out without-deep "left out, and run with --deep"
+    left_out unchecked "NOT CHECKED"
     echo "all in $((($(date +%s) - began + 30) / 60)) minutes"
     awk '{ passed += $1; failed += $2 } END { printf "%d passed, %d failed\n", passed, failed; exit failed > 0 }' "$work/steps"
 }

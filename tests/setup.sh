@@ -1,7 +1,8 @@
 #!/bin/sh
 # Installs what the lab and the tests need and this machine lacks; prints what it installs, and nothing when nothing is missing.
 #   setup.sh demo    what the demonstration needs
-#   setup.sh all     that, and what the tests need (the default)
+#   setup.sh quick   that, and what `all.sh --quick` needs
+#   setup.sh all     what all tests need (the default)
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 what=${1:-all}
@@ -14,7 +15,7 @@ fi
 # It is built while packages are installed, if there is something to build with: the one takes processors, the other the disk.
 tools=cargo-nextest
 building=
-if [ "$what" = all ] && command -v cargo >/dev/null 2>&1 && command -v cc >/dev/null 2>&1; then
+if [ "$what" != demo ] && command -v cargo >/dev/null 2>&1 && command -v cc >/dev/null 2>&1; then
     # shellcheck disable=SC2086 # a list of names
     sh "$here/tool.sh" $tools &
     building=$!
@@ -34,7 +35,7 @@ need fsfreeze util-linux
 need mkfs.ext4 e2fsprogs
 need ipmi_sim openipmi
 need mosquitto mosquitto
-if [ "$what" = all ]; then
+if [ "$what" != demo ]; then
     need c++ g++
     need ipmitool ipmitool
     need fence_ipmilan fence-agents
@@ -67,8 +68,6 @@ if [ "$what" = all ]; then
     need redis-server redis-server
     # Not by pg_createcluster, which comes with pgbackrest too.
     need /usr/lib/postgresql/15/bin/postgres postgresql
-    # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
-    need patchelf patchelf
     need iscsi-inq libiscsi-bin
     need sg_persist sg3-utils
     # A module of QEMU, which has no command.
@@ -80,11 +79,7 @@ if [ "$what" = all ]; then
     need knotd knot
     need nsupdate bind9-dnsutils
     need modprobe kmod
-    # The packages, and machines with a systemd that they are installed on.
-    need lintian lintian
-    need debootstrap debootstrap
     need systemd-analyze systemd
-    need systemd-nspawn systemd-container
     # The live view, on a real terminal.
     need tmux tmux
     need man man-db
@@ -93,13 +88,21 @@ if [ "$what" = all ]; then
     # The library for hosts with a wrong clock has no command.
     need "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" libfaketime
     need promtool prometheus
+    # Notifications, by a real mail program to a real server.
+    need msmtp msmtp
+    need /usr/lib/python3/dist-packages/aiosmtpd python3-aiosmtpd
+fi
+if [ "$what" = all ]; then
+    # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
+    need patchelf patchelf
+    # The packages, and machines with a systemd that they are installed on.
+    need lintian lintian
+    need debootstrap debootstrap
+    need systemd-nspawn systemd-container
     # The page, in a real browser.
     need chromium chromium
     need node nodejs
     need npm npm
-    # Notifications, by a real mail program to a real server.
-    need msmtp msmtp
-    need /usr/lib/python3/dist-packages/aiosmtpd python3-aiosmtpd
 fi
 # shellcheck disable=SC2086 # a list of pairs
 sh "$here/packages.sh" setup $needs
@@ -112,14 +115,14 @@ if ! command -v cargo >/dev/null 2>&1; then
     fi
     exit 1
 fi
-[ "$what" = all ] || exit 0
+[ "$what" != demo ] || exit 0
 
 target() {
     [ -d "$(rustc --print sysroot)/lib/rustlib/$1/lib" ] && return
     echo "setup: adding the Rust target $1"
     rustup target add "$1"
 }
-target thumbv7em-none-eabihf
+[ "$what" = quick ] || target thumbv7em-none-eabihf
 
 for component in clippy rustfmt; do
     case $component in clippy) command=cargo-clippy ;; *) command=rustfmt ;; esac
@@ -136,4 +139,4 @@ sh "$here/tool.sh" $tools
 if [ -x "$here/peers/install.sh" ]; then
     "$here/peers/install.sh" >/dev/null
 fi
-sh "$here/page/install.sh"
+[ "$what" = quick ] || sh "$here/page/install.sh"
