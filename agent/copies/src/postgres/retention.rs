@@ -1,20 +1,26 @@
 //! How much WAL a server keeps for the other copies. A host that returns needs all WAL since it has left, or a copy of all data.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::atomic::Ordering;
 
+use super::lineage::is_segment;
 use super::server::Server;
 use super::session::Session;
 use crate::files::disk_bytes;
 
 /// So much is kept while every copy follows: enough for a restart, and for `pg_rewind` after a takeover.
 pub(super) const USUAL_MIB: u64 = 1024;
+/// The name of a segment begins with its timeline.
+const TIMELINE_DIGITS: usize = 8;
 
 /// Chooses `wal_keep_size` for the room that the disk has now. True if the settings have to be written again.
 pub(super) fn adjust(server: &Server, session: &mut Session, is_needed: bool) -> Result<bool, String> {
     let folder = server.data.join("pg_wal");
     let files = fs::read_dir(&folder).into_iter().flatten().flatten();
-    let used: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+    let used = span_bytes(
+        files.filter_map(|file| Some((file.file_name().into_string().ok()?, file.metadata().ok()?.len()))),
+    );
     let (free, size) = disk_bytes(&folder)?;
     let [between_checkpoints] =
         session.polled_row("select (pg_size_bytes(current_setting('max_wal_size')) >> 20)::text")?;
@@ -31,6 +37,15 @@ pub(super) fn adjust(server: &Server, session: &mut Session, is_needed: bool) ->
         server.kept_wal_mib.store(wanted, Ordering::Relaxed);
     }
     Ok(has_changed)
+}
+
+/// How much WAL these files have, as `wal_keep_size` counts it. Each takeover leaves another file for the same position, which takes room
+/// and does not count.
+fn span_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
+    let segments = files.filter(|(name, _)| is_segment(name));
+    let by_position: BTreeMap<String, u64> =
+        segments.map(|(mut name, bytes)| (name.split_off(TIMELINE_DIGITS), bytes)).collect();
+    by_position.values().sum()
 }
 
 /// `room` is what the WAL has and could still get. A fifth of the disk stays free, and twice what PostgreSQL writes until it next removes files.
@@ -50,5 +65,16 @@ mod tests {
         assert_eq!(wanted_mib(60_000, 100_000, 1000, true), 38_000);
         assert_eq!(wanted_mib(15_000, 100_000, 1000, true), 1024);
         assert_eq!(wanted_mib(600, 100_000, 1000, true), 300);
+        let files = [
+            "000000010000000000000003",
+            "000000020000000000000003",
+            "000000020000000000000004",
+            "00000002.history",
+        ];
+        assert_eq!(
+            span_bytes(files.into_iter().map(|name| (name.to_owned(), 16))),
+            32,
+            "one position in two timelines"
+        );
     }
 }
