@@ -392,3 +392,27 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     assert!(!starts(&copied));
     copied.report(WorkloadReport::Seen(RunState::Stopped));
 }
+
+#[test]
+fn a_standby_says_what_would_hold_up_its_takeover() {
+    let mut bench = bench("", true);
+    let before = register(3, 0, life(0, 9), &[bench.me(), life(1, 1)]);
+    found(&mut bench, &before);
+    live(&mut bench, 3000, &before, false);
+    for _ in 0..3 {
+        let both = told(&bench);
+        live(&mut bench, 200, &both, false);
+        report(&mut bench, CopyReport::Stored(both.clone()));
+        let (_, number) = waits_for(&bench);
+        report(&mut bench, CopyReport::Waits(number));
+        bench.report(WorkloadReport::StartFailed("it recovers from a crash".to_owned()));
+        live(&mut bench, 1000, &both, false);
+    }
+    let own = |bench: &Bench| {
+        let copies = bench.engine.status(Time(bench.now)).workloads[0].copies.clone().unwrap();
+        (copies.hosts[0].takeover_ms, copies.hosts[0].cannot_take_over.is_some())
+    };
+    assert_eq!(own(&bench), (Some(9000), false), "the host rests for 10 s after the third failure");
+    bench.engine.handle_journal(Some("the disk is full".to_owned()), Time(bench.now));
+    assert!(own(&bench).1);
+}

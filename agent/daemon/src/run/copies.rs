@@ -95,8 +95,11 @@ fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
     copy.server.clone_from(&details.server);
     if !copy.is_primary() {
         copy.replay_behind_bytes = details.replay_behind_bytes;
-        copy.cannot_take_over = silent.or_else(|| details.cannot_take_over.clone());
-        copy.takeover_ms = details.takeover_ms.filter(|_| copy.cannot_take_over.is_none());
+        // The engine has said what keeps the host itself from a start, and for how long.
+        copy.cannot_take_over =
+            silent.or_else(|| details.cannot_take_over.clone()).or(copy.cannot_take_over.take());
+        let delays = copy.takeover_ms.into_iter().chain(details.takeover_ms);
+        copy.takeover_ms = delays.reduce(u64::saturating_add).filter(|_| copy.cannot_take_over.is_none());
     }
 }
 

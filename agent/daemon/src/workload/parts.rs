@@ -230,8 +230,10 @@ fn hint(spec: &Spec, at: usize) -> String {
         let PartKind::Address(address) = &part.kind else { return None };
         Some(address.ip)
     };
-    let is_address = spec.parts.get(at).and_then(ip).is_some();
-    let later = spec.parts.iter().skip(at).find_map(ip).filter(|_| !is_address);
+    // A copied PostgreSQL listens on all addresses.
+    let is_exempt = |part: &PartSpec| matches!(part.kind, PartKind::Address(_) | PartKind::Postgres(_));
+    let later =
+        spec.parts.iter().skip(at).find_map(ip).filter(|_| !spec.parts.get(at).is_some_and(is_exempt));
     later.map_or_else(String::new, |ip| {
         format!(". If this part listens on the address {ip} only, write the address before this part in cluster.toml")
     })

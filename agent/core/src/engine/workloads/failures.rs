@@ -116,6 +116,13 @@ impl Engine {
         Some(if now < at { at.since(now) } else { Duration(0) })
     }
 
+    /// How long this host would still rest if all other hosts were lost now.
+    pub(super) fn remaining_rest(&self, id: WorkloadId) -> Option<Duration> {
+        let (count, last) = self.workloads.failures.get(&id).filter(|_| self.has_failed(id))?;
+        let end = last.after(retry_rest(*count));
+        (self.now < end).then(|| end.since(self.now))
+    }
+
     /// Whether another host of the view may start it, also one that is drained or fails.
     fn others_could_run(&self, workload: &Workload) -> bool {
         self.quorum.view().iter().any(|on| *on != self.me && self.could_run(workload, *on))

@@ -55,8 +55,18 @@ impl Engine {
             true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
             false => heard.and_then(|said| said.copy_of(id)?.behind),
         };
+        let is_own_standby = is_me && !runs;
+        let is_barred =
+            is_own_standby && self.cluster.workload(id).is_some_and(|workload| self.is_barred(workload));
         CopyStatus {
             host: self.name(host).to_owned(),
+            takeover_ms: self.remaining_rest(id).filter(|_| is_own_standby).map(|rest| rest.0),
+            cannot_take_over: is_barred.then(|| {
+                format!(
+                    "the host cannot start this workload now. `palisade status` on {} says why",
+                    self.name(host)
+                )
+            }),
             age_ms: age.filter(|_| !complete).map(|age| age.0),
             state: state.to_owned(),
             complete,
