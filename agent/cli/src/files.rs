@@ -6,6 +6,7 @@ use clap::Args;
 /// The configuration, unless a command names another.
 pub(crate) use palisade_client::CONFIG;
 use palisade_core::config::{Cluster, Written};
+use palisade_os::config_file;
 
 use super::command::Failure;
 
@@ -39,12 +40,10 @@ impl Checked {
 
 /// Reads and checks a configuration.
 pub(crate) fn configuration(path: &Path) -> Result<Cluster, Failure> {
-    let text = palisade_agent::config_file::read(path).map_err(Failure::usage)?;
-    Cluster::parse(&text, &path.display().to_string()).map_err(|error| Failure::usage(error.to_string()))
+    config_file::load(path).map_err(Failure::usage)
 }
 
 /// This host's configuration together with its text.
 pub(crate) fn written() -> Result<Written, Failure> {
-    let text = palisade_agent::config_file::read(Path::new(CONFIG)).map_err(Failure::usage)?;
-    Written::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))
+    config_file::load_with_text(Path::new(CONFIG)).map_err(Failure::usage)
 }

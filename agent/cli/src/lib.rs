@@ -38,7 +38,7 @@ use clap::{CommandFactory, Parser};
 /// Runs the command that was typed.
 #[must_use]
 pub fn main() -> ExitCode {
-    palisade_agent::keep_memory_to_ourselves();
+    palisade_os::keep_memory_to_ourselves();
     let line = commands::Line::try_parse().unwrap_or_else(|error| {
         let typed: Vec<String> = std::env::args().skip(1).collect();
         suggestion::suggested(error, commands::Line::command(), &typed).exit()

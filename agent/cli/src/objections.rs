@@ -11,10 +11,11 @@ use palisade_agent::mqtt::tls;
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::address;
 use palisade_agent::workload::ocf::{self, Objection};
-use palisade_agent::{fences, identity, secret, watchdog};
+use palisade_agent::{fences, identity, watchdog};
 use palisade_core::config::part::Drbd;
 use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
 use palisade_jobs::secrets::SecretFiles;
+use palisade_os::secret;
 use palisade_proto::broker::special_space;
 use zeroize::Zeroizing;
 

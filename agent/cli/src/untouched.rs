@@ -1,6 +1,6 @@
 //! Whether a host's `cluster.toml` may be replaced: no person has changed it since the package or `palisade init` wrote it.
 
-use palisade_client::is_example;
+use palisade_os::config_file::is_example;
 
 /// The first words of a file of `palisade init`. The digest of the rest follows, which shows whether the file was changed since.
 const MARK: &str = "# Written by `palisade init`. Checksum of the lines below: ";

@@ -2,17 +2,12 @@
 
 use std::path::Path;
 
-/// The configuration of the cluster.
-pub const CONFIG: &str = "/etc/palisade/cluster.toml";
-/// The way to a cluster, for a host that has none.
-pub const NO_CLUSTER: &str = "To set up a cluster, run `palisade init NAME HOST...` on one of its hosts. To add this host to an existing \
-     cluster, run `palisade host add HOST` on a host of that cluster";
+use palisade_os::config_file::{CONFIG, NO_CLUSTER, is_example};
+
 /// The way to the agent's unit, for a host that has only the programs.
 pub const NO_UNIT: &str = "palisade.service is missing, because `cargo install` installs only the programs. Install the package of Palisade, as \
      agent/OPERATIONS.md of the sources describes under \"Install\"";
 
-/// The line by which the example of the package is recognised.
-const EXAMPLE: &str = "name = \"EDIT THIS FILE\"";
 /// Where systemd finds units.
 const UNITS: [&str; 5] = [
     "/etc/systemd/system",
@@ -21,12 +16,6 @@ const UNITS: [&str; 5] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 ];
-
-/// Whether this configuration is still the example that the package installs.
-#[must_use]
-pub fn is_example(config: &str) -> bool {
-    config.contains(EXAMPLE) && !config.lines().any(|line| line.trim_start().starts_with("[["))
-}
 
 /// Whether this host has the unit of the agent.
 #[must_use]

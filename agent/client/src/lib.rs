@@ -17,9 +17,10 @@ mod words;
 
 use serde::{Deserialize, Serialize};
 
-pub use absent::{CONFIG, NO_CLUSTER, NO_UNIT, has_unit, is_example, is_set_up};
+pub use absent::{NO_UNIT, has_unit, is_set_up};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
+pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
 pub use words::{all_of, command_line, seconds, span};
 

@@ -10,12 +10,12 @@ use palisade_core::config::{Cluster, Device, SecretRef};
 use palisade_devices::scsi::Me;
 use palisade_devices::{Access, DeviceHandle, Reprove, Secret, Surroundings, Warrant};
 use palisade_ladder::{Command, DeviceId, Failure, Identity, Proven, Response};
+use palisade_os::secret;
 use palisade_proto::HostId;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use crate::health::bmc;
-use crate::secret;
 
 /// Orders and cancellations that may wait for their device. A fence has one order a device under way.
 pub(crate) const WORK_MAX: usize = 128;

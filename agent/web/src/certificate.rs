@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use palisade_agent::secret;
 use palisade_core::config::SecretRef;
+use palisade_os::secret;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use ring::digest;
 use rustls::ServerConfig;

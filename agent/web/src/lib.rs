@@ -29,8 +29,9 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::unistd::{self, User};
-use palisade_agent::{config_file, tokens};
+use palisade_agent::tokens;
 use palisade_core::config::Web;
+use palisade_os::config_file;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;
 
@@ -95,7 +96,7 @@ pub fn main() -> ExitCode {
 
 async fn serve() -> Result<std::convert::Infallible, String> {
     give_up_root()?;
-    palisade_agent::keep_memory_to_ourselves();
+    palisade_os::keep_memory_to_ourselves();
     let Web { listen, telemetry, .. } = settings()?.ok_or("the page is not set up. Run `palisade web`")?;
     let tls = certificate::load()?;
     let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?;

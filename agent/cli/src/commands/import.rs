@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use palisade_agent::secret;
+use palisade_os::secret;
 
 use self::input::WAY_OUT;
 use crate::command::{Ended, Failure, print, write_new};

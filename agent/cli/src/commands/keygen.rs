@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::secret::{self, KEY_BYTES};
 use palisade_core::config::{Cluster, KeyRef, SecretRef};
+use palisade_os::secret::{self, KEY_BYTES};
 use palisade_proto::Drift;
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;

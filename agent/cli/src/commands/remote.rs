@@ -292,7 +292,7 @@ mod tests {
         let path = dir.path().join("cluster.toml");
         assert_eq!(written(&path), None);
         std::fs::write(&path, b"\xef\xbb\xbf[cluster]\n").unwrap();
-        assert_eq!(written(&path), palisade_agent::config_file::read(&path).ok());
+        assert_eq!(written(&path), palisade_os::config_file::read(&path).ok());
         std::fs::write(&path, b"# B\xfcro\n").unwrap();
         assert_eq!(written(&path).as_deref(), Some("# B\u{fffd}ro\n"));
     }

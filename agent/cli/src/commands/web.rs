@@ -75,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// Everything is read and checked before anything is written.
 fn set_up(options: &Options) -> Ended {
     let folder = Folder::open()?;
-    let before = Path::new(SETTINGS).exists().then(|| palisade_agent::config_file::read(Path::new(SETTINGS)));
+    let before = Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read(Path::new(SETTINGS)));
     let text = settings(before.transpose().map_err(Failure::usage)?.as_deref(), options);
     let web = Web::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
     let mut names = vec![this_host::host_name()?];

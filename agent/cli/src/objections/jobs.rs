@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use palisade_agent::secret::{self, SecretError};
 use palisade_core::config::{Backup, BackupTool, Cluster, Host, Repository, ScrubBy, SecretRef, SentBy};
 use palisade_jobs::secrets::SecretFiles;
+use palisade_os::secret::{self, SecretError};
 use zeroize::Zeroizing;
 
 use super::misspelt;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use palisade_core::config::BrokerTls;
+use palisade_os::secret;
 use palisade_proto::broker::client_trouble;
 use ring::digest;
 use rustls::client::WantsClientCert;
@@ -13,8 +14,6 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use zeroize::Zeroizing;
-
-use crate::secret;
 
 /// Certificates that one file may hold: a chain, or a CA that is being replaced (SAFE-12).
 const CERTIFICATES_MAX: usize = 16;

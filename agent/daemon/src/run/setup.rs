@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use palisade_core::config::{Broker, Cluster, KeyRef, Login, MachineId, Written};
+use palisade_os::{config_file, secret};
 use palisade_proto::HostId;
 use palisade_proto::seal::{Keyring, RootKey};
 use ring::digest;
@@ -12,7 +13,7 @@ use zeroize::Zeroizing;
 
 use crate::fences::{self, Known};
 use crate::mqtt::{Access, Credentials, tls};
-use crate::{config_file, identity, secret, witness};
+use crate::{identity, witness};
 
 /// A configuration with its secrets.
 pub(crate) struct Setup {
@@ -39,7 +40,7 @@ pub(crate) struct Setup {
 impl Setup {
     /// Reads `path` and everything it names. The error is one message with the place, what is wrong and the way out.
     pub(crate) fn load(path: &Path) -> Result<Self, String> {
-        Self::of(configuration(path)?, path)
+        Self::of(config_file::load_with_text(path)?, path)
     }
 
     /// The same of a configuration that was read already; `path` is for its errors.
@@ -72,11 +73,6 @@ impl Setup {
     pub(crate) fn name(&self) -> &str {
         self.cluster.host(self.me).map_or("", |host| host.name.as_str())
     }
-}
-
-fn configuration(path: &Path) -> Result<Written, String> {
-    let text = config_file::read(path)?;
-    Written::parse(&text, &path.display().to_string()).map_err(|error| error.to_string())
 }
 
 fn nobody(path: &Path, machine: MachineId) -> String {

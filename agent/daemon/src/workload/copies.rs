@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
+use palisade_os::secret;
 use palisade_proto::HostId;
 use ring::hkdf;
 use tokio::sync::{Notify, mpsc};
@@ -21,7 +22,6 @@ use super::command::{Command, LSB};
 use super::driver::{Connect, Drive, Driver, Limits, Of, StartError};
 use super::report::Report;
 use super::{Autostart, Observed};
-use crate::secret;
 use link::Link;
 
 const PROGRAM: &str = "palisade";

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_agent::health::bmc::{self, Lan};
-use palisade_agent::secret;
 use palisade_core::config::{Cluster, SecretRef};
 use palisade_devices::{Access, Secret, Surroundings};
 use palisade_ladder::{Failure as DeviceFailure, Identity, Response};
+use palisade_os::secret;
 use zeroize::Zeroizing;
 
 use super::draft::{self, Bmc, Draft, DraftHost, Login};

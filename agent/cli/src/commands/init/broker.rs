@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use palisade_agent::mqtt::{self, Access, Settings};
-use palisade_agent::secret;
 use palisade_core::config::{self, Cluster, SecretRef};
+use palisade_os::secret;
 use rumqttc::{ConnectReturnCode, ConnectionError, TlsError};
 use rustls::CertificateError;
 use zeroize::Zeroizing;

@@ -1,17 +1,47 @@
-//! The configuration's file as a text, whatever an editor has made of it.
+//! Loads `cluster.toml`, whatever an editor has made of the file.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use palisade_client::{NO_CLUSTER, is_example};
+use palisade_config::{Cluster, Written};
 
 use crate::secret;
 
-/// Of more than any configuration may have, so that its reader says that it is too long.
+/// The configuration of the cluster.
+pub const CONFIG: &str = "/etc/palisade/cluster.toml";
+/// The way to a cluster, for a host that has none.
+pub const NO_CLUSTER: &str = "To set up a cluster, run `palisade init NAME HOST...` on one of its hosts. To add this host to an existing \
+     cluster, run `palisade host add HOST` on a host of that cluster";
+
+/// The line by which the example of the package is recognised.
+const EXAMPLE: &str = "name = \"EDIT THIS FILE\"";
+/// More than any configuration may have, so that the parser reports a file that is too long.
 const BYTES_MAX: u64 = 4 << 20;
 
-/// Reads it.
+/// Reads and checks a configuration.
+///
+/// # Errors
+/// One message with the place, the fault and the way out.
+pub fn load(path: &Path) -> Result<Cluster, String> {
+    Cluster::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
+}
+
+/// Reads and checks a configuration, and keeps its text.
+///
+/// # Errors
+/// As for [`load`].
+pub fn load_with_text(path: &Path) -> Result<Written, String> {
+    Written::parse(&read(path)?, &path.display().to_string()).map_err(|error| error.to_string())
+}
+
+/// Whether this configuration is still the example that the package installs.
+#[must_use]
+pub fn is_example(config: &str) -> bool {
+    config.contains(EXAMPLE) && !config.lines().any(|line| line.trim_start().starts_with("[["))
+}
+
+/// Reads the text of a configuration.
 ///
 /// # Errors
 /// Why it cannot be read, or the line that is not valid UTF-8, and the way out.
@@ -20,7 +50,7 @@ pub fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| {
-        if error.kind() == io::ErrorKind::NotFound && path == Path::new(palisade_client::CONFIG) {
+        if error.kind() == io::ErrorKind::NotFound && path == Path::new(CONFIG) {
             return format!("{name} does not exist, so this host has no cluster yet. {NO_CLUSTER}");
         }
         let way_out = secret::way_out(&error, "Give the path of the cluster's configuration file");
@@ -45,12 +75,13 @@ pub fn read(path: &Path) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::TempDir;
 
     #[test]
     fn a_file_reads_as_it_was_typed_or_says_how_it_was_saved() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let path = dir.path().join("cluster.toml");
         let said = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::libc::{O_CLOEXEC, O_NONBLOCK};
-use palisade_core::config::SecretRef;
+use palisade_config::SecretRef;
 use palisade_proto::seal::secret_text;
 use zeroize::{Zeroize, Zeroizing};
 
@@ -269,14 +269,26 @@ pub fn key_text(mut key: [u8; KEY_BYTES]) -> Zeroizing<String> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::TempDir;
 
     fn file(dir: &TempDir, text: &[u8], mode: u32) -> PathBuf {
         let path = dir.path().join("secret");
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         path
+    }
+
+    fn as_other_user(work: impl FnOnce() -> String + Send + 'static) -> String {
+        let thread = std::thread::spawn(move || {
+            const KEPT: nix::libc::c_long = -1;
+            // SAFETY: the system call itself, and not libc's function, changes this thread alone, which ends with `work`.
+            let changed = unsafe { nix::libc::syscall(nix::libc::SYS_setresuid, KEPT, 65_534_i64, KEPT) };
+            assert_eq!(changed, 0, "this test needs root");
+            work()
+        });
+        thread.join().unwrap()
     }
 
     fn said(path: &Path) -> String {
@@ -288,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_secret_is_what_was_typed_and_is_never_printed() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let saved =
             [&b"hunter2"[..], b"hunter2\n", b"hunter2\r\n", b"\xef\xbb\xbfhunter2 \r\n\r\n", b"\nhunter2"];
         for text in saved {
@@ -301,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_file_that_others_can_reach_is_refused_with_the_way_out() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         for (mode, shown) in [(0o640, "0640"), (0o604, "0604"), (0o620, "0620"), (0o666, "0666")] {
             assert_eq!(
                 said(&file(&dir, b"x", mode)),
@@ -318,10 +330,10 @@ mod tests {
 
     #[test]
     fn what_is_no_secret_is_refused_with_the_way_out() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let path = file(&dir, b"x", 0o600);
         assert_eq!(
-            crate::testing::agent::as_somebody(move || said(&path)),
+            as_other_user(move || said(&path)),
             "secret PATH: Permission denied (os error 13). Run the same command with sudo"
         );
         assert_eq!(
@@ -347,7 +359,7 @@ mod tests {
 
     #[test]
     fn a_key_is_64_hexadecimal_digits() {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let text = key_text([0xa5; KEY_BYTES]);
         let good = load_key(&SecretRef::File(file(&dir, text.as_bytes(), 0o600))).unwrap();
         assert_eq!(good.expose(), &[0xa5; KEY_BYTES]);

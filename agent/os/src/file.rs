@@ -1,0 +1,195 @@
+//! Replaces a file in one step: a reader finds the old content or the new one, never a part.
+//!
+//! The content is written to a new file in the same folder, which then takes the name. No symbolic link is followed at either name, so
+//! root may write into the folder of another user. To keep a link, pass the path of its target.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+/// The beginning of the name of a new file. The rest is different for each call, because several processes may replace a file at once.
+const TEMPORARY: &str = ".palisade-new-";
+/// So many names are tried. A name is taken only if a process with the same id was killed, or runs on another host that shares the folder.
+const NAMES_MAX: usize = 16;
+/// A new file of this age was left by a process that was killed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// So many entries of a folder are searched for such files.
+const ENTRIES_MAX: usize = 1000;
+
+/// What the new content must survive once [`replace`] has returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Survives {
+    /// The end of this process. The call does not wait for the disk, so a power failure may leave an empty file.
+    Crash,
+    /// A power failure too. The call waits until the file and its name are on the disk.
+    PowerFailure,
+}
+
+/// The owner and the mode of the new file. Those of the previous file are not kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Only this process's user may read and write it.
+    Private,
+    /// The umask decides. This also works on a share that permits no change of a mode.
+    Umask,
+    /// This mode, whatever the umask is.
+    Mode(u32),
+    /// This owner and this mode.
+    Owned {
+        /// The user.
+        uid: u32,
+        /// The group.
+        gid: u32,
+        /// The permission bits.
+        mode: u32,
+    },
+}
+
+/// Gives a file this content. The folder must exist.
+///
+/// # Errors
+/// The error of the system, which does not name the file. The file has its old content, unless only the last wait for the disk has failed.
+pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) -> io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (temporary, file) = create_in(folder, access)?;
+    let replaced = fill(file, content, access, survives).and_then(|()| fs::rename(&temporary, path));
+    // A part of the content would take room on a disk that may be full.
+    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    match survives {
+        Survives::Crash => Ok(()),
+        Survives::PowerFailure => {
+            remove_abandoned(folder);
+            sync_folder(folder)
+        }
+    }
+}
+
+/// Waits until the names in a folder are on the disk.
+///
+/// # Errors
+/// The error of the system, which does not name the folder.
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    File::open(folder)?.sync_all()
+}
+
+/// Whether a file with this name is the unfinished work of [`replace`]. A program that lists a folder skips such a file.
+#[must_use]
+pub fn is_temporary(name: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    let numbers = name.strip_prefix(TEMPORARY).and_then(|rest| rest.split_once('-'));
+    numbers.is_some_and(|(process, call)| is_number(process) && is_number(call))
+}
+
+fn create_in(folder: &Path, access: Access) -> io::Result<(PathBuf, File)> {
+    static CALLS: AtomicU32 = AtomicU32::new(0);
+    // SAFE-6: no other user can open the file before it has its owner and its mode.
+    let mode = if access == Access::Umask { 0o666 } else { 0o600 };
+    for _ in 0..NAMES_MAX {
+        let call = CALLS.fetch_add(1, Ordering::Relaxed);
+        let path = folder.join(format!("{TEMPORARY}{}-{call}", std::process::id()));
+        match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            opened => return opened.map(|file| (path, file)),
+        }
+    }
+    let why = format!("no name is free for a temporary file. Remove the files {TEMPORARY}* in its folder");
+    Err(io::Error::new(io::ErrorKind::AlreadyExists, why))
+}
+
+fn fill(mut file: File, content: &[u8], access: Access, survives: Survives) -> io::Result<()> {
+    file.write_all(content)?;
+    match access {
+        Access::Private | Access::Umask => {}
+        Access::Mode(mode) => file.set_permissions(Permissions::from_mode(mode))?,
+        Access::Owned { uid, gid, mode } => {
+            // The mode comes first, because a process without CAP_FOWNER cannot change the mode of another user's file.
+            fchown(&file, None, Some(gid))?;
+            file.set_permissions(Permissions::from_mode(mode))?;
+            fchown(&file, Some(uid), None)?;
+        }
+    }
+    match survives {
+        Survives::Crash => Ok(()),
+        Survives::PowerFailure => file.sync_all(),
+    }
+}
+
+fn remove_abandoned(folder: &Path) {
+    let is_abandoned = |entry: &fs::DirEntry| {
+        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        entry.file_name().to_str().is_some_and(is_temporary) && age().is_some_and(|age| age > ABANDONED_AFTER)
+    };
+    for entry in fs::read_dir(folder).into_iter().flatten().take(ENTRIES_MAX).flatten().filter(is_abandoned) {
+        // The next call tries again.
+        drop(fs::remove_file(entry.path()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt as _, symlink};
+    use std::time::SystemTime;
+
+    use super::*;
+
+    fn names(folder: &Path) -> Vec<String> {
+        let entries = fs::read_dir(folder).unwrap();
+        let mut names: Vec<_> = entries.map(|one| one.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn the_file_gets_its_owner_and_mode_and_a_link_is_not_followed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, target) = (folder.path().join("file"), folder.path().join("target"));
+        fs::write(&target, "kept").unwrap();
+        symlink(&target, &path).unwrap();
+        for (access, expected) in [
+            (Access::Private, (0, 0, 0o600)),
+            (Access::Mode(0o666), (0, 0, 0o666)),
+            (Access::Owned { uid: 12, gid: 34, mode: 0o440 }, (12, 34, 0o440)),
+            (Access::Umask, (0, 0, fs::metadata(&target).unwrap().mode() & 0o777)),
+        ] {
+            replace(&path, b"new", access, Survives::PowerFailure).expect("this test needs root");
+            let file = fs::symlink_metadata(&path).unwrap();
+            assert_eq!((file.uid(), file.gid(), file.mode() & 0o777), expected, "{access:?}");
+        }
+        assert_eq!([path, target].map(|path| fs::read_to_string(path).unwrap()), ["new", "kept"]);
+    }
+
+    #[test]
+    fn several_writers_at_once_leave_only_whole_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = &folder.path().join("file");
+        std::thread::scope(|scope| {
+            for letter in b'a'..=b'd' {
+                scope.spawn(move || {
+                    for _ in 0..100 {
+                        replace(path, &[letter; 9000], Access::Private, Survives::Crash).unwrap();
+                        let read = fs::read(path).unwrap();
+                        assert!(read.len() == 9000 && read.iter().all(|byte| *byte == read[0]));
+                    }
+                });
+            }
+        });
+        assert_eq!(names(folder.path()), ["file"]);
+    }
+
+    #[test]
+    fn no_temporary_file_stays_after_an_error_or_a_kill() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        fs::create_dir(at("folder")).unwrap();
+        assert!(replace(&at("folder"), b"new", Access::Private, Survives::Crash).is_err());
+        for old in [".palisade-new-0-1", ".palisade-new-notes"] {
+            File::create(at(old)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        }
+        File::create(at(".palisade-new-0-2")).unwrap();
+        replace(&at("file"), b"new", Access::Private, Survives::PowerFailure).unwrap();
+        assert_eq!(names(folder.path()), [".palisade-new-0-2", ".palisade-new-notes", "file", "folder"]);
+    }
+}

@@ -1,0 +1,184 @@
+//! Runs a program and waits for it. Each call names its time limit. The caller decides what an exit status means.
+
+mod running;
+#[cfg(test)]
+mod tests;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
+use std::{fmt, io};
+
+pub use running::{Group, Running, Stream};
+
+/// The most bytes that [`output`] keeps of each stream, and the most bytes of a line (SAFE-12). Some tools write a whole list in one line.
+pub const OUTPUT_MAX: usize = 64 << 20;
+
+/// How long a program may run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeLimit {
+    /// The program is ended after this time.
+    Of(Duration),
+    /// The work grows with the data, has a limit of its own, or would be harmed by an interruption.
+    Unlimited,
+}
+
+impl TimeLimit {
+    /// For a question that a program of this host answers at once, unless something hangs.
+    pub const QUESTION: Self = Self::Of(Duration::from_secs(120));
+}
+
+/// Why a program has no result.
+#[derive(Debug)]
+pub struct Error {
+    /// The program, as the command names it.
+    pub program: String,
+    /// What has happened.
+    pub kind: ErrorKind,
+}
+
+/// What has happened to a program without a result.
+#[derive(Debug)]
+pub enum ErrorKind {
+    /// It could not be started.
+    NotStarted(io::Error),
+    /// It was ended at this time limit.
+    TimedOut(Duration),
+    /// Its standard output is larger than [`OUTPUT_MAX`].
+    TooMuchOutput,
+    /// Its output or its exit status could not be read.
+    Lost(io::Error),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let program = &self.program;
+        match &self.kind {
+            ErrorKind::NotStarted(error) | ErrorKind::Lost(error) => write!(to, "{program}: {error}"),
+            ErrorKind::TimedOut(limit) => write!(to, "{program}: no result after {} s", limit.as_secs_f32()),
+            ErrorKind::TooMuchOutput => {
+                write!(to, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
+            }
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.to_string()
+    }
+}
+
+/// How a program has ended, and what it has printed.
+#[derive(Debug)]
+pub struct Output {
+    /// The program, as the command names it.
+    pub program: String,
+    /// Its exit status.
+    pub status: ExitStatus,
+    /// Its standard output.
+    pub stdout: String,
+    /// Its standard error.
+    pub stderr: String,
+}
+
+impl Output {
+    /// The standard output of a program that had to succeed.
+    ///
+    /// # Errors
+    /// The program, the last line of its standard error, and its exit status.
+    pub fn succeeded(self) -> Result<String, String> {
+        if self.status.success() {
+            return Ok(self.stdout);
+        }
+        let last = self.stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
+        Err(format!("{}: {last} ({})", self.program, self.status))
+    }
+}
+
+/// Runs a program without input in [`Group::Shared`], and returns what it has printed.
+///
+/// # Errors
+/// The program has no result. An exit status other than 0 is a result.
+pub fn output(command: &mut Command, limit: TimeLimit) -> Result<Output, Error> {
+    let program = name(command);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut keep = |stream, bytes: &[u8]| {
+        let kept = if stream == Stream::Stdout { &mut stdout } else { &mut stderr };
+        if kept.len() <= OUTPUT_MAX {
+            kept.extend_from_slice(bytes);
+        }
+    };
+    let status = Running::start(command, Group::Shared)?.wait::<Error>(limit, &mut || Ok(()), &mut keep)?;
+    if stdout.len() > OUTPUT_MAX {
+        return Err(Error { program, kind: ErrorKind::TooMuchOutput });
+    }
+    let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(Output { program, status, stdout, stderr })
+}
+
+/// Runs a program, and hands on each line that it prints. A line that is longer than [`OUTPUT_MAX`] comes in pieces.
+///
+/// # Errors
+/// As for [`Running::wait`].
+pub fn lines<E: From<Error>>(
+    command: &mut Command,
+    input: Stdio,
+    group: Group,
+    limit: TimeLimit,
+    may_go_on: &mut dyn FnMut() -> Result<(), E>,
+    line: &mut dyn FnMut(Stream, &str),
+) -> Result<ExitStatus, E> {
+    command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut split = |stream, bytes: &[u8]| {
+        let begun = if stream == Stream::Stdout { &mut stdout } else { &mut stderr };
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            begun.extend_from_slice(piece);
+            if begun.pop_if(|last| *last == b'\n').is_some() || begun.len() >= OUTPUT_MAX {
+                line(stream, &String::from_utf8_lossy(begun));
+                begun.clear();
+            }
+        }
+    };
+    let status = Running::start(command, group)?.wait(limit, may_go_on, &mut split)?;
+    for (stream, last) in [(Stream::Stdout, stdout), (Stream::Stderr, stderr)] {
+        if !last.is_empty() {
+            line(stream, &String::from_utf8_lossy(&last));
+        }
+    }
+    Ok(status)
+}
+
+/// A program with its arguments, as the configuration has it.
+#[must_use]
+pub fn of_words(words: &[String]) -> Command {
+    let mut command = Command::new(words.first().map_or("", String::as_str));
+    command.args(words.iter().skip(1));
+    command
+}
+
+/// The program of a command, for messages.
+#[must_use]
+pub fn name(command: &Command) -> String {
+    command.get_program().to_string_lossy().into_owned()
+}
+
+/// The file of a program, which is looked for in PATH and in /usr/sbin unless it has a slash.
+#[must_use]
+pub fn find(program: &str) -> Option<PathBuf> {
+    let is_program = |path: &PathBuf| match path.metadata() {
+        Ok(file) => file.is_file() && file.mode() & 0o111 != 0,
+        // The scheduler may not enter the folders of other users.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied && program.contains('/'),
+    };
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .chain([PathBuf::from("/usr/sbin")])
+        .map(|folder| folder.join(program))
+        .find(is_program)
+}

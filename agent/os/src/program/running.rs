@@ -1,0 +1,239 @@
+//! A program that runs: how its output is read, and how it is ended together with the programs that it has started.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::Pid;
+
+use super::{Error, ErrorKind, TimeLimit};
+
+/// The caller is asked this often whether the program may go on.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A program without an open pipe wakes no reader when it ends. It is polled after a part of the time since its last output, within these
+/// limits.
+const EXIT_POLL_MIN: Duration = Duration::from_millis(1);
+const EXIT_POLL_MAX: Duration = Duration::from_millis(50);
+/// The time for a program to remove its locks after SIGINT.
+const CLEAN_UP: Duration = Duration::from_secs(5);
+/// The bytes that are read at once, which is the usual size of a pipe.
+const CHUNK: usize = 64 << 10;
+/// So many reads empty the largest pipe. Further output after the end of a program is that of its children.
+const LAST_READS_MAX: usize = 64;
+
+/// The process group of a program, which decides what ends together with the program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Group {
+    /// The caller's group: a signal to that group, such as Ctrl-C, reaches the program too. A time limit kills only the program itself.
+    Shared,
+    /// A group of its own, which a time limit kills as a whole. A server that the program leaves behind goes on.
+    Own,
+    /// A group of its own, of which nothing outlives the program. The program dies with the calling thread. At a time limit the group
+    /// first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only at that signal.
+    Tied,
+}
+
+/// One of the two outputs of a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stream {
+    /// The standard output.
+    Stdout,
+    /// The standard error.
+    Stderr,
+}
+
+/// A program that was started. It goes on if this value is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Running {
+    child: Child,
+    program: String,
+    group: Group,
+    begun: Instant,
+    /// The pipes that are still open.
+    pipes: Vec<(Stream, File)>,
+}
+
+impl Running {
+    /// Starts a program with the input and the outputs that the command names.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotStarted`].
+    pub fn start(command: &mut Command, group: Group) -> Result<Self, Error> {
+        if group != Group::Shared {
+            command.process_group(0);
+        }
+        if group == Group::Tied {
+            // SAFETY: `prctl` is a single system call, which may be made between `fork` and `exec`.
+            unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+        }
+        let program = super::name(command);
+        let mut child = match command.spawn() {
+            Ok(child) => child,
+            Err(error) => return Err(Error { program, kind: ErrorKind::NotStarted(error) }),
+        };
+        let stdout = child.stdout.take().map(|pipe| (Stream::Stdout, OwnedFd::from(pipe).into()));
+        let stderr = child.stderr.take().map(|pipe| (Stream::Stderr, OwnedFd::from(pipe).into()));
+        Ok(Self {
+            child,
+            program,
+            group,
+            begun: Instant::now(),
+            pipes: stdout.into_iter().chain(stderr).collect(),
+        })
+    }
+
+    /// The time since its start.
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Its exit status, once it has ended.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Lost`].
+    pub fn ended(&mut self) -> Result<Option<ExitStatus>, Error> {
+        self.child.try_wait().map_err(|error| self.error(ErrorKind::Lost(error)))
+    }
+
+    /// Sends a signal to its own group, or else to the program.
+    pub fn signal(&mut self, signal: Signal) {
+        let Ok(id) = i32::try_from(self.child.id()).map(Pid::from_raw) else { return };
+        // It is no error that nothing is left to get the signal.
+        let _ = match self.group {
+            Group::Own | Group::Tied => killpg(id, signal),
+            Group::Shared if matches!(self.child.try_wait(), Ok(None)) => kill(id, signal),
+            Group::Shared => Ok(()),
+        };
+    }
+
+    /// Kills it, and waits until the kernel has ended it.
+    pub fn kill(&mut self) {
+        self.signal(Signal::SIGKILL);
+        // The program itself may have left its group.
+        drop(self.child.kill());
+        drop(self.child.wait());
+    }
+
+    /// Waits for its end, and hands on what it writes to its pipes. `may_go_on` is called twice a second.
+    ///
+    /// # Errors
+    /// The time limit has passed, or `may_go_on` has returned this error. The program has been ended.
+    pub fn wait<E: From<Error>>(
+        mut self,
+        limit: TimeLimit,
+        may_go_on: &mut dyn FnMut() -> Result<(), E>,
+        output: &mut dyn FnMut(Stream, &[u8]),
+    ) -> Result<ExitStatus, E> {
+        let mut buffer = vec![0; CHUNK];
+        let status =
+            self.follow(limit, may_go_on, &mut buffer, output).inspect_err(|_| self.end(&mut buffer))?;
+        if self.group == Group::Tied {
+            self.signal(Signal::SIGKILL);
+        }
+        for _ in 0..LAST_READS_MAX {
+            if !self.read(Duration::ZERO, &mut buffer, output)? {
+                break;
+            }
+        }
+        if self.group != Group::Tied {
+            // A server that the program has left behind would die of SIGPIPE at its next output.
+            for (_, mut pipe) in self.pipes {
+                drop(std::thread::Builder::new().spawn(move || io::copy(&mut pipe, &mut io::sink())));
+            }
+        }
+        Ok(status)
+    }
+
+    fn follow<E: From<Error>>(
+        &mut self,
+        limit: TimeLimit,
+        may_go_on: &mut dyn FnMut() -> Result<(), E>,
+        buffer: &mut [u8],
+        output: &mut dyn FnMut(Stream, &[u8]),
+    ) -> Result<ExitStatus, E> {
+        let (mut asked, mut last_output) = (Instant::now(), Instant::now());
+        let mut exited: Option<Instant> = None;
+        loop {
+            let mut timeout = POLL_INTERVAL.saturating_sub(asked.elapsed());
+            if let Some(status) = self.ended()? {
+                // A child such as `tee` may still pass on the last lines, or may hold the pipes open for ever.
+                if self.pipes.is_empty() || exited.get_or_insert_with(Instant::now).elapsed() >= POLL_INTERVAL
+                {
+                    return Ok(status);
+                }
+            } else if let TimeLimit::Of(limit) = limit {
+                let left = limit.checked_sub(self.elapsed());
+                timeout = timeout.min(left.ok_or_else(|| self.error(ErrorKind::TimedOut(limit)))?);
+            }
+            if self.pipes.is_empty() {
+                timeout = timeout.min((last_output.elapsed() / 4).min(EXIT_POLL_MAX));
+            }
+            if self.read(timeout.max(EXIT_POLL_MIN), buffer, output)? {
+                last_output = Instant::now();
+            }
+            if asked.elapsed() >= POLL_INTERVAL {
+                may_go_on()?;
+                asked = Instant::now();
+            }
+        }
+    }
+
+    /// Waits for output or for the end of a pipe. Returns whether one of them has come.
+    fn read(
+        &mut self,
+        timeout: Duration,
+        buffer: &mut [u8],
+        output: &mut dyn FnMut(Stream, &[u8]),
+    ) -> Result<bool, Error> {
+        let mut polled: Vec<_> =
+            self.pipes.iter().map(|(_, pipe)| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)).collect();
+        match poll(&mut polled, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
+            Ok(0) => return Ok(false),
+            Ok(_) => {}
+            Err(Errno::EINTR) => return Ok(true),
+            Err(error) => return Err(self.error(ErrorKind::Lost(error.into()))),
+        }
+        let ready: Vec<bool> = polled.iter().map(|pipe| pipe.any() != Some(false)).collect();
+        let mut ready = ready.into_iter();
+        self.pipes.retain_mut(|(stream, pipe)| {
+            if ready.next() != Some(true) {
+                return true;
+            }
+            match pipe.read(buffer) {
+                Ok(0) => false,
+                Ok(length) => {
+                    output(*stream, buffer.get(..length).unwrap_or_default());
+                    true
+                }
+                Err(error) => error.kind() == io::ErrorKind::Interrupted,
+            }
+        });
+        Ok(true)
+    }
+
+    fn end(&mut self, buffer: &mut [u8]) {
+        if self.group == Group::Tied {
+            self.signal(Signal::SIGINT);
+            let interrupted = Instant::now();
+            // The pipes close when all programs of the group have ended.
+            while (!self.pipes.is_empty() || matches!(self.ended(), Ok(None)))
+                && interrupted.elapsed() < CLEAN_UP
+                && self.read(EXIT_POLL_MAX, buffer, &mut |_, _| {}).is_ok()
+            {}
+        }
+        self.kill();
+    }
+
+    fn error(&self, kind: ErrorKind) -> Error {
+        Error { program: self.program.clone(), kind }
+    }
+}

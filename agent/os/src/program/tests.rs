@@ -1,0 +1,94 @@
+use std::cell::RefCell;
+use std::time::Instant;
+
+use super::*;
+
+const SHORT: TimeLimit = TimeLimit::Of(Duration::from_millis(50));
+
+fn shell(script: &str) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", script]);
+    command
+}
+
+fn lines_of(
+    script: &str,
+    group: Group,
+    limit: TimeLimit,
+) -> (Result<ExitStatus, Error>, Vec<(Stream, String)>) {
+    let mut all = Vec::new();
+    let mut keep = |stream, line: &str| all.push((stream, line.to_owned()));
+    (lines(&mut shell(script), Stdio::null(), group, limit, &mut || Ok(()), &mut keep), all)
+}
+
+/// A killed process is gone once the kernel has ended it, or is left to the first process of the machine.
+fn is_gone(pid: &str) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.is_empty() || stat.contains(") Z") || stat.contains(") X")
+}
+
+fn await_end(pid: &str) {
+    let begun = Instant::now();
+    while !is_gone(pid) {
+        assert!(begun.elapsed() < Duration::from_secs(30), "{pid} still runs");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn both_streams_are_read_whole_and_a_failure_has_the_last_error() {
+    let script = "head -c 300000 /dev/zero >&2; head -c 300000 /dev/zero; printf '\\nwhy\\n\\n' >&2; exit 3";
+    let ended = output(&mut shell(script), TimeLimit::QUESTION).unwrap();
+    assert_eq!((ended.stdout.len(), ended.stderr.len()), (300_000, 300_006));
+    assert_eq!(ended.succeeded().unwrap_err(), "/bin/sh: why (exit status: 3)");
+    let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUESTION).unwrap_err();
+    assert_eq!(missing.to_string(), "/nonexistent: No such file or directory (os error 2)");
+    let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUESTION);
+    assert_eq!(large.unwrap_err().to_string(), "/bin/sh: the answer is larger than 64 MiB");
+}
+
+#[test]
+fn lines_are_passed_on_and_only_a_tied_group_ends_with_its_program() {
+    for group in [Group::Shared, Group::Own, Group::Tied] {
+        let script = "sleep 1000 & echo $!; echo; printf last; echo why >&2; exit 3";
+        let (ended, all) = lines_of(script, group, TimeLimit::Unlimited);
+        assert_eq!(ended.unwrap().code(), Some(3));
+        let of = |wanted| all.iter().filter(move |line| line.0 == wanted).map(|line| line.1.as_str());
+        assert_eq!(of(Stream::Stdout).skip(1).collect::<Vec<_>>(), ["", "last"]);
+        assert_eq!(of(Stream::Stderr).collect::<Vec<_>>(), ["why"]);
+        let child = of(Stream::Stdout).next().unwrap();
+        if group != Group::Tied {
+            assert!(!is_gone(child), "{group:?}");
+            output(&mut shell(&format!("kill {child}")), TimeLimit::QUESTION).unwrap();
+        }
+        await_end(child);
+    }
+}
+
+#[test]
+fn the_time_limit_holds_whatever_the_program_does_with_its_output() {
+    for group in [Group::Shared, Group::Own, Group::Tied] {
+        for script in ["exec sleep 1000", "exec sleep 1000 >/dev/null 2>&1", "exec yes"] {
+            let error = lines_of(script, group, SHORT).0.unwrap_err();
+            assert_eq!(error.to_string(), "/bin/sh: no result after 0.05 s", "{group:?} {script}");
+        }
+    }
+}
+
+#[test]
+fn a_program_that_must_end_may_clean_up_and_ends_with_its_children() {
+    let folder = tempfile::tempdir().unwrap();
+    let (cleaned, child) = (folder.path().join("cleaned"), RefCell::new(String::new()));
+    let script = format!("trap 'touch {}; exit' INT; sleep 1000 >&- 2>&- & echo $!; wait", cleaned.display());
+    let ended = lines(
+        &mut shell(&script),
+        Stdio::null(),
+        Group::Tied,
+        TimeLimit::Unlimited,
+        &mut || if child.borrow().is_empty() { Ok(()) } else { Err("late".to_owned()) },
+        &mut |_, line| drop(child.replace(line.to_owned())),
+    );
+    assert_eq!(ended.unwrap_err(), "late");
+    assert!(cleaned.exists());
+    await_end(&child.borrow());
+}
