@@ -49,10 +49,10 @@ impl Running {
                     )),
                     None => {}
                 }
-                for (what, alarm) in status.alarms.iter().zip(&status.alarm_codes) {
+                for alarm in status.active_alarms() {
                     let is_its = alarm.about.workload.as_ref().is_some_and(|name| names.contains(name));
                     if is_its && [AlarmCode::WorkloadFailed, AlarmCode::StateUnknown].contains(&alarm.code) {
-                        print(&format!("warning: {what}\n"));
+                        print(&format!("warning: {}\n", alarm.what));
                     }
                 }
                 break;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_client::status::{AlarmStatus, Status, WorkloadStatus};
+use palisade_client::status::{HostState, Status, WorkloadStatus};
 use palisade_core::record::AlarmCode;
 
 use crate::command::{Ended, Failure, print};
@@ -142,12 +142,11 @@ impl<'a> Effect<'a> {
     fn alarm<'s>(&self, status: &'s Status) -> Option<&'s str> {
         let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
         find(status, name).filter(|workload| workload.on.is_empty())?;
-        let failed = |alarm: &&AlarmStatus| {
+        let failed = status.active_alarms().find(|alarm| {
             matches!(alarm.code, AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere)
-                && alarm.about.workload.as_deref() == Some(name)
-        };
-        let at = status.alarm_codes.iter().position(|alarm| failed(&alarm))?;
-        status.alarms.get(at).map(String::as_str)
+                && alarm.is_about_workload(name)
+        });
+        failed.map(|alarm| alarm.what)
     }
 
     fn seen(&mut self, status: &Status) -> Seen {
@@ -196,12 +195,11 @@ impl<'a> Effect<'a> {
             }
             Self::Out(name) => {
                 let host = status.hosts.iter().find(|host| host.name == *name);
-                match host.map_or("unknown", |host| host.state.as_str()) {
-                    "maintenance" => {
-                        Seen::Done(format!("{name} is out of the cluster: you may switch it off"))
-                    }
-                    state => Seen::NotYet(format!("the state of {name} is `{state}`")),
+                if host.is_some_and(|host| host.state == HostState::Maintenance) {
+                    return Seen::Done(format!("{name} is out of the cluster: you may switch it off"));
                 }
+                let state = host.map_or("unknown", |host| host.state.name());
+                Seen::NotYet(format!("the state of {name} is `{state}`"))
             }
             Self::Away(site) => away(status, site),
             Self::MayRunAt { workload: name, site, .. } => {
@@ -226,11 +224,8 @@ fn away(status: &Status, site: &str) -> Seen {
     let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
     let has_arrived = |workload: &WorkloadStatus| runner(workload).is_some_and(is_elsewhere);
     let is_concerned = |one: &&WorkloadStatus| !one.on.is_empty() || one.home.as_deref() == Some(site);
-    let concerned = status
-        .workloads
-        .iter()
-        .filter(is_concerned)
-        .filter(|one| one.desired == "running" && !has_arrived(one));
+    let concerned =
+        status.workloads.iter().filter(is_concerned).filter(|one| one.is_wanted() && !has_arrived(one));
     let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
         let is_taken = one.on.iter().any(|host| is_elsewhere(host));
         is_taken
@@ -331,7 +326,7 @@ mod tests {
         status.workloads[0].on.push("b".to_owned());
         assert_eq!(Effect::Runs("db").alarm(&status), None, "b tries it again");
         assert_eq!(Effect::Out("b").seen(&status), Seen::NotYet("the state of b is `dead`".to_owned()));
-        status.hosts[1].state = "maintenance".to_owned();
+        status.hosts[1].state = "maintenance".into();
         assert_eq!(
             Effect::Out("b").seen(&status),
             Seen::Done("b is out of the cluster: you may switch it off".to_owned())

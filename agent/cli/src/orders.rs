@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::status::{Status, WorkloadStatus};
+use palisade_client::status::{HostState, Status, WorkloadStatus};
 use palisade_client::{LOSSES, Losses, OrderBody, SOCKET};
 use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
@@ -173,15 +173,13 @@ pub(crate) fn unknown_name(what: &str, name: &str, known: &[String]) -> Failure 
 
 /// The workloads that may run on a silent host: they are to run, and no other host reports that it runs them.
 pub(crate) fn may_run_there<'a>(status: &'a Status, host: &str) -> Vec<&'a WorkloadStatus> {
-    let state = status.hosts.iter().find(|known| known.name == host).map(|known| known.state.as_str());
-    if !matches!(state, Some("suspect" | "fencing" | "isolated" | "unheard")) {
+    if !status
+        .host_named(host)
+        .is_some_and(|known| known.state.is_lost() || known.state == HostState::Unheard)
+    {
         return Vec::new();
     }
-    status
-        .workloads
-        .iter()
-        .filter(|workload| workload.desired == "running" && workload.on.is_empty())
-        .collect()
+    status.workloads.iter().filter(|workload| workload.is_wanted() && workload.on.is_empty()).collect()
 }
 
 /// The workloads that a host runs by its own word, or ran by its last one.
@@ -197,7 +195,7 @@ pub(crate) fn last_ran<'a>(status: &'a Status, host: &str) -> Vec<&'a str> {
 fn blast_radius(status: &Status, host: &str) -> String {
     let there = last_ran(status, host);
     let state =
-        status.hosts.iter().find(|known| known.name == host).map_or("unknown", |known| known.state.as_str());
+        status.hosts.iter().find(|known| known.name == host).map_or("unknown", |known| known.state.name());
     let maybe: Vec<&str> =
         may_run_there(status, host).iter().map(|workload| workload.name.as_str()).collect();
     if there.is_empty() && !maybe.is_empty() {

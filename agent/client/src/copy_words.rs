@@ -68,7 +68,7 @@ mod tests {
             (ready.clone(), "yes"),
             (CopyStatus { takeover_ms: Some(5001), ..ready.clone() }, "yes, takes over in 6 s"),
             (CopyStatus { answered: false, ..ready.clone() }, "when last heard"),
-            (CopyStatus { state: "unknown".to_owned(), ..ready.clone() }, "when last heard"),
+            (CopyStatus { state: "unknown".into(), ..ready.clone() }, "when last heard"),
             (CopyStatus { cannot_take_over: paused, ..ready.clone() }, "cannot take over"),
             (CopyStatus { complete: false, ..ready.clone() }, "no"),
         ] {

@@ -5,6 +5,7 @@ use std::fmt;
 pub use palisade_core::config::DrillKind;
 use serde::{Deserialize, Serialize};
 
+use crate::status::NoteState;
 use crate::words::{all_of, seconds};
 
 /// The fault of a drill.
@@ -65,14 +66,20 @@ pub enum DrillVerdict {
     Aborted,
 }
 
+impl From<DrillVerdict> for NoteState {
+    fn from(verdict: DrillVerdict) -> Self {
+        match verdict {
+            DrillVerdict::Passed => Self::Passed,
+            DrillVerdict::NoData => Self::NoData,
+            DrillVerdict::Failed => Self::Failed,
+            DrillVerdict::Aborted => Self::Aborted,
+        }
+    }
+}
+
 impl fmt::Display for DrillVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Passed => "passed",
-            Self::NoData => "no data",
-            Self::Failed => "failed",
-            Self::Aborted => "aborted",
-        })
+        f.write_str(NoteState::from(*self).name())
     }
 }
 
@@ -161,8 +168,8 @@ impl Measured {
 impl Drill {
     /// The verdict, or `running`.
     #[must_use]
-    pub fn state(&self) -> String {
-        self.verdict.map_or_else(|| "running".to_owned(), |verdict| verdict.to_string())
+    pub fn state(&self) -> NoteState {
+        self.verdict.map_or(NoteState::Running, NoteState::from)
     }
 
     /// The result in a sentence, or the last event while it runs.

@@ -7,6 +7,7 @@ use palisade_core::config::{Plan, Step};
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
+use crate::status::NoteState;
 use crate::words::command_line;
 
 /// The route of the agent that lists each plan as a [`PlanText`].
@@ -171,13 +172,13 @@ impl PlanRun {
 
     /// The state in one word.
     #[must_use]
-    pub fn state_word(&self) -> &'static str {
+    pub fn state_word(&self) -> NoteState {
         match self.state {
-            RunState::Running => "running",
-            RunState::Asks(_) | RunState::Halted(_) => "waiting",
-            RunState::Done => "done",
-            RunState::Undone => "undone",
-            RunState::Stopped(_) => "stopped",
+            RunState::Running => NoteState::Running,
+            RunState::Asks(_) | RunState::Halted(_) => NoteState::Waiting,
+            RunState::Done => NoteState::Done,
+            RunState::Undone => NoteState::Undone,
+            RunState::Stopped(_) => NoteState::Stopped,
         }
     }
 

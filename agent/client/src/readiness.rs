@@ -4,6 +4,7 @@
 //! Each part says how much of it is there, from nothing to all, and why not all of it; the score is their mean by weight. A part
 //! that does not apply to a cluster is left out, and costs it nothing.
 
+use crate::status::NoteState;
 use palisade_core::config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
@@ -29,7 +30,7 @@ pub struct LastDrill {
     /// When it ended, in ms since 1970.
     pub time_ms: u64,
     /// `passed`, `failed` or `no data`.
-    pub verdict: String,
+    pub verdict: NoteState,
 }
 
 /// A proof by restoring.
@@ -225,8 +226,8 @@ mod tests {
     fn the_last_drill_is_the_last_one_that_came_to_its_end() {
         let drill = |number: u32, state: &str| NoteHead {
             name: format!("drill-{number}"),
-            state: state.to_owned(),
-            runs_on: (state == "running").then(|| "a".to_owned()),
+            state: state.into(),
+            runs_on: (NoteState::from(state) == NoteState::Running).then(|| "a".to_owned()),
             ..NoteHead::default()
         };
         let mut status = whole_status();
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(status.notes, [drill(11, "running"), drill(9, "failed")]);
         assert_eq!(
             Readiness::of(&status).last_drill.map(|drill| (drill.number, drill.verdict)),
-            Some((9, "failed".to_owned()))
+            Some((9, NoteState::Failed))
         );
     }
 

@@ -140,7 +140,7 @@ impl Verdict {
 /// What a cluster that is well could lose.
 #[must_use]
 pub fn outlook(status: &Status) -> String {
-    let runs = status.workloads.iter().filter(|workload| workload.desired == "running");
+    let runs = status.workloads.iter().filter(|workload| workload.is_wanted());
     let (running, members) = (runs.clone().count(), status.view.len());
     let counted = |count: usize, what: &str| match count {
         1 => format!("1 {what} runs"),

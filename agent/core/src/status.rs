@@ -1,11 +1,13 @@
 //! The output of `palisade status --json`: the cluster as the agent sees it. Names are the configured ones; times in ms.
 
+mod alarms;
 mod copies;
 mod drills;
 mod notes;
 mod restore;
 mod since;
 mod sites;
+mod state;
 
 use std::net::IpAddr;
 
@@ -14,14 +16,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{Level, Policy};
 use crate::health::Verdict;
-use crate::record::{AlarmCode, Subject};
 
+pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, ServerStatus, Takeover};
 pub use drills::{Exempt, PredictedWorkload, Prediction};
 pub use notes::NoteHead;
 pub use restore::RestoredData;
 pub use since::Since;
 pub use sites::{SiteState, SiteStatus};
+pub use state::{CheckState, CopyRole, DesiredState, HostHealth, HostState, LocalState, NoteState};
 
 /// A witness that has answered within this is there. It is asked more often than once a second.
 const WITNESS_FRESH_MS: u64 = 30_000;
@@ -79,7 +82,7 @@ pub struct Status {
     /// Probes of this host that are not healthy.
     #[serde(default)]
     pub ills: Vec<IllStatus>,
-    /// The alarms, in words.
+    /// The alarms, in words. Read them with [`Status::active_alarms`].
     pub alarms: Vec<String>,
     /// For programs: the code and the subject of each of these alarms, in their order.
     #[serde(default)]
@@ -96,14 +99,6 @@ pub struct Status {
 }
 
 impl Status {
-    /// Adds an alarm about this host. A lost network explains the others, so it comes first.
-    pub fn add_alarm(&mut self, code: AlarmCode, what: String) {
-        let at = if code == AlarmCode::NetworkLost { 0 } else { self.alarms.len() };
-        let about = Subject { host: Some(self.host.clone()), ..Subject::default() };
-        self.alarms.insert(at, what);
-        self.alarm_codes.insert(at, AlarmStatus { code, about, for_ms: None });
-    }
-
     /// How many hosts can fall silent at once and leave the others quorate; below zero, as many are missing, or one at least where there
     /// is no quorum. A witness counts that answers: it is asked for its support only once half are lost.
     #[must_use]
@@ -168,9 +163,8 @@ pub struct HostStatus {
     /// Its site, if the hosts have any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// `member`, `joining`, `suspect`, `fencing`, `isolated` (cut from storage or network, its power not yet proven off), `dead`,
-    /// `left`, `away`, `unheard`, or `maintenance` once it is out for that.
-    pub state: String,
+    /// Its state.
+    pub state: HostState,
     /// For how long it has had this state; absent if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_for_ms: Option<u64>,
@@ -206,8 +200,8 @@ pub struct HostStatus {
     /// The workloads that it ran or had claimed, by its last word; empty also if it was never heard.
     #[serde(default)]
     pub last_ran: Vec<String>,
-    /// `healthy`, `degraded` or `failed`, as the host itself reports.
-    pub health: Option<String>,
+    /// Its health, as the host itself reports it.
+    pub health: Option<HostHealth>,
     /// Whether it runs with the configuration that this host runs with; absent while it is not heard.
     #[serde(default)]
     pub same_configuration: Option<bool>,
@@ -220,7 +214,7 @@ impl HostStatus {
     /// Whether the host is known to run no workloads, and does not vote.
     #[must_use]
     pub fn is_out(&self) -> bool {
-        ["dead", "left", "maintenance"].contains(&self.state.as_str())
+        self.state.is_out()
     }
 }
 
@@ -234,8 +228,8 @@ pub struct WorkloadStatus {
     /// The site of the first of its hosts, if the hosts have any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<String>,
-    /// `running` or `stopped`.
-    pub desired: String,
+    /// Whether operators want it to run.
+    pub desired: DesiredState,
     /// Who says that it runs or claims it.
     pub on: Vec<String>,
     /// Those of them who do not run it yet, or no more.
@@ -256,8 +250,8 @@ pub struct WorkloadStatus {
     /// For how long it has run on its present host; absent if it does not run, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running_for_ms: Option<u64>,
-    /// `stopped`, `claimed`, `starting`, `running`, `stopping`, `failed`, or `unknown` where it cannot be told; on this host.
-    pub here: String,
+    /// Its state on this host.
+    pub here: LocalState,
     /// Which of several parts starts on this host now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<String>,
@@ -281,8 +275,8 @@ pub struct WorkloadStatus {
 /// The result of the checks of a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckStatus {
-    /// `waiting` for a first answer, `answers`, `failing` (too few failures in a row for more), `hangs`, or `unknown` where it cannot be told.
-    pub state: String,
+    /// Whether the workload answers.
+    pub state: CheckState,
     /// The last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
@@ -309,10 +303,16 @@ impl WorkloadStatus {
         self.on.iter().find(|host| !self.not_yet_on.contains(host)).map(String::as_str)
     }
 
+    /// Whether operators want it to run.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.desired == DesiredState::Running
+    }
+
     /// Whether it is to run, and no host that this one hears runs it.
     #[must_use]
     pub fn is_down(&self) -> bool {
-        self.desired == "running" && self.on.iter().all(|host| self.not_yet_on.contains(host))
+        self.is_wanted() && self.on.iter().all(|host| self.not_yet_on.contains(host))
     }
 }
 
@@ -336,19 +336,6 @@ impl WitnessStatus {
     pub fn is_silent(&self) -> bool {
         self.configured && self.awaited_ms.is_some_and(|waited| waited > WITNESS_FRESH_MS)
     }
-}
-
-/// Which alarm stands. Its words may change, these do not.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AlarmStatus {
-    /// Which alarm.
-    pub code: AlarmCode,
-    /// The subject; absent for the whole cluster.
-    #[serde(default, skip_serializing_if = "Subject::is_cluster")]
-    pub about: Subject,
-    /// For how long it has stood; absent if it began before this host was a member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub for_ms: Option<u64>,
 }
 
 /// One fence path.

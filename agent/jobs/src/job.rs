@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::JobRecord;
+use palisade_client::status::LocalState;
 use palisade_core::config::Times;
 
 use crate::run::Run;
@@ -139,10 +140,10 @@ pub(crate) fn where_it_runs(name: &str, status: &Status) -> RunsHere {
         return RunsHere::Unknown;
     };
     let elsewhere = workload.on.iter().find(|host| **host != status.host);
-    match (workload.here.as_str(), elsewhere) {
-        ("running", _) => RunsHere::Yes,
+    match (&workload.here, elsewhere) {
+        (LocalState::Running, _) => RunsHere::Yes,
         // After a restart of the agent.
-        ("unknown" | "not looked at", None) => RunsHere::Unknown,
+        (LocalState::Unknown | LocalState::Unread | LocalState::Other(_), None) => RunsHere::Unknown,
         (_, Some(host)) => RunsHere::No(format!("workload {name} runs on host {host}")),
         // Also while it stops: its file systems are unmounted soon, which open files would prevent.
         (_, None) => RunsHere::No(format!("workload {name} is not running")),

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::notes::{NOTES, Note, NoteHead, NoteWrite};
+use palisade_client::status::HostState;
 use palisade_client::{Outcome, Status};
 use palisade_core::record;
 use serde::Serialize;
@@ -218,9 +219,9 @@ pub(crate) fn catch_up(status: &Status) -> bool {
 
 /// Whether no process of a host can work on a note any more: it is proven dead, or has left the cluster.
 pub(crate) fn is_gone(host: &str, status: &Status) -> bool {
-    status.host_named(host).is_none_or(|host| {
-        ["dead", "left", "maintenance", "unheard", "joining"].contains(&host.state.as_str())
-    })
+    status
+        .host_named(host)
+        .is_none_or(|host| host.is_out() || matches!(host.state, HostState::Unheard | HostState::Joining))
 }
 
 /// For the job that works on a note. If the note's host is gone, the coordinator goes on.

@@ -12,6 +12,7 @@ use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notices, NotifyEvent};
+use palisade_client::status::NoteState;
 use palisade_core::config::{Channel, Cluster};
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -97,10 +98,10 @@ impl Content for Notices {
         let waiting: Vec<String> =
             self.all.iter().filter(|notice| notice.waits()).map(|notice| notice.number.to_string()).collect();
         let (state, summary) = match waiting.as_slice() {
-            [] => ("quiet", "no notification waits for an acknowledgement".to_owned()),
-            numbers => ("waiting", format!("not acknowledged yet: incident {}", numbers.join(", "))),
+            [] => (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned()),
+            numbers => (NoteState::Waiting, format!("not acknowledged yet: incident {}", numbers.join(", "))),
         };
-        NoteHead { state: state.to_owned(), summary, ..NoteHead::default() }
+        NoteHead { state, summary, ..NoteHead::default() }
     }
 }
 

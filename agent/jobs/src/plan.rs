@@ -82,7 +82,7 @@ pub fn takes_time(plan: &Plan) -> Result<(), String> {
 impl Content for PlanRun {
     fn head(&self) -> NoteHead {
         NoteHead {
-            state: self.state_word().to_owned(),
+            state: self.state_word(),
             summary: self.summary(),
             runs_on: (self.state == RunState::Running).then(|| self.host.clone()),
             alarm: self.waits().then_some(AlarmCode::PlanWaits),
@@ -114,7 +114,7 @@ pub(crate) fn begin(
         if let Some(last) = last.as_ref().filter(|last| !last.is_over()) {
             return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
         }
-        let wanted = status.workloads.iter().filter(|workload| workload.desired == "running");
+        let wanted = status.workloads.iter().filter(|workload| workload.is_wanted());
         let run = PlanRun {
             plan: name.to_owned(),
             number: last.map_or(1, |last| last.number.saturating_add(1)),

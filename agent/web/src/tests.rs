@@ -26,12 +26,12 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
     let names = || ["a", "b", "c"].map(str::to_owned).to_vec();
     let member = |name| HostStatus {
         name,
-        state: "member".to_owned(),
+        state: "member".into(),
         heard_ms: Some(90),
-        health: Some("healthy".to_owned()),
+        health: Some("healthy".into()),
         ..HostStatus::default()
     };
-    let (desired, here) = ("running".to_owned(), "stopped".to_owned());
+    let (desired, here) = ("running".into(), "stopped".into());
     Status {
         cluster: cluster.to_owned(),
         host: host.to_owned(),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::Status;
+use palisade_client::status::HostState;
 use palisade_core::config::{FencingMode, Written};
 
 use crate::command::{Ended, Failure, print};
@@ -171,7 +172,7 @@ fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
 fn is_whole(status: &Status) -> bool {
     status.quorate
         && status.admitted
-        && status.hosts.iter().all(|host| host.state == "member" || host.maintenance_ms.is_some())
+        && status.hosts.iter().all(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
 }
 
 /// Asks this host's agent until it is so. The inner error is what it said last.

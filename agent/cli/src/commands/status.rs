@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_client::status::{FencePathStatus, HostStatus, Status, WorkloadStatus};
+use palisade_client::status::{CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus};
 use palisade_client::verdict::{
     Condition, Problem, Reboot, Verdict, before_reboot, could_start_on, ill_in_words, outlook,
 };
@@ -192,7 +192,7 @@ fn hosts(status: &Status) -> String {
             host.name.clone(),
             state(host),
             if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ms) },
-            host.health.clone().unwrap_or_else(|| "-".to_owned()),
+            host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
     }));
     format!("{}\n", table(&rows))
@@ -201,7 +201,7 @@ fn hosts(status: &Status) -> String {
 /// Where it stands, and what operators want of it.
 pub(crate) fn state(host: &HostStatus) -> String {
     let state = &host.state;
-    let out = state == "maintenance";
+    let out = *state == HostState::Maintenance;
     match host.maintenance_ms {
         Some(0) if out => format!("{state}, overdue"),
         Some(left) if out => format!("{state}, {} left", span(left)),
@@ -210,7 +210,7 @@ pub(crate) fn state(host: &HostStatus) -> String {
             let lasts = host.drained_for_ms.map(|ms| format!(" for {}", span(ms)));
             format!("{state}, drained{}", lasts.unwrap_or_default())
         }
-        None => state.clone(),
+        None => state.to_string(),
     }
 }
 
@@ -225,7 +225,7 @@ pub(crate) fn workloads(status: &Status) -> String {
         vec![
             workload.id.to_string(),
             workload.name.clone(),
-            workload.desired.clone(),
+            workload.desired.to_string(),
             on(status, workload),
             also_on(workload),
             here(workload),
@@ -243,12 +243,12 @@ pub(crate) fn workloads(status: &Status) -> String {
 /// The state of a workload on this host.
 pub(crate) fn here(workload: &WorkloadStatus) -> String {
     let WorkloadStatus { here, part, check, .. } = workload;
-    match (part, check.as_ref().map(|check| check.state.as_str())) {
+    match (part, check.as_ref().map(|check| &check.state)) {
         (Some(part), _) => format!("{here} {part}"),
-        (None, Some("answers")) => format!("{here}, answers"),
-        (None, Some("waiting")) => format!("{here}, no answer yet"),
-        (None, Some("failing" | "hangs")) => format!("{here}, does not answer"),
-        (None, _) => here.clone(),
+        (None, Some(CheckState::Answers)) => format!("{here}, answers"),
+        (None, Some(CheckState::Waiting)) => format!("{here}, no answer yet"),
+        (None, Some(CheckState::Failing | CheckState::Hangs)) => format!("{here}, does not answer"),
+        (None, Some(CheckState::Unknown | CheckState::Other(_)) | None) => here.to_string(),
     }
 }
 

@@ -6,30 +6,26 @@ use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
 use super::{Problem, Topic};
-use crate::status::{HostStatus, IllStatus, Status};
+use crate::status::{ActiveAlarm, CheckState, HostHealth, HostState, HostStatus, IllStatus, Status};
 use crate::words::{all_of, span};
 
-/// The state of a host that stands with this one.
-const MEMBER: &str = "member";
-/// The health of a host without a failing probe.
-const HEALTHY: &str = "healthy";
-
 /// All that no outage tells already. What operators wanted comes last.
-pub(super) fn all(status: &Status, outages: &[Outage]) -> Vec<Problem> {
-    let has = |code: AlarmCode| status.alarm_codes.iter().any(|alarm| alarm.code == code);
-    let told = |at: usize| outages.iter().any(|outage| outage.alarms.contains(&at));
+pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
+    let has = |code: AlarmCode| status.alarm(code).is_some();
+    let is_told = |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.alarms.contains(alarm));
     let (mut problems, mut wanted) = (Vec::new(), Vec::new());
-    for (at, what) in status.alarms.iter().enumerate().filter(|(at, _)| !told(*at)) {
-        let alarm = status.alarm_codes.get(at);
-        let code = alarm.map(|alarm| alarm.code);
-        let probe = alarm.and_then(|alarm| alarm.about.probe.as_ref());
-        if code == Some(AlarmCode::ProbeFailed) && status.ills.iter().any(|ill| Some(&ill.probe) == probe) {
+    for alarm in status.active_alarms().filter(|alarm| !is_told(alarm)) {
+        let probe = alarm.about.probe.as_ref();
+        if alarm.code == AlarmCode::ProbeFailed && status.ills.iter().any(|ill| Some(&ill.probe) == probe) {
             continue;
         }
-        let mut problem = Problem::alarm(what.clone());
-        problem.for_ms = alarm.and_then(|alarm| alarm.for_ms);
-        problem.topic = alarm.map(|alarm| Topic::Alarm(alarm.code, alarm.about.clone())).unwrap_or_default();
-        if code == Some(AlarmCode::FencingDisarmed) {
+        let mut problem = Problem::alarm(alarm.what);
+        problem.for_ms = alarm.for_ms;
+        // Alarms without a known code and without a subject differ only in their words.
+        if alarm.code != AlarmCode::Other || !alarm.about.is_cluster() {
+            problem.topic = Topic::Alarm(alarm.code, alarm.about.clone());
+        }
+        if alarm.code == AlarmCode::FencingDisarmed {
             problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
         }
         if problem.is_planned() { wanted.push(problem) } else { problems.push(problem) }
@@ -89,18 +85,18 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<String
 fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = String> + 'a {
     let is_told = has(AlarmCode::CheckFailed);
     status.workloads.iter().filter_map(move |workload| {
-        let check = workload.check.as_ref().filter(|check| check.state != "hangs")?;
+        let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
         let why = check.why.as_ref().filter(|_| !is_told)?;
         Some(format!("{} did not answer its last check: {why}", workload.name))
     })
 }
 
 fn is_ill(host: &HostStatus) -> bool {
-    host.health.as_deref().is_some_and(|health| health != HEALTHY)
+    host.health.as_ref().is_some_and(|health| *health != HostHealth::Healthy)
 }
 
 /// The other hosts. A host that is not a member itself knows too little about them.
-fn hosts(status: &Status, outages: &[Outage]) -> Vec<Problem> {
+fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let others = || {
         let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
         // An alarm tells of hosts in maintenance.
@@ -110,13 +106,14 @@ fn hosts(status: &Status, outages: &[Outage]) -> Vec<Problem> {
         outages.iter().any(|outage| outage.hosts.contains(&host.name))
             || status.lost_site().is_some_and(|(_, site)| host.site.as_deref() == Some(site))
     };
-    let missing = others().filter(|host| host.state != MEMBER && !is_told(host)).map(|host| {
+    let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
         let mut problem =
             Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state));
         (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));
         problem
     });
-    let ailing = others().filter(|host| host.state == MEMBER && (host.needs_attention || is_ill(host)));
+    let ailing =
+        others().filter(|host| host.state == HostState::Member && (host.needs_attention || is_ill(host)));
     let ailing: Vec<&str> = ailing.map(|host| host.name.as_str()).collect();
     let ailing = match ailing.as_slice() {
         [] => None,

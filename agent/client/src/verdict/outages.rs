@@ -1,22 +1,22 @@
 //! What does not work now.
 
 use super::Problem;
-use crate::status::{AlarmStatus, HostStatus, Status, WorkloadStatus};
+use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, Status, WorkloadStatus};
 use crate::words::{all_of, one_of, span};
 use palisade_core::record::AlarmCode;
 
 /// A problem, and what it makes superfluous.
-pub(super) struct Outage {
+pub(super) struct Outage<'a> {
     /// For the title: the workloads, or the quorum.
     pub(super) names: Vec<String>,
     pub(super) problem: Problem,
-    /// The alarms that the problem tells already, by their place.
-    pub(super) alarms: Vec<usize>,
+    /// The alarms that the problem tells already.
+    pub(super) alarms: Vec<ActiveAlarm<'a>>,
     /// The lost hosts that it tells of.
     pub(super) hosts: Vec<String>,
 }
 
-pub(super) fn all(status: &Status) -> Vec<Outage> {
+pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
     if !status.quorate {
         // Such a host may be the one that is cut off, and knows nothing about the workloads of the others.
         return no_quorum(status).into_iter().collect();
@@ -35,24 +35,23 @@ pub(super) fn all(status: &Status) -> Vec<Outage> {
     together.chain(alone).chain(hung).collect()
 }
 
-/// The places of the alarms with one of these codes about a workload or a host.
-fn alarms_about(status: &Status, codes: &[AlarmCode], name: &str) -> Vec<usize> {
-    let is_meant = |alarm: &AlarmStatus| {
+/// The alarms with one of these codes about a workload or a host.
+fn alarms_about<'a>(status: &'a Status, codes: &[AlarmCode], name: &str) -> Vec<ActiveAlarm<'a>> {
+    let is_meant = |alarm: &ActiveAlarm<'_>| {
         let about = [&alarm.about.workload, &alarm.about.host];
         codes.contains(&alarm.code) && about.into_iter().flatten().next().is_some_and(|about| about == name)
     };
-    let alarms = status.alarm_codes.iter().enumerate().filter(|(_, alarm)| is_meant(alarm));
-    alarms.map(|(at, _)| at).collect()
+    status.active_alarms().filter(is_meant).collect()
 }
 
-fn no_quorum(status: &Status) -> Option<Outage> {
+fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     let own = status.hosts.iter().find(|host| host.name == status.host);
     if own.is_some_and(|own| own.maintenance_ms.is_some()) {
         // An operator wanted this, and an alarm tells of it.
         return None;
     }
     let host = &status.host;
-    let joins = status.alarm_codes.iter().position(|alarm| alarm.code == AlarmCode::NotAdmitted);
+    let joins = status.alarm(AlarmCode::NotAdmitted);
     let missing =
         status.hosts.iter().filter(|other| other.name != *host && !status.view.contains(&other.name));
     let missing = missing.filter(|other| !other.is_out());
@@ -61,7 +60,7 @@ fn no_quorum(status: &Status) -> Option<Outage> {
         Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));
     problem.for_ms = status.no_quorum_for_ms;
     problem.why = joins
-        .and_then(|at| status.alarms.get(at).cloned())
+        .map(|alarm| alarm.what.to_owned())
         .or_else(|| (!missing.is_empty()).then(|| format!("{host} does not reach {}", all_of(&missing))));
     problem.remedy = match missing.as_slice() {
         [] => None,
@@ -73,20 +72,20 @@ fn no_quorum(status: &Status) -> Option<Outage> {
             all_of(several)
         )),
     };
-    let site = status.lost_site().and_then(|(at, _)| Some((at, status.alarms.get(at)?)));
-    if let Some((_, alarm)) = site {
-        problem.remedy = Some(alarm.clone());
+    let site = status.lost_site().map(|(alarm, _)| alarm);
+    if let Some(alarm) = site {
+        problem.remedy = Some(alarm.what.to_owned());
     }
     Some(Outage {
         names: vec!["quorum".to_owned()],
         problem,
-        alarms: joins.into_iter().chain(site.map(|(at, _)| at)).collect(),
+        alarms: joins.into_iter().chain(site).collect(),
         hosts: missing,
     })
 }
 
 /// Workloads that may still run on lost hosts.
-fn with_its_host(status: &Status, workloads: &[&WorkloadStatus], lost: &[String]) -> Outage {
+fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[String]) -> Outage<'a> {
     let names: Vec<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
     let (what, hosts) = (all_of(&names), all_of(lost));
     let is = if names.len() == 1 { "is" } else { "are" };
@@ -107,7 +106,7 @@ fn with_its_host(status: &Status, workloads: &[&WorkloadStatus], lost: &[String]
         Some(format!("{hosts} {are} lost{perhaps}. No other host starts {what} before {off} confirmed off"));
     let steps: Vec<String> = known().filter_map(|host| next_step(status, host)).collect();
     problem.now = (!steps.is_empty()).then(|| steps.join(". "));
-    let mut alarms: Vec<usize> = Vec::new();
+    let mut alarms = Vec::new();
     for name in &names {
         alarms.extend(alarms_about(status, &[AlarmCode::RunsNowhere], name));
     }
@@ -115,9 +114,9 @@ fn with_its_host(status: &Status, workloads: &[&WorkloadStatus], lost: &[String]
     let site =
         status.lost_site().filter(|(_, site)| lost.iter().all(|host| status.site_of(host) == Some(site)));
     let remedies: Vec<String> = match (site, coordinator) {
-        (Some((at, _)), _) => {
-            alarms.push(at);
-            status.alarms.get(at).cloned().into_iter().collect()
+        (Some((alarm, _)), _) => {
+            alarms.push(alarm);
+            vec![alarm.what.to_owned()]
         }
         (None, Some(coordinator)) => {
             vec![format!("{coordinator} fences lost hosts: `palisade status` shows there what helps")]
@@ -126,7 +125,7 @@ fn with_its_host(status: &Status, workloads: &[&WorkloadStatus], lost: &[String]
             let failed = |host: &HostStatus| alarms_about(status, &[AlarmCode::FenceFailed], &host.name);
             alarms.extend(known().flat_map(failed));
             // The alarm says the same, with the answers of the fence devices.
-            let alarm = |host| failed(host).first().and_then(|at| status.alarms.get(*at).cloned());
+            let alarm = |host| failed(host).first().map(|alarm| alarm.what.to_owned());
             known().filter_map(|host| alarm(host).or_else(|| host.unproven.clone())).collect()
         }
     };
@@ -152,7 +151,7 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
             format!("{name} counts as off in {}, because its hardware watchdog resets it", span(left))
         }
         (None, Some(left)) => format!("The next attempt to fence {name} follows in {}", span(left)),
-        (None, None) if host.state == "fencing" => format!("{} fences {name}", status.host),
+        (None, None) if host.state == HostState::Fencing => format!("{} fences {name}", status.host),
         (None, None) => return None,
     };
     let then = status.workloads.iter().filter(|workload| workload.waits_for.contains(name)).map(|workload| {
@@ -165,13 +164,13 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
 }
 
 /// A workload that is down for a reason of its own.
-fn alone(status: &Status, workload: &WorkloadStatus) -> Outage {
+fn alone<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<'a> {
     let name = &workload.name;
     let mut problem = Problem::down(format!("{name} is down"));
     problem.for_ms = workload.down_for_ms;
     let alarms = alarms_about(status, &[AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack], name);
     let copies = workload.copies.as_ref().and_then(|copies| copies.waits.clone());
-    problem.why = copies.or_else(|| alarms.iter().find_map(|at| status.alarms.get(*at).cloned()));
+    problem.why = copies.or_else(|| alarms.first().map(|alarm| alarm.what.to_owned()));
     let starting = &workload.claimed_on;
     problem.now = (!starting.is_empty()).then(|| format!("{name} starts on {}", all_of(starting)));
     let elsewhere = status.coordinator.as_ref().filter(|coordinator| **coordinator != status.host);
@@ -184,12 +183,12 @@ fn alone(status: &Status, workload: &WorkloadStatus) -> Outage {
 }
 
 /// A workload that runs on this host and does not answer any more.
-fn hung(status: &Status, workload: &WorkloadStatus) -> Option<Outage> {
-    let check = workload.check.as_ref().filter(|check| check.state == "hangs")?;
+fn hung<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
+    let check = workload.check.as_ref().filter(|check| check.state == CheckState::Hangs)?;
     let name = &workload.name;
     let mut problem = Problem::down(format!("{name} runs on {} but does not answer", status.host));
     let alarms = alarms_about(status, &[AlarmCode::CheckFailed], name);
-    problem.why = alarms.iter().find_map(|at| status.alarms.get(*at).cloned()).or_else(|| check.why.clone());
-    problem.for_ms = alarms.iter().find_map(|at| status.alarm_codes.get(*at)?.for_ms);
+    problem.why = alarms.first().map(|alarm| alarm.what.to_owned()).or_else(|| check.why.clone());
+    problem.for_ms = alarms.iter().find_map(|alarm| alarm.for_ms);
     Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
 }

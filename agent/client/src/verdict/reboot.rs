@@ -3,7 +3,7 @@
 use palisade_core::record::AlarmCode;
 use serde::{Deserialize, Serialize};
 
-use crate::status::{HostStatus, Status, Takeover, WorkloadStatus};
+use crate::status::{HostState, HostStatus, Status, Takeover, WorkloadStatus};
 use crate::words::{all_of, span};
 
 /// Alarms of a host that would not come back by itself.
@@ -36,7 +36,7 @@ pub fn before_reboot(status: &Status, host: &str) -> Option<Reboot> {
             "{} has no quorum, so it does not know what the other hosts can take over. Ask on a host that has one",
             status.host
         ));
-    } else if known.state != "member" {
+    } else if known.state != HostState::Member {
         against.push(format!(
             "the state of {host} is `{}`. Wait until `palisade status` shows it as a member",
             known.state
@@ -54,7 +54,7 @@ pub fn before_reboot(status: &Status, host: &str) -> Option<Reboot> {
 
 /// Incidents that the cluster deals with, and may need every host for.
 fn under_way(status: &Status, host: &str) -> Vec<String> {
-    let lost = |other: &&HostStatus| ["suspect", "fencing", "isolated"].contains(&other.state.as_str());
+    let lost = |other: &&HostStatus| other.state.is_lost();
     let mut told: Vec<String> = status
         .hosts
         .iter()
@@ -107,7 +107,7 @@ fn quorum(status: &Status, host: &str, against: &mut Vec<String>, notes: &mut Ve
 }
 
 fn stranded(workload: &WorkloadStatus, host: &str) -> Option<String> {
-    let is_there = workload.on.iter().any(|on| on == host) && workload.desired == "running";
+    let is_there = workload.on.iter().any(|on| on == host) && workload.is_wanted();
     if !is_there || workload.on.len() > 1 {
         return None;
     }
@@ -139,17 +139,17 @@ fn writes_wait(workload: &WorkloadStatus, host: &str) -> Option<String> {
     let copies =
         workload.copies.as_ref().filter(|copies| copies.synchronous_strict && copies.of(host).is_some())?;
     let others = copies.hosts.iter().filter(|copy| copy.complete && copy.host != host);
-    (others.count() < 2 && workload.desired == "running").then(|| {
+    (others.count() < 2 && workload.is_wanted()).then(|| {
         format!("writes to {} wait until {host} is back, because of `synchronous_strict`", workload.name)
     })
 }
 
 /// Reasons why the host would not become a member again.
 fn returns(status: &Status, host: &HostStatus) -> Vec<String> {
-    let about = status.alarms.iter().zip(&status.alarm_codes).filter(|(_, alarm)| {
+    let about = status.active_alarms().filter(|alarm| {
         KEEP_OUT.contains(&alarm.code) && alarm.about.host.as_ref().is_none_or(|about| *about == host.name)
     });
-    let mut told: Vec<String> = about.map(|(what, _)| what.clone()).collect();
+    let mut told: Vec<String> = about.map(|alarm| alarm.what.to_owned()).collect();
     if told.is_empty() && host.same_configuration == Some(false) {
         told.push(format!(
             "{} has another configuration than {}, and cannot join with it. Run `palisade push` on the host that has the right one",

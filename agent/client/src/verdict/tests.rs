@@ -15,13 +15,13 @@ fn names(names: &[&str]) -> Vec<String> {
 fn well() -> Status {
     let host = |name: &str| HostStatus {
         name: name.to_owned(),
-        state: "member".to_owned(),
+        state: "member".into(),
         heard_ms: Some(90),
         ..HostStatus::default()
     };
     let workload = |name: &str, on: &str, others: &[&str]| WorkloadStatus {
         name: name.to_owned(),
-        desired: "running".to_owned(),
+        desired: "running".into(),
         on: names(&[on]),
         can_run_on: Some(names(others)),
         ..WorkloadStatus::default()
@@ -57,7 +57,7 @@ fn lost() -> Status {
     let mut status = well();
     status.view = names(&["a", "c"]);
     let b = &mut status.hosts[1];
-    (b.state, b.heard_ms, b.last_ran) = ("fencing".to_owned(), Some(6 * MINUTE), names(&["db"]));
+    (b.state, b.heard_ms, b.last_ran) = ("fencing".into(), Some(6 * MINUTE), names(&["db"]));
     let db = &mut status.workloads[0];
     // Host a has claimed it, and may not start it yet.
     (db.on, db.not_yet_on, db.claimed_on) = (names(&["a"]), names(&["a"]), names(&["a"]));
@@ -112,7 +112,7 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
         ),
         (
             |status| {
-                (status.coordinator, status.hosts[1].state) = (Some("c".to_owned()), "suspect".to_owned());
+                (status.coordinator, status.hosts[1].state) = (Some("c".to_owned()), "suspect".into());
             },
             None,
             Some("c fences lost hosts: `palisade status` shows there what helps"),
@@ -165,16 +165,16 @@ fn a_host_is_taken_away_only_while_the_others_can_do_without_it() {
     let cases: [(&str, Spoil, &str); 12] = [
         ("b", |_| {}, ""),
         ("c", |_| {}, "log stops until c is back, because no other host can run it now"),
-        ("c", |status| status.workloads[1].desired = "stopped".to_owned(), ""),
+        ("c", |status| status.workloads[1].desired = "stopped".into(), ""),
         ("b", |status| status.workloads[0].can_run_on = Some(vec![]), "db stops until b is back"),
         ("b", |status| status.workloads[0].can_run_on = None, "of an earlier release"),
         ("b", |status| status.quorate = false, "a has no quorum, so it does not know"),
-        ("b", |status| status.hosts[1].state = "joining".to_owned(), "the state of b is `joining`"),
-        ("b", |status| status.hosts[1].state = "dead".to_owned(), ""),
+        ("b", |status| status.hosts[1].state = "joining".into(), "the state of b is `joining`"),
+        ("b", |status| status.hosts[1].state = "dead".into(), ""),
         (
             "b",
             |status| {
-                status.hosts[2].state = "dead".to_owned();
+                status.hosts[2].state = "dead".into();
                 (status.view, status.electorate) = (names(&["a", "b"]), names(&["a", "b"]));
             },
             "until b is back, a is the only host. If it fails too, every workload stops. First bring back c",
@@ -182,7 +182,7 @@ fn a_host_is_taken_away_only_while_the_others_can_do_without_it() {
         (
             "b",
             |status| {
-                status.hosts[2].state = "fencing".to_owned();
+                status.hosts[2].state = "fencing".into();
                 status.view = names(&["a", "b"]);
             },
             "c is lost and not confirmed off",

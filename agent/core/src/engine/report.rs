@@ -10,8 +10,8 @@ use crate::engine::quorum::WITNESS_PROVEN;
 use crate::engine::workloads::LocalWorkload;
 use crate::record::AlarmCode;
 use crate::status::{
-    AddressStatus, CheckStatus, FencePathStatus, HostStatus, IllStatus, JournalStatus, Status, WitnessStatus,
-    WorkloadStatus,
+    AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState, HostStatus,
+    IllStatus, JournalStatus, LocalState, Status, WitnessStatus, WorkloadStatus,
 };
 
 /// A host that is no member after so long deserves a look.
@@ -313,21 +313,21 @@ impl Engine {
         let presence =
             if mine { Some(self.membership.presence()) } else { heard.map(|heartbeat| heartbeat.presence) };
         let state = match (presence, living) {
-            _ if self.is_in_maintenance(id) && self.is_out(id) => "maintenance",
-            (Some(Presence::Left), _) => "left",
-            (Some(Presence::Away), _) => "away",
-            (Some(Presence::Joining), _) => "joining",
+            _ if self.is_in_maintenance(id) && self.is_out(id) => HostState::Maintenance,
+            (Some(Presence::Left), _) => HostState::Left,
+            (Some(Presence::Away), _) => HostState::Away,
+            (Some(Presence::Joining), _) => HostState::Joining,
             (Some(Presence::Admitted), _)
                 if mine || life.is_some_and(|who| self.quorum.view().contains(&who)) =>
             {
-                "member"
+                HostState::Member
             }
-            (_, Some(who)) if self.electorate.is_cut(who) => "isolated",
-            (_, Some(who)) if self.is_fencing(who) => "fencing",
-            (_, Some(_)) => "suspect",
-            (Some(Presence::Admitted), None) => "suspect",
-            (None, None) if counted.is_some() || self.is_known_dead(id) => "dead",
-            (None, None) => "unheard",
+            (_, Some(who)) if self.electorate.is_cut(who) => HostState::Isolated,
+            (_, Some(who)) if self.is_fencing(who) => HostState::Fencing,
+            (_, Some(_)) => HostState::Suspect,
+            (Some(Presence::Admitted), None) => HostState::Suspect,
+            (None, None) if counted.is_some() || self.is_known_dead(id) => HostState::Dead,
+            (None, None) => HostState::Unheard,
         };
         let health = if mine { Some(self.own_health()) } else { heard.map(|heartbeat| heartbeat.health) };
         let said = life.and_then(|who| self.heartbeat_of(who));
@@ -338,7 +338,7 @@ impl Engine {
             name: host.name.clone(),
             id: id.number(),
             site: host.site.clone(),
-            state: state.to_owned(),
+            state,
             drained: self.is_drained(id),
             maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
             // Since when is not the engine's to say.
@@ -364,9 +364,9 @@ impl Engine {
                 .map(|workload| workload.name.clone())
                 .collect(),
             health: health.map(|class| match class {
-                HealthClass::Healthy => "healthy".to_owned(),
-                HealthClass::Degraded => "degraded".to_owned(),
-                HealthClass::Failed => "failed".to_owned(),
+                HealthClass::Healthy => HostHealth::Healthy,
+                HealthClass::Degraded => HostHealth::Degraded,
+                HealthClass::Failed => HostHealth::Failed,
             }),
             same_configuration: if mine { Some(true) } else { heard.map(|said| said.digest == self.digest) },
             needs_attention: if mine {
@@ -410,7 +410,7 @@ impl Engine {
             name: workload.name.clone(),
             id: id.0,
             home: self.cluster.home_of(workload).map(|site| site.name.clone()),
-            desired: if is_stopped { "stopped".to_owned() } else { "running".to_owned() },
+            desired: if is_stopped { DesiredState::Stopped } else { DesiredState::Running },
             on: those(&|_| true),
             not_yet_on: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
@@ -424,19 +424,18 @@ impl Engine {
                 Some(LocalWorkload::Unseen | LocalWorkload::Running | LocalWorkload::Starting) | None
                     if self.is_unknown(id) =>
                 {
-                    "unknown"
+                    LocalState::Unknown
                 }
-                Some(LocalWorkload::Unseen) => "not looked at",
-                Some(LocalWorkload::Claimed(_)) => "claimed",
+                Some(LocalWorkload::Unseen) => LocalState::Unread,
+                Some(LocalWorkload::Claimed(_)) => LocalState::Claimed,
                 Some(LocalWorkload::Intended(..) | LocalWorkload::Starting | LocalWorkload::Broken(_)) => {
-                    "starting"
+                    LocalState::Starting
                 }
-                Some(LocalWorkload::Running) => "running",
-                Some(LocalWorkload::Stopping { .. }) => "stopping",
-                None if self.has_failed(id) => "failed",
-                None => "stopped",
-            }
-            .to_owned(),
+                Some(LocalWorkload::Running) => LocalState::Running,
+                Some(LocalWorkload::Stopping { .. }) => LocalState::Stopping,
+                None if self.has_failed(id) => LocalState::Failed,
+                None => LocalState::Stopped,
+            },
             part: self.workloads.starting_part(id).cloned(),
             last_failure: self.workloads.last_failure(id).cloned(),
             next_try_ms: self.next_try_in(id, now).map(|left| left.0),
@@ -459,12 +458,12 @@ impl Engine {
         let runs = self.workloads.here().get(&workload.id) == Some(&LocalWorkload::Running);
         workload.checks().next().filter(|_| runs)?;
         let (state, why) = match self.answering(workload.id) {
-            None | Some(Answering::NotYet) => ("waiting", None),
-            Some(Answering::Yes) => ("answers", None),
-            Some(Answering::Fails(why)) => ("failing", Some(why)),
-            Some(Answering::Hangs { why, .. }) => ("hangs", Some(why)),
-            Some(Answering::Unknown(why)) => ("unknown", Some(why)),
+            None | Some(Answering::NotYet) => (CheckState::Waiting, None),
+            Some(Answering::Yes) => (CheckState::Answers, None),
+            Some(Answering::Fails(why)) => (CheckState::Failing, Some(why)),
+            Some(Answering::Hangs { why, .. }) => (CheckState::Hangs, Some(why)),
+            Some(Answering::Unknown(why)) => (CheckState::Unknown, Some(why)),
         };
-        Some(CheckStatus { state: state.to_owned(), why: why.cloned() })
+        Some(CheckStatus { state, why: why.cloned() })
     }
 }

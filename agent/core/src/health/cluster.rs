@@ -121,7 +121,7 @@ mod tests {
         let host = |(name, id): (String, u8)| HostStatus {
             name,
             id,
-            state: "member".to_owned(),
+            state: "member".into(),
             heard_ms: Some(5),
             same_configuration: Some(true),
             ..HostStatus::default()

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Status;
+use super::{CopyRole, Status};
 
 /// A takeover that takes no longer than this is not worth a word.
 const PROMPT_TAKEOVER_MS: u64 = 5000;
@@ -32,8 +32,8 @@ pub struct CopiesStatus {
 pub struct CopyStatus {
     /// The host.
     pub host: String,
-    /// `primary` (it accepts writes), `standby`, `partial` (it is being made), `absent`, or `unknown` while the host does not tell.
-    pub state: String,
+    /// Its state.
+    pub state: CopyRole,
     /// Whether it has every acknowledged write, as far as this host knows.
     pub complete: bool,
     /// For how long it has lacked acknowledged writes.
@@ -135,7 +135,7 @@ impl CopyStatus {
     pub fn takeover(&self) -> Takeover<'_> {
         match (&self.cannot_take_over, self.takeover_ms) {
             _ if !self.complete => Takeover::Incomplete,
-            _ if !self.answered || self.state == "unknown" => Takeover::Unknown,
+            _ if !self.answered || self.state == CopyRole::Unknown => Takeover::Unknown,
             (Some(why), _) => Takeover::Fails(why),
             (None, Some(ms)) if ms > PROMPT_TAKEOVER_MS => Takeover::Slow(ms),
             (None, Some(_) | None) => Takeover::Prompt,
@@ -152,7 +152,7 @@ impl CopyStatus {
     /// Whether it accepts the writes.
     #[must_use]
     pub fn is_primary(&self) -> bool {
-        self.state == "primary"
+        self.state == CopyRole::Primary
     }
 }
 

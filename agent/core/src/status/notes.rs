@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AlarmStatus, Status};
+use super::{NoteState, Status};
 use crate::record::{AlarmCode, Subject};
 
 /// All that the agent knows of a note.
@@ -17,8 +17,8 @@ pub struct NoteHead {
     pub by: String,
     /// When, in ms since 1970.
     pub time_ms: u64,
-    /// One word, such as `running`, `waiting` or `passed`.
-    pub state: String,
+    /// The state in one word.
+    pub state: NoteState,
     /// The state in a sentence.
     pub summary: String,
     /// The host that has to do the work now.
@@ -56,7 +56,7 @@ impl NoteHead {
     /// Whether it is about a drill that was carried out to its end.
     #[must_use]
     pub fn is_complete_drill(&self) -> bool {
-        self.drill().is_some() && self.runs_on.is_none() && self.state != "aborted"
+        self.drill().is_some() && self.runs_on.is_none() && self.state != NoteState::Aborted
     }
 }
 
@@ -67,11 +67,9 @@ impl Status {
         let complete = all.iter().filter(|head| head.is_complete_drill()).filter_map(NoteHead::drill).max();
         self.notes =
             all.iter().filter(|head| [None, newest, complete].contains(&head.drill())).cloned().collect();
-        for head in &self.notes {
-            if let Some(code) = head.alarm {
-                self.alarms.push(head.summary.clone());
-                self.alarm_codes.push(AlarmStatus { code, about: Subject::default(), for_ms: None });
-            }
+        let alarms = self.notes.iter().filter_map(|head| Some((head.alarm?, head.summary.clone())));
+        for (code, what) in alarms.collect::<Vec<_>>() {
+            self.add_alarm_about(code, Subject::default(), what);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Whether `palisade restore` may replace the data of a workload on this host.
 
-use super::{CopiesStatus, WorkloadStatus};
+use super::{CopiesStatus, CopyRole, WorkloadStatus};
 
 /// What restored data becomes when it takes the place of the present data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl WorkloadStatus {
                 other.host
             ));
         }
-        match others().find(|copy| copy.state == "unknown") {
+        match others().find(|copy| copy.state == CopyRole::Unknown) {
             Some(other) => Err(format!(
                 "{0} does not tell whether it has a copy of {name}. Start {0}, or take it out of the workload's `hosts`",
                 other.host
@@ -44,7 +44,7 @@ impl WorkloadStatus {
 }
 
 fn is_usable(copies: &CopiesStatus, host: &str) -> bool {
-    copies.of(host).is_some_and(|copy| ["primary", "standby"].contains(&copy.state.as_str()))
+    copies.of(host).is_some_and(|copy| copy.state.is_usable())
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
         ] {
             let copy = |(host, state): (&str, &str)| CopyStatus {
                 host: host.to_owned(),
-                state: state.to_owned(),
+                state: state.into(),
                 ..CopyStatus::default()
             };
             let hosts = ["a", "b"].into_iter().zip(states).map(copy).collect();

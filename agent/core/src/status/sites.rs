@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AddressStatus, HostStatus, Status, WorkloadStatus};
+use super::{ActiveAlarm, AddressStatus, HostStatus, Status, WorkloadStatus};
 use crate::record::AlarmCode;
 
 /// One site as this host sees it. Each host and each workload names its own site.
@@ -50,12 +50,11 @@ impl Status {
         self.host_named(host)?.site.as_deref()
     }
 
-    /// The site that is unreachable, with the place of the alarm that says so.
+    /// The site that is unreachable, with the alarm that says so.
     #[must_use]
-    pub fn lost_site(&self) -> Option<(usize, &str)> {
-        let (at, alarm) =
-            self.alarm_codes.iter().enumerate().find(|(_, alarm)| alarm.code == AlarmCode::SiteLost)?;
-        Some((at, alarm.about.site.as_deref()?))
+    pub fn lost_site(&self) -> Option<(ActiveAlarm<'_>, &str)> {
+        let alarm = self.alarm(AlarmCode::SiteLost)?;
+        Some((alarm, alarm.about.site.as_deref()?))
     }
 
     /// Whether a workload that runs on this host has the address.

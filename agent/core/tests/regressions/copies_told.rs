@@ -121,8 +121,7 @@ impl Shop {
 
     fn alarm(&self, code: AlarmCode) -> Option<String> {
         let status = self.0.engine.status(Time(self.0.now));
-        let at = status.alarm_codes.iter().position(|alarm| alarm.code == code)?;
-        Some(status.alarms[at].clone())
+        status.alarm(code).map(|alarm| alarm.what.to_owned())
     }
 
     fn changes(&self) -> Vec<(CopyChange, String)> {
@@ -167,7 +166,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let copies = shop.copies();
     let told = |copies: &CopiesStatus| -> Vec<(String, bool)> {
-        copies.hosts.iter().map(|copy| (copy.state.clone(), copy.complete)).collect()
+        copies.hosts.iter().map(|copy| (copy.state.to_string(), copy.complete)).collect()
     };
     assert_eq!(told(&copies), [("standby".to_owned(), true), ("primary".to_owned(), true)]);
     assert_eq!(copies.waits, None);
@@ -190,7 +189,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
 
     shop.accept_loss().unwrap();
     shop.live(3_000, None);
-    assert_eq!(shop.copies().hosts[0].state, "primary");
+    assert_eq!(shop.copies().hosts[0].state.name(), "primary");
     assert_eq!(shop.changes().last(), Some(&(CopyChange::TakenOver, "a".to_owned())));
     assert_eq!(shop.alarm(AlarmCode::CopyMissing), None, "a standby that restarts is back sooner");
     shop.live(10_000, None);
@@ -217,7 +216,7 @@ fn a_copy_that_is_recent_enough_for_the_configuration_raises_no_alarm() {
             format!("[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\n{max_loss}{programs}");
         let mut shop = Shop::of(&workload, origin());
         shop.follow_behind(14_000, behind);
-        assert_eq!(shop.copies().hosts[0].state, "primary");
+        assert_eq!(shop.copies().hosts[0].state.name(), "primary");
         let alarm = shop.alarm(AlarmCode::CopyMissing);
         assert_eq!(alarm.is_some(), expected.is_some(), "{alarm:?}");
         assert!(alarm.unwrap_or_default().contains(expected.unwrap_or_default()), "{expected:?}");
@@ -297,7 +296,7 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
     assert!(shop.copies().waits.unwrap().starts_with(words));
     shop.accept_loss().unwrap();
     shop.follow(3_000);
-    assert_eq!(shop.copies().hosts[0].state, "primary");
+    assert_eq!(shop.copies().hosts[0].state.name(), "primary");
     assert_eq!(shop.alarm(AlarmCode::CopiesDiverged), None);
 }
 

@@ -108,7 +108,7 @@ impl Bench {
     }
 
     fn state_of(&self, host: usize) -> String {
-        self.engine.status(Time(self.now)).hosts[host].state.clone()
+        self.engine.status(Time(self.now)).hosts[host].state.to_string()
     }
 }
 

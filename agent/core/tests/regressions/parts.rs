@@ -116,7 +116,7 @@ fn a_failed_start_that_cannot_be_ended_is_said_to_be_unknown() {
     a_part_ends(&mut bench);
     bench
         .report(WorkloadReport::Seen(RunState::Unknown("it has not been stopped completely yet".to_owned())));
-    assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).here, "unknown");
+    assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).here.name(), "unknown");
     lives(&mut bench, 500);
     assert!(bench.told().busy.contains(W), "SAFE-1");
 }
@@ -129,7 +129,7 @@ fn a_start_that_is_killed_is_no_longer_said_to_start_a_part() {
     bench.wait(5_000);
     assert_eq!(bench.acts[2..], [(W, WorkloadAction::Kill)]);
     let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
-    assert_eq!((&*status.here, status.part), ("stopping", None));
+    assert_eq!((status.here.name(), status.part), ("stopping", None));
 }
 
 /// SAFE-1: the agent has not started it here.

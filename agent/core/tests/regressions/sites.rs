@@ -48,7 +48,7 @@ pub(crate) fn rule_8_a_site_that_stays_dark_has_one_alarm() {
         "{:?}",
         status.alarms
     );
-    assert!(status.alarms[status.lost_site().unwrap().0].contains("`palisade confirm --site south "));
+    assert!(status.lost_site().unwrap().0.what.contains("`palisade confirm --site south "));
     assert_eq!(status.sites[1].state, SiteState::Unreachable);
 }
 

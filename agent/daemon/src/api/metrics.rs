@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use palisade_core::health::Anomaly;
-use palisade_core::status::{AlarmStatus, FencePathStatus, Status, WitnessStatus};
+use palisade_core::status::{AlarmStatus, CheckState, FencePathStatus, LocalState, Status, WitnessStatus};
 use serde::Serialize;
 
 use crate::counters::Counters;
@@ -131,7 +131,7 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
     text.gauge(
         "host_state",
         "The state of a host: the label `state` names it, and the value is always 1.",
-        status.hosts.iter().map(|host| (labels(&[("host", &host.name), ("state", &host.state)]), 1)),
+        status.hosts.iter().map(|host| (labels(&[("host", &host.name), ("state", host.state.name())]), 1)),
     );
     text.gauge(
         "site_state",
@@ -147,18 +147,19 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
     text.gauge(
         "workload_running",
         "Whether a workload runs on this host.",
-        workloads
-            .map(|workload| (labels(&[("workload", &workload.name)]), u8::from(workload.here == "running"))),
+        workloads.map(|workload| {
+            (labels(&[("workload", &workload.name)]), u8::from(workload.here == LocalState::Running))
+        }),
     );
     text.gauge(
         "workload_answers",
         "Whether a workload that runs on this host answers its `check`. Workloads without a `check` are left out.",
         status.workloads.iter().filter_map(|workload| {
             // A single failed check does not count yet. A result that is not known is left out.
-            let answers = match workload.check.as_ref()?.state.as_str() {
-                "answers" | "failing" => 1,
-                "waiting" | "hangs" => 0,
-                _ => return None,
+            let answers = match workload.check.as_ref()?.state {
+                CheckState::Answers | CheckState::Failing => 1,
+                CheckState::Waiting | CheckState::Hangs => 0,
+CheckState::Unknown | CheckState::Other(_) => return None,
             };
             Some((labels(&[("workload", &workload.name)]), answers))
         }),
@@ -278,7 +279,7 @@ fn copies(text: &mut Text, status: &Status) {
     text.gauge(
         "copy_primary",
         "Whether a host accepts the writes of a workload whose data is copied.",
-        each().map(|(labels, copy)| (labels, u8::from(copy.state == "primary"))),
+        each().map(|(labels, copy)| (labels, u8::from(copy.is_primary()))),
     );
     text.gauge(
         "copy_behind_bytes",

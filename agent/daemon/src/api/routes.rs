@@ -14,7 +14,7 @@ use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::verdict::Verdict;
 use palisade_client::{LACKS, LOSSES, PREDICTION};
 use palisade_core::config::Verb;
-use palisade_core::status::Status;
+use palisade_core::status::{CheckState, LocalState, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -244,12 +244,14 @@ fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
     let workload = workload
         .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "there is no workload of this name".to_owned()))?;
-    let is_silent =
-        workload.check.as_ref().is_some_and(|check| ["waiting", "hangs"].contains(&check.state.as_str()));
-    let (code, state) = match workload.here.as_str() {
-        "running" if is_silent => (StatusCode::SERVICE_UNAVAILABLE, "does not answer"),
-        "running" => (StatusCode::OK, "running"),
-        other => (StatusCode::SERVICE_UNAVAILABLE, other),
+    let is_silent = workload
+        .check
+        .as_ref()
+        .is_some_and(|check| matches!(check.state, CheckState::Waiting | CheckState::Hangs));
+    let (code, state) = match workload.here == LocalState::Running {
+        true if is_silent => (StatusCode::SERVICE_UNAVAILABLE, "does not answer"),
+        true => (StatusCode::OK, workload.here.name()),
+        false => (StatusCode::SERVICE_UNAVAILABLE, workload.here.name()),
     };
     Ok(reply(code, "text/plain", format!("{state}\n").into_bytes()))
 }

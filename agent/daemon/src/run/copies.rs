@@ -8,7 +8,7 @@ use palisade_client::span;
 use palisade_core::Input;
 use palisade_core::action::CopyReport;
 use palisade_core::record::{AlarmCode, Subject};
-use palisade_core::status::{AlarmStatus, CopyStatus, Status};
+use palisade_core::status::{CopyStatus, Status};
 use palisade_proto::{Time, WorkloadId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -69,14 +69,13 @@ impl Agent {
                     let what = format!(
                         "the copy of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade copy list {name}` shows what it does"
                     );
-                    alarms.push((what, AlarmStatus { code: AlarmCode::CopyBehind, about, for_ms: None }));
+                    alarms.push((about, what));
                 }
             }
         }
         self.is_copy_behind = !alarms.is_empty();
-        for (what, alarm) in alarms {
-            status.alarms.push(what);
-            status.alarm_codes.push(alarm);
+        for (about, what) in alarms {
+            status.add_alarm_about(AlarmCode::CopyBehind, about, what);
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
+use palisade_client::status::NoteState;
 use palisade_core::config::Backup;
 use serde::{Deserialize, Serialize};
 
@@ -65,12 +66,8 @@ pub(super) struct Stored {
 impl Content for Ledger {
     fn head(&self) -> NoteHead {
         let hold = self.series.values().find_map(|series| series.sizes.hold());
-        let state = if hold.is_some() { "held" } else { "normal" };
-        NoteHead {
-            state: state.to_owned(),
-            summary: hold.unwrap_or_default().to_owned(),
-            ..NoteHead::default()
-        }
+        let state = if hold.is_some() { NoteState::Held } else { NoteState::Normal };
+        NoteHead { state, summary: hold.unwrap_or_default().to_owned(), ..NoteHead::default() }
     }
 }
 

@@ -38,9 +38,7 @@ pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
     match workload.and_then(|workload| workload.copies.as_ref()).map(|copies| copies.of(&status.host)) {
         None => RunsHere::Unknown,
-        Some(Some(own)) if own.complete && ["primary", "standby"].contains(&own.state.as_str()) => {
-            RunsHere::Yes
-        }
+        Some(Some(own)) if own.complete && own.state.is_usable() => RunsHere::Yes,
         Some(_) => RunsHere::No(format!("this host has no complete copy of the data of {name}")),
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use palisade_client::drills::{Drill, DrillEvent, DrillKind, DrillVerdict, Measured, Stage};
 use palisade_client::jobs::ms;
 use palisade_client::notices::NotifyEvent;
-use palisade_client::status::WorkloadStatus;
+use palisade_client::status::{HostState, WorkloadStatus};
 use palisade_client::{OrderBody, Status, seconds};
 use palisade_core::config::{Cluster, Verb, Workload};
 
@@ -300,19 +300,24 @@ impl Lead {
         loop {
             let (status, noted) =
                 (agent::status().unwrap_or_default(), read(self.number).unwrap_or_else(|_| drill.clone()));
-            let state = status.host_named(host).map_or("unknown", |host| &host.state);
+            let state = status.host_named(host).map(|host| &host.state);
             match (state, has_ended(drill, &status)) {
-                ("member", true) => return Ok(Ok(format!("{host} has booted, and is a member again"))),
+                (Some(HostState::Member), true) => {
+                    return Ok(Ok(format!("{host} has booted, and is a member again")));
+                }
                 // A host that has just fallen silent still counts as a member.
-                ("member", false) if noted.has_fault_ended || begun.elapsed() > fault::SILENCE => {
+                (Some(HostState::Member), false)
+                    if noted.has_fault_ended || begun.elapsed() > fault::SILENCE =>
+                {
                     return Ok(Ok(format!("{host} was not powered off, and is a member")));
                 }
                 _ if begun.elapsed() > RETURN || noted.is_dismissed => {
+                    let state = state.map_or("unknown", HostState::name);
                     return Ok(Err(format!(
                         "{host} has not come back: its state is `{state}`. `palisade why {host}` shows what happened"
                     )));
                 }
-                ("dead", _) if powered.elapsed() > STILL_OFF => {
+                (Some(HostState::Dead), _) if powered.elapsed() > STILL_OFF => {
                     powered = Instant::now() + RETURN;
                     // The result shows in the state of the host.
                     drop(agent::order(
@@ -332,7 +337,7 @@ impl Lead {
 fn has_ended(drill: &Drill, status: &Status) -> bool {
     let host = drill.fault.host().and_then(|host| status.host_named(host));
     host.is_some_and(|host| {
-        host.incarnation != drill.incarnation || ["dead", "left"].contains(&host.state.as_str())
+        host.incarnation != drill.incarnation || matches!(host.state, HostState::Dead | HostState::Left)
     })
 }
 

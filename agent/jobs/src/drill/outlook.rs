@@ -311,7 +311,7 @@ mod tests {
                 .iter()
                 .map(|name| HostStatus {
                     name: name.clone(),
-                    state: "member".to_owned(),
+                    state: "member".into(),
                     ..HostStatus::default()
                 })
                 .collect(),

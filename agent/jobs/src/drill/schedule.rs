@@ -6,6 +6,7 @@ use palisade_client::Status;
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NotifyEvent;
+use palisade_client::status::NoteState;
 use palisade_core::config::{Cluster, DrillHours, DrillSchedule};
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +45,7 @@ impl Content for Schedule {
             Some(_) => "the next drill is not announced".to_owned(),
         };
         NoteHead {
-            state: if self.next_ms.is_some() { "scheduled" } else { "none" }.to_owned(),
+            state: if self.next_ms.is_some() { NoteState::Scheduled } else { NoteState::Unscheduled },
             summary,
             ..NoteHead::default()
         }
@@ -53,7 +54,7 @@ impl Content for Schedule {
 
 /// Plans, announces or begins the next drill, if it is time for that.
 pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
-    let is_known = status.notes.iter().any(|head| head.name == NOTE && head.state != "none");
+    let is_known = status.notes.iter().any(|head| head.name == NOTE && head.state != NoteState::Unscheduled);
     if status.coordinator.as_ref() != Some(&status.host) || (cluster.drills.schedule.is_none() && !is_known) {
         return Ok(());
     }

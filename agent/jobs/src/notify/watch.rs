@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent};
+use palisade_client::status::{HostHealth, HostState};
 use palisade_client::verdict::{Problem, Topic, Verdict};
 use palisade_core::config::Cluster;
 use palisade_core::record::{AlarmCode, Event};
@@ -126,7 +127,7 @@ impl Watch {
     fn lasts(&self, item: &Item, status: &Status) -> bool {
         let lost = item.key.strip_prefix(LOST).and_then(|rest| status.host_named(rest.split(' ').next()?));
         self.seen.contains_key(&item.key)
-            || lost.is_some_and(|host| !["member", "maintenance"].contains(&host.state.as_str()))
+            || lost.is_some_and(|host| !matches!(host.state, HostState::Member | HostState::Maintenance))
     }
 
     /// The host that has proven a death tells it, because a lost host may be back before the next look.
@@ -190,7 +191,7 @@ fn problems(status: &Status) -> Vec<(Seen, Duration)> {
     let ails = |name: &&String| {
         status
             .host_named(name)
-            .is_some_and(|host| host.needs_attention || host.health.as_deref() != Some("healthy"))
+            .is_some_and(|host| host.needs_attention || host.health != Some(HostHealth::Healthy))
     };
     let others = status.view.iter().filter(|name| **name != status.host && status.quorate).filter(ails);
     let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::plans::PlanRun;
+use palisade_client::status::{CheckState, DesiredState};
 use palisade_core::config::{Cluster, Program, Step};
 
 use crate::job::Stopped;
@@ -124,21 +125,20 @@ impl Steps<'_> {
             (|name: &str| status.workload_named(name), |name: &str| status.host_named(name));
         let answers = |name: &str| {
             let there = workload(name)
-                .filter(|state| state.desired == "running")
+                .filter(|state| state.is_wanted())
                 .and_then(|state| agent::status_at(state.runs_on()?).ok());
             there.is_some_and(|there| {
                 there
                     .workload_named(name)
-                    .is_some_and(|state| state.check.iter().all(|check| check.state == "answers"))
+                    .is_some_and(|state| state.check.iter().all(|check| check.state == CheckState::Answers))
             })
         };
         let can_leave = |name: &String| {
             workload(name).is_some_and(|state| state.can_run_on.iter().flatten().next().is_some())
         };
         Ok(Some(match step {
-            Step::Stop(name) => {
-                workload(name).is_some_and(|state| state.desired == "stopped" && state.on.is_empty())
-            }
+            Step::Stop(name) => workload(name)
+                .is_some_and(|state| state.desired == DesiredState::Stopped && state.on.is_empty()),
             Step::Resume(name) if !self.plan.ran_on.contains_key(name) && !self.plan.undoes => true,
             Step::Start(name) | Step::Resume(name) => answers(name),
             Step::Move(name, to) => workload(name).is_some_and(|state| state.runs_on() == Some(to)),
@@ -203,7 +203,7 @@ impl Steps<'_> {
         // A later step starts a workload that an earlier one has stopped.
         let is_stopped = |name| {
             agent::status().is_ok_and(|status| {
-                status.workload_named(name).is_some_and(|state| state.desired == "stopped")
+                status.workload_named(name).is_some_and(|state| state.desired == DesiredState::Stopped)
             })
         };
         if matches!(step, Step::Restore(_) | Step::RestoreChosen(_))

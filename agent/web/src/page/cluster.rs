@@ -4,6 +4,7 @@ use maud::{Markup, html};
 use palisade_client::all_of;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NOTICES;
+use palisade_client::status::NoteState;
 use palisade_client::verdict::outlook;
 use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
@@ -114,7 +115,7 @@ fn explanation(view: &View<'_>, running: Option<&Incident>) -> Markup {
 
 /// The incidents that are repeated until an operator acknowledges them, with what each channel has answered.
 fn notifications(visit: &Visit, view: &View<'_>) -> Markup {
-    let waiting = view.heads().iter().find(|head| head.name == NOTICES && head.state == "waiting");
+    let waiting = view.heads().iter().find(|head| head.name == NOTICES && head.state == NoteState::Waiting);
     html! {
         @if let Some(head) = waiting.filter(|_| view.state != State::Unknown) {
             section {

@@ -77,7 +77,7 @@ fn state(run: &PlanRun) -> Markup {
         () if run.is_over() => State::Well,
         () => State::Planned,
     };
-    label(state, run.state_word())
+    label(state, run.state_word().name())
 }
 
 /// The steps, each with the commands that do it by hand. `now` stands below the title.

@@ -4,7 +4,8 @@ use maud::{Markup, html};
 use palisade_client::copy_words;
 use palisade_client::readiness::Readiness;
 use palisade_client::status::{
-    AddressStatus, CopyStatus, FencePathStatus, HostStatus, SiteState, SiteStatus, Takeover, WorkloadStatus,
+    AddressStatus, CheckState, CopyRole, CopyStatus, FencePathStatus, HostHealth, HostState, HostStatus,
+    SiteState, SiteStatus, Takeover, WorkloadStatus,
 };
 use palisade_client::verdict::could_start_on;
 use palisade_client::{all_of, span};
@@ -71,14 +72,19 @@ impl<'a> Shown<'a> {
 
     fn host(&self, host: &HostStatus) -> Vec<Markup> {
         let status = &self.report.status;
-        let weight = match host.state.as_str() {
-            "member" => State::Well,
-            "maintenance" => State::Planned,
-            "joining" | "left" | "away" => State::Alarm,
-            _ => State::Down,
+        let weight = match host.state {
+            HostState::Member => State::Well,
+            HostState::Maintenance => State::Planned,
+            HostState::Joining | HostState::Left | HostState::Away => State::Alarm,
+            HostState::Suspect
+            | HostState::Fencing
+            | HostState::Isolated
+            | HostState::Dead
+            | HostState::Unheard
+            | HostState::Other(_) => State::Down,
         };
         let state = html! {
-            (label(weight, &host.state))
+            (label(weight, host.state.name()))
             @if status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
             @if host.drained { " " (label(State::Planned, "drained")) }
             @if let Some(left) = host.maintenance_ms { " " @if left == 0 { "overdue" } @else { (length(left)) " left" } }
@@ -94,12 +100,15 @@ impl<'a> Shown<'a> {
             true => format!("{}, perhaps", all_of(&host.last_ran)),
             false => names(&runs, "nothing"),
         };
-        let health = host.health.as_deref().map_or_else(
+        let health = host.health.as_ref().map_or_else(
             || label(State::Unknown, "unknown"),
             |health| {
                 value(
                     self.hears(&host.name),
-                    &label(if health == "healthy" { State::Well } else { State::Alarm }, health),
+                    &label(
+                        if *health == HostHealth::Healthy { State::Well } else { State::Alarm },
+                        health.name(),
+                    ),
                 )
             },
         );
@@ -117,11 +126,13 @@ impl<'a> Shown<'a> {
         let lost = status.hosts.iter().filter(|host| workload.waits_for.contains(&host.name));
         let perhaps: Vec<&str> =
             lost.filter(|host| host.last_ran.contains(&workload.name)).map(|host| &*host.name).collect();
-        let hangs = there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == "hangs");
+        let hangs = there
+            .and_then(|there| there.check.as_ref())
+            .is_some_and(|check| check.state == CheckState::Hangs);
         let state = html! {
             @if hangs { (label(State::Down, "does not answer")) " on " (all_of(&running)) }
             @else if !running.is_empty() { "running on " (all_of(&running)) }
-            @else if workload.desired != "running" { (label(State::Planned, "stopped")) }
+            @else if !workload.is_wanted() { (label(State::Planned, "stopped")) }
             // A host without a quorum may be the one that is cut off.
             @else if !status.quorate { (label(State::Unknown, "unknown")) }
             @else {
@@ -163,11 +174,9 @@ impl<'a> Shown<'a> {
     }
 
     fn copy(&self, workload: &str, copy: &CopyStatus) -> Vec<Markup> {
-        let is_known = copy.state != "unknown";
-        let weight =
-            if ["primary", "standby"].contains(&copy.state.as_str()) { State::Well } else { State::Alarm };
-        let role =
-            html! { (label(if is_known { weight } else { State::Unknown }, &copy.state)) " on " (copy.host) };
+        let is_known = copy.state != CopyRole::Unknown;
+        let weight = if copy.state.is_usable() { State::Well } else { State::Alarm };
+        let role = html! { (label(if is_known { weight } else { State::Unknown }, copy.state.name())) " on " (copy.host) };
         let words = copy_words::has_all_data(copy);
         let complete = match copy.takeover() {
             Takeover::Prompt | Takeover::Slow(_) => text(words),
@@ -242,7 +251,7 @@ pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
     let copies: Vec<_> = copies.map(|(name, copy)| shown.copy(name, copy)).collect();
     let backups: Vec<_> = view.backups().iter().map(|backup| shown.backup(backup)).collect();
     let paths: Vec<_> = status.fence_paths.iter().map(|path| shown.path(path)).collect();
-    let members = status.hosts.iter().filter(|host| host.state == "member").count();
+    let members = status.hosts.iter().filter(|host| host.state == HostState::Member).count();
     let running = status
         .workloads
         .iter()

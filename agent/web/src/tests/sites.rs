@@ -15,7 +15,7 @@ fn south_is_lost() -> Status {
     status.view.truncate(1);
     status.hosts[0].site = Some("north".to_owned());
     for host in &mut status.hosts[1..] {
-        (host.site, host.state) = (Some("south".to_owned()), "suspect".to_owned());
+        (host.site, host.state) = (Some("south".to_owned()), "suspect".into());
         host.unproven = Some("run `palisade confirm`".to_owned());
     }
     let db = &mut status.workloads[0];

@@ -30,7 +30,7 @@ fn without_a(host: &str) -> Status {
     changed(host, |status| {
         status.view.remove(0);
         status.coordinator = Some("b".to_owned());
-        status.hosts[0].state = "fencing".to_owned();
+        status.hosts[0].state = "fencing".into();
         (status.workloads[0].on, status.workloads[0].waits_for) = (Vec::new(), vec!["a".to_owned()]);
     })
 }
@@ -45,7 +45,7 @@ fn without_quorum(host: &str, admitted: bool) -> Status {
 fn the_worst_part_decides_and_an_old_report_is_never_well() {
     let fine = |host, age| (well("edge", host), age);
     let hangs = changed("b", |status| {
-        status.workloads[0].check = Some(CheckStatus { state: "hangs".to_owned(), why: None });
+        status.workloads[0].check = Some(CheckStatus { state: "hangs".into(), why: None });
     });
     let attentive = changed("a", |status| status.hosts[1].needs_attention = true);
     let late = changed("c", |status| status.workloads[0].on.clear());

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::status::{CopiesStatus, CopyStatus, Status, WorkloadStatus};
+use palisade_client::status::{CopiesStatus, CopyRole, CopyStatus, Status, WorkloadStatus};
 use palisade_client::{SOCKET, copy_words};
 use serde::Serialize;
 
@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// Only its own host knows what happens to a copy, and only the primary's host how far the others are behind.
 pub(crate) fn ask_others(socket: &Path, status: &mut Status) {
     let copies = status.workloads.iter().filter_map(|workload| workload.copies.as_ref());
-    let copies = copies.flat_map(|copies| &copies.hosts).filter(|copy| copy.state != "unknown");
+    let copies = copies.flat_map(|copies| &copies.hosts).filter(|copy| copy.state != CopyRole::Unknown);
     let mut hosts: Vec<String> = copies.map(|copy| copy.host.clone()).collect();
     hosts.sort();
     hosts.dedup();
@@ -81,7 +81,7 @@ pub(crate) fn lines(status: &Status) -> String {
         vec![
             workload.name.clone(),
             copy.host.clone(),
-            copy.state.clone(),
+            copy.state.to_string(),
             copy_words::has_all_data(copy),
             copy_words::behind(copy).unwrap_or_else(|| "-".to_owned()),
             if copy.restart_pending.is_empty() {

@@ -7,6 +7,7 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_client::SOCKET;
 use palisade_client::copies::data;
+use palisade_client::status::CopyRole;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
@@ -38,14 +39,14 @@ pub(crate) fn run(options: &Options) -> Ended {
         Failure::failed("the agent does not know these copies yet. Run `palisade reload` first")
     })?;
     for copy in &copies.hosts {
-        let why = match copy.state.as_str() {
-            "primary" | "standby" => {
+        let why = match copy.state {
+            CopyRole::Primary | CopyRole::Standby => {
                 format!("{} already has a copy: see `palisade copy list {name}`", copy.host)
             }
-            "unknown" => {
+            CopyRole::Unknown | CopyRole::Other(_) => {
                 format!("{} does not tell whether it already has a copy. Start its agent first", copy.host)
             }
-            _ => continue,
+            CopyRole::Partial | CopyRole::Absent => continue,
         };
         return Err(Failure::failed(why));
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::status::CopyStatus;
+use palisade_client::status::{CopyRole, CopyStatus};
 use palisade_client::{SOCKET, all_of};
 
 use super::servers::{Reading, Servers};
@@ -102,7 +102,7 @@ fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
 fn obstacle(copy: &CopyStatus) -> Option<String> {
     let host = &copy.host;
     let Some(server) = &copy.server else { return Servers::out_of_reach(copy) };
-    if !copy.is_primary() && copy.state != "standby" {
+    if !copy.is_primary() && copy.state != CopyRole::Standby {
         return Some(format!(
             "the copy on {host} is not usable yet. `palisade copy list` shows what it does"
         ));

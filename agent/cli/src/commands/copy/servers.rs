@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::status::{CopyStatus, ServerStatus, WorkloadStatus};
+use palisade_client::status::{CopyRole, CopyStatus, ServerStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{Part, PartKind, Verb};
 
@@ -158,7 +158,7 @@ impl Servers<'_> {
                 "the program that keeps the copy on {host} has started again during {what}"
             )),
             Some(server) if server.tasks_ended > before.tasks_ended => Seen::Done(server.clone()),
-            None if now.copy(host).is_none_or(|copy| copy.state == "unknown") => {
+            None if now.copy(host).is_none_or(|copy| copy.state == CopyRole::Unknown) => {
                 Seen::Failed(format!("{host} was lost during {what}"))
             }
             Some(_) | None => Seen::NotYet(format!("PostgreSQL on {host} has not ended {what}")),

@@ -99,7 +99,7 @@ fn list(drills: &[Drill]) -> String {
         vec![
             drill.number.to_string(),
             shown_ms(drill.began_ms),
-            drill.state(),
+            drill.state().to_string(),
             drill.fault.to_string(),
             drill.result(),
         ]

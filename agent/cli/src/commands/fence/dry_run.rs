@@ -30,8 +30,11 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
 }
 
 fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Prediction, String>) -> String {
-    let state =
-        status.hosts.iter().find(|known| known.name == host.name).map_or("unknown", |known| &known.state);
+    let state = status
+        .hosts
+        .iter()
+        .find(|known| known.name == host.name)
+        .map_or("unknown", |known| known.state.name());
     let mut out = format!("Host {} is `{state}`. A fence would use these devices:\n\n", host.name);
     if cluster.fencing.mode == FencingMode::Shadow {
         out = format!(

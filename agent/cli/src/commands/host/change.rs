@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use palisade_agent::run::in_force;
+use palisade_client::status::HostState;
 use palisade_client::{SOCKET, Status, is_absent};
 use palisade_core::config::{Cluster, Edit, MachineId, Written};
 
@@ -136,7 +137,7 @@ pub(super) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
     })?;
     let is_in = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
-        hosts.any(|host| host.state == "member" || host.maintenance_ms.is_some())
+        hosts.any(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
     };
     wait(QUORUM_LIMIT, is_in)?.map_err(|states| {
         failed(format!(

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use palisade_client::status::WorkloadStatus;
+use palisade_client::status::{HostState, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::{Cluster, Host as ConfiguredHost, Verb};
 
@@ -113,15 +113,12 @@ fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
     let Some(host) = status.hosts.iter().find(|host| host.name == name && !host.is_out()) else {
         return Ok(State::Out);
     };
-    let state = host.state.as_str();
-    match state {
-        "member" => {}
-        _ => {
-            return Err(Failure::failed(format!(
-                "the state of {name} is `{state}`, so it may still run workloads. `palisade why {name}` shows what happened to it. Remove the host when its state is \
+    let state = &host.state;
+    if *state != HostState::Member {
+        return Err(Failure::failed(format!(
+            "the state of {name} is `{state}`, so it may still run workloads. `palisade why {name}` shows what happened to it. Remove the host when its state is \
                  `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`"
-            )));
-        }
+        )));
     }
     let mut without = status.clone();
     without.view.retain(|host| host != name);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
-use palisade_client::status::{RestoredData, WorkloadStatus};
+use palisade_client::status::{CheckState, CopyRole, RestoredData, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
@@ -62,14 +62,7 @@ impl<'a> LiveWorkload<'a> {
         let is_origin = check_host(backups, backup, state)?;
         let reason = reason.map(|reason| format!(": {}", for_journal(reason))).unwrap_or_default();
         let reason = format!("palisade restore {}{reason}", backup.settings.name);
-        Ok(Some(Self {
-            backups,
-            backup,
-            workload,
-            reason,
-            was_running: state.desired == "running",
-            is_origin,
-        }))
+        Ok(Some(Self { backups, backup, workload, reason, was_running: state.is_wanted(), is_origin }))
     }
 
     fn goes_on(&self, restore: &Restore<'_>, starts: bool) -> bool {
@@ -195,7 +188,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     fn stop(&self) -> Result<(), Failure> {
-        if self.state()?.desired == "running" {
+        if self.state()?.is_wanted() {
             self.order(Verb::Stop)?;
         }
         Waiting::default().until(Effect::Stopped(&self.workload.name)).map(drop)
@@ -215,7 +208,9 @@ impl<'a> LiveWorkload<'a> {
         let begun = Instant::now();
         if self.is_origin {
             let is_noticed = |state: WorkloadStatus| {
-                state.copies.is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == "standby"))
+                state
+                    .copies
+                    .is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == CopyRole::Standby))
             };
             while !is_noticed(self.state()?) && begun.elapsed() < NOTICED {
                 std::thread::park_timeout(LOOK);
@@ -253,13 +248,10 @@ impl<'a> LiveWorkload<'a> {
                     .find(|one| one.name == *name)
             };
             let check = there.and_then(|there| there.check);
-            match check
-                .as_ref()
-                .map(|check| (check.state.as_str(), check.why.as_deref().unwrap_or("no answer")))
-            {
-                Some(("answers", _)) => break print(&format!("workload {name} answers\n")),
+            match check.as_ref().map(|check| (&check.state, check.why.as_deref().unwrap_or("no answer"))) {
+                Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
                 None if self.workload.checks().next().is_none() && started.elapsed() > STAYS => break,
-                Some((state, why)) if state == "hangs" || started.elapsed() > ANSWERS => {
+                Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > ANSWERS => {
                     return Err(Failure::failed(format!(
                         "workload {name} does not answer with the restored data: {why}"
                     )));

@@ -51,9 +51,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     }
     print(&format!("{}\n", lines(&status).trim_end()));
-    let alarms =
-        status.alarm_codes.iter().zip(&status.alarms).filter(|(alarm, _)| alarm.about.site.is_some());
-    alarms.for_each(|(_, what)| print(&format!("\nALARM: {what}\n")));
+    let alarms = status.active_alarms().filter(|alarm| alarm.about.site.is_some());
+    alarms.for_each(|alarm| print(&format!("\nALARM: {}\n", alarm.what)));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -313,7 +313,7 @@ fn hosts(status: &Status) -> Vec<String> {
             host.name.clone(),
             status::state(host),
             heard,
-            host.health.clone().unwrap_or_else(|| "-".to_owned()),
+            host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
     }));
     rows(&all)
@@ -322,7 +322,7 @@ fn hosts(status: &Status) -> Vec<String> {
 fn workloads(status: &Status) -> Vec<String> {
     let mut all = vec![["WORKLOAD", "DESIRED", "RUNS ON", "THIS HOST"].map(str::to_owned).to_vec()];
     all.extend(status.workloads.iter().map(|workload| {
-        vec![workload.name.clone(), workload.desired.clone(), on(status, workload), here(workload)]
+        vec![workload.name.clone(), workload.desired.to_string(), on(status, workload), here(workload)]
     }));
     rows(&all)
 }

@@ -60,8 +60,7 @@ pub(super) fn plan(
     let state = status.and_then(|status| status.workloads.iter().find(|workload| workload.name == *name));
     if let Some(state) = state {
         // SAFE-13: a copy that Palisade keeps may lack writes, and must not become the origin of all others.
-        let is_kept =
-            |copy: &CopyStatus| copy.complete || ["primary", "standby"].contains(&copy.state.as_str());
+        let is_kept = |copy: &CopyStatus| copy.complete || copy.state.is_usable();
         let has_copy = state.copies.as_ref().is_some_and(|copies| copies.hosts.iter().any(is_kept));
         if has_copy {
             return Err(Failure::failed(format!(
@@ -110,7 +109,7 @@ pub(super) fn plan(
         lines: changed.lines,
         is_live: status.is_some(),
         is_guarded: state.is_some(),
-        was_wanted: state.is_some_and(|state| state.desired == "running"),
+        was_wanted: state.is_some_and(|state| state.is_wanted()),
         was_copied: matches!(part, Some(Part::Copied(_))),
     })
 }

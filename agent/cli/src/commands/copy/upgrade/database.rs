@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::SOCKET;
-use palisade_client::status::{CopiesStatus, CopyStatus, WorkloadStatus};
+use palisade_client::status::{CopiesStatus, CopyStatus, DesiredState, WorkloadStatus};
 use palisade_core::config::{Backup, PartKind, Workload, Written};
 use palisade_core::record::AlarmCode;
 use palisade_postgres::Cluster;
@@ -138,7 +138,7 @@ impl Database {
 
     pub(super) fn require_stopped(&self) -> Result<CopiesStatus, Failure> {
         let ((state, copies), name) = (self.state()?, &self.workload.name);
-        if state.desired == "stopped" && state.on.is_empty() {
+        if state.desired == DesiredState::Stopped && state.on.is_empty() {
             return Ok(copies);
         }
         Err(Failure::failed(format!(
@@ -192,10 +192,9 @@ impl Database {
             let Some(copy) = copies.hosts.iter().find(|copy| !is_right(copy)) else { return Ok(()) };
             let there = socket::status_at(Path::new(SOCKET), &copy.host).ok();
             let has_failed = there.is_none_or(|there| {
-                let mut alarms = there.alarm_codes.iter();
-                alarms.any(|alarm| {
-                    alarm.code == AlarmCode::CopyFailed && alarm.about.workload.as_ref() == Some(name)
-                })
+                there
+                    .active_alarms()
+                    .any(|alarm| alarm.code == AlarmCode::CopyFailed && alarm.is_about_workload(name))
             });
             quiet = if has_failed { quiet } else { Instant::now() };
             if begun.elapsed() > limit || quiet.elapsed() > ALARM_TIMEOUT {
@@ -214,5 +213,5 @@ fn has_copy(configuration: &Written, workload: &Workload, host: &Host) -> bool {
 }
 
 pub(super) fn is_usable(copy: &CopyStatus) -> bool {
-    ["primary", "standby"].contains(&copy.state.as_str())
+    copy.state.is_usable()
 }

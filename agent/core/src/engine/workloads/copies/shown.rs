@@ -9,7 +9,7 @@ use super::takeover::Lack;
 use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
-use crate::status::{CopiesStatus, CopyStatus};
+use crate::status::{CopiesStatus, CopyRole, CopyStatus};
 
 impl Engine {
     pub(in crate::engine) fn copies_status(&self, workload: &Workload) -> Option<CopiesStatus> {
@@ -42,11 +42,11 @@ impl Engine {
             false => heard.is_some_and(|said| said.runs(id)),
         };
         let state = match state {
-            _ if runs => "primary",
-            None => "unknown",
-            Some(CopyState::Usable) => "standby",
-            Some(CopyState::Partial) => "partial",
-            Some(CopyState::Absent) => "absent",
+            _ if runs => CopyRole::Primary,
+            None => CopyRole::Unknown,
+            Some(CopyState::Usable) => CopyRole::Standby,
+            Some(CopyState::Partial) => CopyRole::Partial,
+            Some(CopyState::Absent) => CopyRole::Absent,
         };
         // A lost host had every write that was acknowledged while it was named.
         let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
@@ -68,7 +68,7 @@ impl Engine {
                 )
             }),
             age_ms: age.filter(|_| !complete).map(|age| age.0),
-            state: state.to_owned(),
+            state,
             complete,
             ..CopyStatus::default()
         }
