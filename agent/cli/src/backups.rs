@@ -104,7 +104,7 @@ pub(crate) fn by_operator(reason: Option<&str>) -> String {
 
 /// An operator's words in one line that fits into the reason of an order.
 pub(crate) fn for_journal(text: &str) -> String {
-    palisade_jobs::one_line(text, palisade_agent::order::REASON_MAX - 100)
+    palisade_jobs::one_line(text, palisade_client::order::REASON_MAX - 100)
 }
 
 /// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.

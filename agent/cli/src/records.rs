@@ -1,7 +1,7 @@
 //! Records as they are, one line each, with the time between them.
 
-use palisade_agent::incident::story::Story;
-use palisade_agent::journal::Line;
+use palisade_journal::Line;
+use palisade_journal::incident::story::Story;
 
 /// After such a gap the clock starts anew: another incident.
 const NEW_STORY_MS: u64 = 60_000;

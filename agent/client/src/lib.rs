@@ -9,9 +9,12 @@ pub mod drills;
 pub mod jobs;
 pub mod notes;
 pub mod notices;
+pub mod order;
 pub mod plans;
 pub mod readiness;
 mod restore_point;
+pub mod statement;
+pub mod tokens;
 pub mod verdict;
 mod words;
 
@@ -22,7 +25,7 @@ pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
-pub use words::{all_of, command_line, seconds, span};
+pub use words::{all_of, command_line, plain, seconds, span};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";

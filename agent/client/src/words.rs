@@ -12,6 +12,12 @@ pub fn span(ms: u64) -> String {
     }
 }
 
+/// One line, and nothing that a terminal would obey: another host or a device may have chosen some of these words.
+#[must_use]
+pub fn plain(text: &str) -> String {
+    text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
+}
+
 /// Names in a sentence: `a`, `a and b`, `a, b and c`.
 #[must_use]
 pub fn all_of<T: AsRef<str>>(names: &[T]) -> String {

@@ -3,8 +3,7 @@
 
 pub use crate::api::fuzz::local_api;
 pub use crate::api::peers::fuzz::host_request;
-pub use crate::certificate::fuzz::fence_certificate;
-pub use crate::journal::fuzz::{journal_file, journal_line};
+pub use crate::journal::fuzz::journal_file;
 pub use crate::link::fuzz::heartbeat_sealed;
 pub use crate::remote_orders::fuzz::order_from_afar;
 pub use crate::standing::fuzz::standing_file;

@@ -1,10 +1,9 @@
 //! The agent of a host. It decides nothing; see `palisade-core` for what does.
 //!
-//! The modules are public for the command line and the page: some commands work without a running agent, and do with a host what the agent does.
+//! The modules are public for the command line: some commands work without a running agent, and do with a host what the agent does.
 
 mod api;
 mod bus;
-pub mod certificate;
 mod counters;
 pub mod fences;
 pub mod files;
@@ -12,20 +11,18 @@ pub mod files;
 pub mod fuzz;
 pub mod health;
 pub mod identity;
-pub mod incident;
 pub mod journal;
 mod link;
 mod log;
 pub mod mqtt;
 mod notes;
-pub mod order;
+mod order_deadline;
 mod realtime;
 pub mod recording;
-pub mod remote_orders;
+mod remote_orders;
 pub mod run;
 mod service_checks;
 mod standing;
-pub mod statement;
 mod systemd;
 mod telemetry;
 #[cfg(any(test, feature = "testing"))]
@@ -38,8 +35,6 @@ mod telemetry;
     reason = "only tests use it"
 )]
 pub mod testing;
-pub mod text;
-pub mod tokens;
 pub mod watchdog;
 mod witness;
 pub mod workload;

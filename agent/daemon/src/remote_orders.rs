@@ -8,24 +8,22 @@
 pub(crate) mod fuzz;
 mod judge;
 mod used;
-pub mod written;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_client::order::signed::{OrderAnswer, Written};
 use palisade_core::config::Cluster;
 use palisade_proto::Time;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::{ApiRequest, FromAfar, Outcome};
 use crate::counters::{Counters, OrderRefused};
 use crate::identity::boottime_ms;
-use crate::order::ANSWER_TIMEOUT;
+use crate::order_deadline::ANSWER_TIMEOUT;
 use crate::telemetry::{SCHEMA, Tell, since_epoch};
 use judge::{Judged, Refusal, judge, still_counts};
 
-pub use judge::COUNTS_MAX;
 pub(crate) use used::Used;
 
 /// Orders that may wait for the one before them.
@@ -34,21 +32,6 @@ pub(crate) const WAITING_MAX: usize = 8;
 /// must not fill a journal (SAFE-12). All are counted.
 const REFUSALS: u32 = 16;
 const REFUSAL_EVERY: Duration = Duration::from_secs(10);
-
-/// The answer to a signed order, on `palisade/<cluster>/host/<host>/order`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrderAnswer {
-    /// The version of this format.
-    pub schema: u32,
-    /// Which order this answers.
-    pub nonce: String,
-    /// When, by this host's clock.
-    pub time_ms: u64,
-    /// Whether it was taken on.
-    pub accepted: bool,
-    /// The next steps, or the reason why there are none.
-    pub message: String,
-}
 
 /// Receives signed orders for one host.
 pub(crate) struct Orders {
@@ -164,14 +147,14 @@ impl Orders {
 
 /// The report to the run loop.
 struct Said {
-    wanted: Result<crate::order::Wanted, String>,
+    wanted: Result<palisade_client::order::Wanted, String>,
     by: String,
     order: String,
     text: Option<String>,
 }
 
 /// SAFE-7: it is on the disk that this order was taken before anything is done for it.
-async fn note(used: Arc<Mutex<Used>>, written: written::Written) -> Result<(), Refusal> {
+async fn note(used: Arc<Mutex<Used>>, written: Written) -> Result<(), Refusal> {
     let noted = tokio::task::spawn_blocking(move || {
         let mut used = used.lock().map_err(|poisoned| Refusal::NotNoted(poisoned.to_string()))?;
         used.note(&written, SystemTime::now())

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_agent::tokens::{Rejected, Role, Tokens, hash};
+use palisade_client::tokens::{Rejected, Role, Tokens, hash};
 use palisade_core::config::Verb;
 use zeroize::Zeroizing;
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use palisade_agent::incident::{self, Account, Moment, Names, Needs, Step};
 use palisade_client::{Status, all_of};
 use palisade_core::record::{Event, Workload, WorkloadReason, WorkloadState};
+use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
 use serde::Serialize;
 
 use crate::refusal::{Reason, Refusal};

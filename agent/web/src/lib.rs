@@ -29,7 +29,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::unistd::{self, User};
-use palisade_agent::tokens;
+use palisade_client::tokens;
 use palisade_core::config::Web;
 use palisade_os::config_file;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -8,15 +8,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_agent::incident;
-use palisade_agent::order::Wanted;
-use palisade_agent::remote_orders::written::{Written, split};
-use palisade_agent::remote_orders::{COUNTS_MAX, OrderAnswer};
 use palisade_client::notes::NoteHead;
+use palisade_client::order::Wanted;
+use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
+use palisade_client::order::signed::{Written, split};
 use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
 use palisade_core::config::Verb;
 use palisade_core::record::Event;
 use palisade_jobs::plan::point;
+use palisade_journal::incident;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

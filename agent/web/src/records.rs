@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 
-use palisade_agent::journal::Line;
+use palisade_journal::Line;
 
 use crate::incidents::Incident;
 

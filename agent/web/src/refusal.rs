@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use palisade_agent::text::plain;
+use palisade_client::plain;
 
 use crate::server::Client;
 

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use palisade_agent::testing::TempDir;
-use palisade_agent::tokens::{Role, Token, Tokens, hash};
 use palisade_client::Status;
 use palisade_client::status::{FencePathStatus, HostStatus, JournalStatus, WorkloadStatus};
+use palisade_client::tokens::{Role, Token, Tokens, hash};
+use palisade_testing::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -161,8 +161,8 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
 /// The scenarios of the page have neither copies nor backups.
 #[test]
 fn copies_and_backups_are_shown() {
-    palisade_agent::testing::run(async {
-        let server = Server::with(palisade_agent::testing::agent::status()).await;
+    palisade_testing::run(async {
+        let server = Server::with(palisade_testing::status()).await;
         let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
         let words = |table: &str| {
             let rows =

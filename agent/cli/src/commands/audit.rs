@@ -8,12 +8,12 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
-use palisade_agent::certificate::{self, BYTES_MAX, Shown, Word, cross};
-use palisade_agent::incident::{self, Account};
-use palisade_agent::journal::{self, Broken, ChainError, Line, LineHash};
-use palisade_agent::text::plain;
+use palisade_client::plain;
 use palisade_core::config::{Cluster, Operator};
 use palisade_core::record::{self, Event};
+use palisade_journal::certificate::{self, BYTES_MAX, Shown, Word, cross};
+use palisade_journal::incident::{self, Account};
+use palisade_journal::{self as journal, Broken, ChainError, Line, LineHash};
 
 use crate::command::{Ended, Failure, print, write_new};
 use crate::commands::why;
@@ -419,13 +419,14 @@ fn operators_here(config: &Path) -> Vec<Operator> {
 
 #[cfg(test)]
 mod tests {
+    use palisade_agent::journal::{Journal, Options as JournalOptions};
+    use palisade_agent::testing::TempDir;
     use palisade_core::record::{self, HostLife};
 
     use super::*;
-    use palisade_agent::testing::TempDir;
 
     fn journal(dir: &Path, host: &str, events: &[Event]) {
-        let opened = journal::Journal::open(journal::Options::new(dir.to_owned(), host, [1; 8]));
+        let opened = Journal::open(JournalOptions::new(dir.to_owned(), host, [1; 8]));
         let (mut journal, _durable) = opened.unwrap();
         events.iter().for_each(|event| journal.try_append(event, None).unwrap());
         palisade_agent::testing::run(async { journal.close().await.unwrap() });

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use palisade_agent::statement::{NAMESPACE, NO_LIFE, Statement};
+use palisade_client::statement::{NAMESPACE, NO_LIFE, Statement};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::Verb;
 

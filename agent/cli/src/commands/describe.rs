@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::health::bmc::{self, Lan};
 use palisade_agent::identity;
-use palisade_agent::order::is_name;
+use palisade_client::order::is_name;
 use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use crate::command::{Ended, Failure, print};

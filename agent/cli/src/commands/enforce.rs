@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::order::one_line;
+use palisade_client::order::one_line;
 use palisade_core::config::Written;
 
 use crate::command::{Ended, Failure, print};

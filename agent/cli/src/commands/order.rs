@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 use palisade_agent::mqtt::{self, Session, Settings, Talk};
-use palisade_agent::order::Wanted;
-use palisade_agent::remote_orders::written::{PURPOSE, Written, split};
-use palisade_agent::remote_orders::{COUNTS_MAX, OrderAnswer};
 use palisade_agent::run::telemetry_access;
+use palisade_client::order::Wanted;
+use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
+use palisade_client::order::signed::{PURPOSE, Written, split};
 use palisade_core::config::Verb;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
@@ -342,12 +342,12 @@ impl Talk for Sending {
 
 #[cfg(test)]
 mod tests {
-    use rumqttc::{Event, Outgoing, Packet};
-
-    use super::*;
     use palisade_agent::testing::TempDir;
     use palisade_agent::testing::broker::Broker;
     use palisade_agent::testing::keys;
+    use rumqttc::{Event, Outgoing, Packet};
+
+    use super::*;
 
     fn options(dir: &TempDir, order: &str, about: Option<&str>, length: Option<&str>) -> MakeOptions {
         MakeOptions {

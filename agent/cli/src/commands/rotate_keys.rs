@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::order::one_line;
+use palisade_client::order::one_line;
 use palisade_core::config::{Cluster, Edit, KeyRef, SecretRef, Written};
 
 use crate::command::{Ended, Failure, failed, print};

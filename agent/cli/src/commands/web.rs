@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::tokens::Role;
+use palisade_client::tokens::Role;
 use palisade_core::config::Web;
 use palisade_web::SETTINGS;
 use palisade_web::certificate::{self, CERTIFICATE, Identity, KEY};

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::incident::story::Story;
-use palisade_agent::incident::{self, Account, Moment, Names, Needs, Step};
-use palisade_agent::journal::{self, Line};
 use palisade_client::SOCKET;
 use palisade_core::config::{Cluster, Workload};
+use palisade_journal::incident::story::Story;
+use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
+use palisade_journal::{self as journal, Line};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, JOURNAL};
@@ -376,11 +376,11 @@ fn seconds(ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use palisade_agent::testing::TempDir;
+    use palisade_journal::testing::{Journal, three};
     use serde_json::json;
 
     use super::*;
-    use palisade_agent::testing::TempDir;
-    use palisade_agent::testing::journal::{Journal, three};
 
     fn step(at_ms: i64, weight: u8) -> Step {
         let text = format!(

@@ -10,7 +10,9 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use palisade_core::config::Verb;
 use palisade_core::status::Status;
+use palisade_journal::fuzz::sample;
 use palisade_proto::fuzz::{Bytes, check_words};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -19,8 +21,6 @@ use tokio::sync::mpsc;
 
 use super::routes::Shared;
 use super::*;
-use crate::journal::fuzz::sample;
-use palisade_core::config::Verb;
 
 /// The longest answer to a request in these runs: a status of three hosts, or the counters.
 const ANSWER_MAX: usize = 32 * 1024;

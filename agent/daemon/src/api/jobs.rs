@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use palisade_client::Losses;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
+use palisade_client::order::Wanted;
 use palisade_core::config::order::Names;
 use palisade_core::record::{self, Refusal, Subject};
 use serde::de::DeserializeOwned;
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{ApiRequest, Outcome};
-use crate::order::Wanted;
 
 /// Less than a connection of the local API lasts.
 const TIMEOUT: Duration = Duration::from_secs(9);

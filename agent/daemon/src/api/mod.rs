@@ -34,8 +34,7 @@ pub(crate) fn capacity_example(health: &crate::health::Health) -> Vec<u8> {
 use std::fmt;
 use std::sync::Arc;
 
-use crate::order::Wanted;
-
+use palisade_client::order::Wanted;
 use palisade_core::record::Event;
 use palisade_core::status::{Prediction, Status};
 use palisade_proto::Time;

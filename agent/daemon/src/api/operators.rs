@@ -3,13 +3,13 @@
 use std::time::SystemTime;
 
 use hyper::StatusCode;
+use palisade_client::order::operators_needed;
+use palisade_client::tokens::Tokens;
 use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
 use palisade_core::config::Verb;
 
 use super::Caller;
 use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
-use crate::order::operators_needed;
-use crate::tokens::Tokens;
 
 /// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
 pub(super) async fn by_tokens(
@@ -30,7 +30,7 @@ pub(super) async fn by_tokens(
         .filter(|_| is_given)
         .map_or(1, |orders| operators_needed(orders, verb, at));
     let tokens = shared
-        .on_disk(Disk::Settings, READ_TIMEOUT, || Tokens::read(crate::tokens::FILE.as_ref()))
+        .on_disk(Disk::Settings, READ_TIMEOUT, || Tokens::read(palisade_client::tokens::FILE.as_ref()))
         .await?
         .map_err(unavailable)?;
     match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
@@ -81,8 +81,9 @@ fn operators(
 mod tests {
     use std::time::Duration;
 
+    use palisade_client::tokens::{Role, Token, hash};
+
     use super::*;
-    use crate::tokens::{Role, Token, hash};
 
     #[test]
     fn safe_7_an_order_needs_valid_tokens_of_enough_operators() {

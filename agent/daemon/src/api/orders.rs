@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hyper::{Request, StatusCode};
+use palisade_client::order::{Wanted, one_line};
 use palisade_client::{Losses, OrderBody};
 use palisade_core::config::Verb;
 use palisade_proto::Time;
@@ -12,7 +13,6 @@ use tokio::sync::oneshot;
 use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
 use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, jobs, operators};
 use crate::identity::boottime_ms;
-use crate::order::{Wanted, one_line};
 
 /// The longest body of an order (SAFE-12).
 const BODY_MAX: usize = 4096;

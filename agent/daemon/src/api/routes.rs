@@ -10,11 +10,13 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
 use palisade_client::notes::{NOTE_MAX, NOTES};
+use palisade_client::order::is_name;
 use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::verdict::Verdict;
 use palisade_client::{LACKS, LOSSES, PREDICTION};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, LocalState, Status};
+use palisade_journal::incident::story::Story;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -22,9 +24,8 @@ use super::peers::Peers;
 use super::{ApiRequest, Caller, forward, jobs, metrics, notes, orders, why};
 use crate::counters::Counters;
 use crate::health::Health;
-use crate::incident::story::Story;
 use crate::notes::Notes;
-use crate::order::{ANSWER_TIMEOUT, is_name};
+use crate::order_deadline::ANSWER_TIMEOUT;
 use crate::run::RUN_DIR;
 use crate::workload::address;
 
@@ -366,8 +367,9 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
 
 async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let journal = shared.journal.clone();
-    let entries =
-        shared.on_disk(Disk::State, READ_TIMEOUT, move || crate::journal::tail(&journal, query.from)).await?;
+    let entries = shared
+        .on_disk(Disk::State, READ_TIMEOUT, move || palisade_journal::tail(&journal, query.from))
+        .await?;
     let unreadable =
         |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the journal cannot be read: {error}"));
     Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))

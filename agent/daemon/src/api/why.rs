@@ -5,8 +5,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use crate::incident::story::{Chooser, Story};
-use crate::journal;
+use palisade_journal::incident::story::{Chooser, Story};
 
 /// The most records of one story; the newest are kept.
 pub(crate) const ENTRIES_MAX: usize = 500;
@@ -21,7 +20,7 @@ pub(crate) fn read(
     let mut newest = VecDeque::new();
     let mut left_out = 0;
     let mut chooser = host.map(Chooser::new);
-    journal::scan(dir, |line| {
+    palisade_journal::scan(dir, |line| {
         if before.is_some_and(|before| line.n >= before) {
             return ControlFlow::Break(());
         }

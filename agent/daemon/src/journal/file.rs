@@ -1,17 +1,18 @@
-//! The journal's files: names, the end of the chain after a crash, the current file, rotation. Writes at explicit places, so
+//! The journal's files as they are written: the end of the chain after a crash, the current file, rotation. Writes at explicit places, so
 //! that a write that failed half-way is simply written over by the next try.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, Read};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::libc::off_t;
+use palisade_journal::files::{lines, list, name};
+use palisade_journal::line::{self, LineHash, Links};
 
-use super::line::{self, LineHash, Links, MAX_LINE_BYTES};
-use crate::files::{self, Lines, at};
+use crate::files::at;
 
 /// Torn ends of the journal are kept for people to look at: the newest few.
 const MAX_TORN_FILES: usize = 4;
@@ -58,21 +59,6 @@ pub(super) struct Found {
     pub(super) current: Option<Current>,
     /// Bytes after the last whole line, and where they were moved; nowhere if the disk had no room for a copy.
     pub(super) torn: Vec<(u64, Option<PathBuf>)>,
-}
-
-/// `journal-000000000001.jsonl`: named after its first line.
-pub(super) fn name(first_n: u64) -> String {
-    format!("journal-{first_n:012}.jsonl")
-}
-
-/// The journal's files, oldest first.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    files::numbered(dir, "journal-", ".jsonl")
-}
-
-/// The lines of one of them.
-pub(super) fn lines<R: Read>(file: R) -> Lines<R> {
-    Lines::new(BufReader::with_capacity(64 * 1024, file), MAX_LINE_BYTES)
 }
 
 /// Two that write one journal would break its chain: an agent, and a fence by hand without one.

@@ -7,9 +7,6 @@
 mod file;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod line;
-mod read;
-mod verify;
 mod writer;
 
 use std::collections::VecDeque;
@@ -19,17 +16,11 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use palisade_journal::MAX_EVENT_BYTES;
+use palisade_journal::line::Draft;
 use serde::Serialize;
 
 use crate::identity::boottime_ms;
-use line::Draft;
-
-#[cfg(test)]
-pub(crate) use file::list;
-pub use line::{Line, LineHash, MAX_EVENT_BYTES};
-pub(crate) use read::tail;
-pub use read::{last_matching, numbers, scan, scan_file, scan_numbers, scan_raw};
-pub use verify::{Broken, ChainError, follows, verify};
 
 /// Records that may wait for the disk. An incident makes some hundreds.
 pub(crate) const QUEUE_RECORDS: usize = 4096;

@@ -8,11 +8,13 @@ use std::path::Path;
 use std::sync::Condvar;
 
 use nix::libc;
+use palisade_journal::{
+    Broken, ChainError, files, last_matching, line, numbers, scan, scan_numbers, tail, verify,
+};
 use serde::Serialize;
 use tokio::sync::mpsc::Receiver;
 
 use super::file::{Disk, Storage};
-use super::verify::Broken;
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -215,7 +217,7 @@ fn rotation_carries_the_chain_and_drops_the_oldest() {
     let small = Options { file_bytes: 4096, total_bytes: 4 * 4096, ..options(dir.path()) };
     write(small.clone(), 100);
     write(small, 100);
-    let files = file::list(dir.path()).unwrap();
+    let files = files::list(dir.path()).unwrap();
     assert_eq!(files.len(), 4);
     let sizes = files.iter().map(|(_, path)| fs::metadata(path).unwrap().len());
     assert!(sizes.max().unwrap() <= 4096);
@@ -242,7 +244,7 @@ fn the_newest_matching_record_is_found_through_all_files() {
     }
     durable(&mut answers, 0..60);
     close(journal);
-    assert!(file::list(dir.path()).unwrap().len() > 2);
+    assert!(files::list(dir.path()).unwrap().len() > 2);
     let found =
         last_matching(dir.path(), "admitted", |line| line.event["kind"] == "admitted").unwrap().unwrap();
     assert_eq!((found.n, found.event["boot"].as_str()), (2, Some("y")));
@@ -254,7 +256,7 @@ fn the_newest_matching_record_is_found_through_all_files() {
 fn records_are_found_by_their_numbers_without_reading_the_others() {
     let dir = TempDir::new();
     write(Options { file_bytes: 4096, total_bytes: 64 * 4096, ..options(dir.path()) }, 200);
-    let files = list(dir.path()).unwrap();
+    let files = files::list(dir.path()).unwrap();
     assert!(files.len() > 5, "{}", files.len());
     let numbers = numbers(dir.path()).unwrap().unwrap();
     assert_eq!((*numbers.start(), *numbers.end()), (1, 200));

@@ -8,10 +8,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
 use nix::fcntl::Flock;
+use palisade_journal::line::{self, Draft};
 use serde::Serialize;
 
 use super::file::{self, Current, End, Storage};
-use super::line::{self, Draft};
 use super::{Durable, Options, Pending, Shared};
 use crate::files::at;
 use crate::identity::boottime_ms;

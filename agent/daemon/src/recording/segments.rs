@@ -5,8 +5,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use palisade_journal::files;
+
 use super::{Options, SEGMENTS_MAX};
-use crate::files;
 
 /// The segments in `dir`, oldest first.
 ///

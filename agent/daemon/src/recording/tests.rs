@@ -9,6 +9,8 @@ use std::sync::{Condvar, Mutex};
 use palisade_core::action::CopyReport;
 use palisade_core::record::Event;
 use palisade_core::replay::{Replayed, replay};
+use palisade_journal::incident;
+use palisade_journal::testing::Journal;
 use palisade_proto::WorkloadId;
 use palisade_proto::copies::{CopyRegister, CopyState};
 
@@ -344,4 +346,26 @@ fn what_recording_a_step_costs() {
         fs::metadata(path).unwrap().len() / fed,
         per_step(begun)
     );
+}
+
+/// The sentences in a recording of the first release say what today's engine decides by codes on the same inputs.
+#[test]
+fn the_first_releases_sentences_say_what_the_engine_decides() {
+    let flight = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden/layout-15.seg");
+    let open = || Segment::open(&flight).unwrap();
+    let codes = |event: &Event| {
+        let mut fields = serde_json::to_value(event).unwrap();
+        let codes = ["kind", "reason", "code", "basis", "counted", "step", "about", "order", "refused"];
+        fields.as_object_mut().unwrap().retain(|name, _| codes.contains(&name.as_str()));
+        fields
+    };
+    let typed = |event| incident::event(&Journal::of("a").says(0, event).entries[0]).unwrap();
+    let is_alarm = |event: &Event| matches!(event, Event::Alarm { .. } | Event::AlarmCleared { .. });
+    let said = open().flat_map(|step| step.outcome.events).filter(|event| !is_alarm(event));
+    let said: Vec<_> = said.map(|event| codes(&typed(event))).collect();
+    let segment = open();
+    let replayed = replay(segment.engine(segment.written()).unwrap(), segment);
+    let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
+    assert_eq!(said, decided.map(codes).collect::<Vec<_>>());
+    assert!(said.iter().filter(|fields| fields.as_object().unwrap().len() > 1).count() > 5);
 }

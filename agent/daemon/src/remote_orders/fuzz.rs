@@ -3,10 +3,10 @@
 
 use std::sync::OnceLock;
 
+use palisade_client::order::signed::{Written, split};
 use palisade_proto::fuzz::check_words;
 
 use super::judge::{Judged, judge};
-use super::written::{Written, split};
 use super::*;
 
 /// Whose signatures stand in the corpus. The private keys are gone.

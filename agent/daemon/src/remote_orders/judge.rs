@@ -6,15 +6,13 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use palisade_client::order::signed::{COUNTS_MAX, MESSAGE_MAX, PURPOSE, Written, split};
+use palisade_client::order::{Wanted, operators_needed};
+use palisade_client::statement::{self, signer};
 use palisade_core::config::{Cluster, Operator, Verb};
 
-use super::written::{MESSAGE_MAX, PURPOSE, Written, split};
 use crate::counters::OrderRefused;
-use crate::order::{Wanted, operators_needed};
-use crate::statement::{self, signer};
 
-/// The longest that an order counts.
-pub const COUNTS_MAX: Duration = Duration::from_secs(600);
 /// So much the clocks of an operator and of a host may differ.
 pub(super) const AHEAD_MAX: Duration = Duration::from_secs(60);
 /// More signatures than any policy asks for are not looked at.

@@ -1,12 +1,12 @@
 use std::path::Path;
 
+use palisade_client::order::Wanted;
+use palisade_client::order::signed::{PURPOSE, Written, split};
+use palisade_client::statement;
 use palisade_core::config::Verb;
 
 use super::*;
-use crate::order::Wanted;
 use crate::remote_orders::judge::Sound;
-use crate::remote_orders::written::{PURPOSE, Written, split};
-use crate::statement;
 use crate::testing::{TempDir, keys, run};
 
 const TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: fence\nabout: h1\nlength: -\nreason: its BMC burnt\n\

@@ -10,10 +10,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use palisade_client::order::signed::Written;
 use serde::{Deserialize, Serialize};
 
 use super::judge::{AHEAD_MAX, Refusal};
-use super::written::Written;
 use crate::telemetry::since_epoch;
 
 /// Orders that count at once: more within ten minutes are refused.

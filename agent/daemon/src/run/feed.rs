@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use palisade_client::order::Wanted;
+use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
 use palisade_core::action::{Request, Statement as Word};
 use palisade_core::config::Host;
 use palisade_core::record::{self, AlarmCode};
@@ -15,8 +17,7 @@ use crate::api::{ApiRequest, FromAfar, Order, Outcome, Stated};
 use crate::fences;
 use crate::identity::boottime_ms;
 use crate::journal::JournalHealth;
-use crate::order::{Wanted, in_time};
-use crate::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
+use crate::order_deadline::in_time;
 use crate::systemd::{self, StopKind};
 use crate::telemetry::Tell;
 

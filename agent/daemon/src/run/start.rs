@@ -10,11 +10,11 @@ use palisade_core::admin::AdminState;
 use palisade_core::config::Cluster;
 use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
 use palisade_core::record::{self, Event};
+use palisade_journal::Line;
 use palisade_proto::{Time, WorkloadId};
 
 use super::setup::Setup;
 use crate::identity::{self, BootId};
-use crate::journal::{self, Line};
 use crate::standing::StandingFile;
 use crate::systemd::Passed;
 
@@ -141,7 +141,7 @@ fn last_orders(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
 }
 
 fn last_of_kind(dir: &Path, kind: &str) -> io::Result<Option<Line>> {
-    journal::last_matching(dir, &format!("\"kind\":\"{kind}\""), |line| {
+    palisade_journal::last_matching(dir, &format!("\"kind\":\"{kind}\""), |line| {
         line.event.get("kind").and_then(serde_json::Value::as_str) == Some(kind)
     })
 }

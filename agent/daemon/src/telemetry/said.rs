@@ -9,6 +9,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use palisade_client::readiness::Readiness;
 use palisade_client::verdict::Verdict;
 use palisade_core::health::{LevelReport, ProbeReport};
 use palisade_core::record::Event;
@@ -16,12 +17,11 @@ use palisade_core::status::Status;
 use serde::{Deserialize, Serialize};
 
 use super::spool_index::Gap;
-use palisade_client::readiness::Readiness;
 
 /// Rises when a field changes its meaning or goes; a new field does not raise it.
 pub(crate) const SCHEMA: u32 = 1;
 /// The longest event as it is sent, twice the journal's: the record and its sentence. A longer one goes without its record.
-pub(super) const EVENT_BYTES_MAX: usize = 2 * crate::journal::MAX_EVENT_BYTES;
+pub(super) const EVENT_BYTES_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES;
 
 /// Whose events these are.
 #[derive(Clone, Debug)]

@@ -10,11 +10,12 @@ use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use palisade_journal::files::{Lines, numbered};
 use ring::digest;
 
 use super::said;
 use super::spool_index::{Gap, Position, widen};
-use crate::files::{self, Lines, at};
+use crate::files::{self, at};
 
 /// Digits of the check before each line: of the SHA-256 over what follows it.
 const CHECK_DIGITS: usize = 8;
@@ -132,7 +133,7 @@ impl Store for Disk {
         let position = fs::read(self.dir.join(POSITION)).ok();
         let position = position.and_then(|text| serde_json::from_slice::<Position>(&text).ok());
         let (mut segments, mut end, mut torn) = (Vec::new(), 0, 0);
-        let found = files::numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
+        let found = numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
         let newest = found.last().map(|(segment, _)| *segment);
         for (segment, path) in found {
             let file = OpenOptions::new().read(true).write(true).open(&path).map_err(at(&path))?;

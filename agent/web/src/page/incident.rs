@@ -3,8 +3,8 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_agent::incident::{Account, Step};
 use palisade_client::all_of;
+use palisade_journal::incident::{Account, Step};
 
 use super::parts::{date, prose, seconds, table, text};
 use super::{Tab, Visit, live};

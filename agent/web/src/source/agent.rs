@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use palisade_agent::incident::story::Story;
 use palisade_client::notes::{NOTES, Note, NoteHead};
 use palisade_client::notices::NOTICES;
 use palisade_client::plans::PLANS;
 use palisade_client::{ClientError, Response, Status};
+use palisade_journal::incident::story::Story;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -201,7 +201,7 @@ impl Asker {
     }
 
     async fn follow_journal(self: Arc<Self>, host: Option<String>) {
-        let (mut asked, mut last) = (None, None::<palisade_agent::journal::Line>);
+        let (mut asked, mut last) = (None, None::<palisade_journal::Line>);
         loop {
             self.pause(host.as_deref(), asked).await;
             asked = Some(Instant::now());

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_agent::journal::Line;
 use palisade_agent::mqtt::{self, Session, Settings, Talk};
-use palisade_agent::order::is_name;
-use palisade_agent::remote_orders::OrderAnswer;
 use palisade_client::Status;
+use palisade_client::order::is_name;
+use palisade_client::order::signed::OrderAnswer;
 use palisade_core::config::Telemetry;
+use palisade_journal::Line;
 use rumqttc::{AsyncClient, Publish, QoS};
 use serde::Deserialize;
 use serde_json::Value;
@@ -178,7 +178,7 @@ impl Talk for Listener<'_> {
     type Out = Outgoing;
 
     /// The longest message that an agent sends.
-    const HEARD_MAX: usize = 2 * palisade_agent::journal::MAX_EVENT_BYTES + 1024;
+    const HEARD_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES + 1024;
 
     fn topic(&self) -> Option<&str> {
         Some("palisade/+/host/+/state")

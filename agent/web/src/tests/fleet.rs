@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use palisade_agent::mqtt::Talk as _;
-use palisade_agent::testing::run;
+use palisade_testing::run;
 use rumqttc::{Publish, QoS};
 use serde_json::json;
 

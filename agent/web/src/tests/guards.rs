@@ -1,6 +1,6 @@
 //! Requests that must be refused, and texts that must stay text.
 
-use palisade_agent::testing::run;
+use palisade_testing::run;
 
 use super::*;
 use crate::access::{Access, FAILURE_PERIOD, FAILURES_MAX};

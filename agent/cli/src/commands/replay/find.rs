@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::journal;
 use palisade_agent::recording::{self, DIR, Segment};
 use palisade_core::record::Event;
+use palisade_journal as journal;
 
 use super::Failure;
 

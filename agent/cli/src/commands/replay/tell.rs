@@ -2,14 +2,14 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use palisade_agent::incident::story::Story;
-use palisade_agent::journal::Line;
 use palisade_agent::recording::{Ending, Head};
-use palisade_agent::text::plain;
+use palisade_client::plain;
 use palisade_core::Input;
 use palisade_core::config::Override;
 use palisade_core::record::Event;
 use palisade_core::replay::{self, Decision, Parting};
+use palisade_journal::Line;
+use palisade_journal::incident::story::Story;
 use palisade_proto::Time;
 use serde_json::{Value, json};
 

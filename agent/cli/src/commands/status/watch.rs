@@ -12,7 +12,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
-use palisade_agent::text::plain;
+use palisade_client::plain;
 use palisade_client::status::{Status, WitnessStatus};
 
 use crate::command::{Ended, Failure, ago, span, table};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::unistd::{User, geteuid};
-use palisade_agent::tokens::{self, Tokens};
+use palisade_client::tokens::{self, Tokens};
 
 use crate::command::{Failure, failed};
 

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::Args;
-use palisade_agent::order::is_name;
-use palisade_agent::tokens::{Role, TOKENS_MAX, Token, hash, new_secret};
+use palisade_client::order::is_name;
+use palisade_client::tokens::{Role, TOKENS_MAX, Token, hash, new_secret};
 
 use super::files::Folder;
 use crate::command::{Ended, Failure, print};

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use palisade_agent::incident::story::Story;
-use palisade_agent::incident::{Account, Cause, Names, merge};
-use palisade_agent::journal::Line;
+use palisade_journal::Line;
+use palisade_journal::incident::story::Story;
+use palisade_journal::incident::{Account, Cause, Names, merge};
 
 use super::{About, Records, find, page};
 use crate::command::Failure;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use palisade_agent::incident::{Account, Step};
+use palisade_journal::incident::{Account, Step};
 
 /// The columns of the time line, the record as wide as the widest.
 pub(super) const SECONDS: &str = "SECONDS";

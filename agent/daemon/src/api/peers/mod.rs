@@ -33,10 +33,10 @@ pub(crate) use listen::Listeners;
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The same to the other site: two round trips of 200 ms, and one lost packet.
 const FAR_LINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// From the greeting of the other host until its answer. It carries out no order that is older than [`crate::order::ANSWER_TIMEOUT`], so an
+/// From the greeting of the other host until its answer. It carries out no order that is older than [`crate::order_deadline::ANSWER_TIMEOUT`], so an
 /// order without an answer by then is never carried out afterwards.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
-const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order::ANSWER_TIMEOUT.as_millis());
+const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order_deadline::ANSWER_TIMEOUT.as_millis());
 
 /// This host's place in the cluster, and the keys of the cluster.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl PeerRequest {
         let (head, body) = bytes.split_at_checked(end).unwrap_or_default();
         let Head { path, uid, pid, operators } = serde_json::from_slice(head)?;
         let body = body.get(1..).unwrap_or_default().to_vec();
-        let operators = operators.map(|names| crate::text::plain(&names).into());
+        let operators = operators.map(|names| palisade_client::plain(&names).into());
         Ok(Self { path, by: Caller { operators, ..Caller::local(uid, pid) }, body })
     }
 }

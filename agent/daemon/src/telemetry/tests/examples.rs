@@ -70,7 +70,7 @@ fn the_examples_are_what_is_written() {
     is_example("gap.json", &teller.gap(&gap, 82_000_000, at));
     is_example("state.json", &said::state(&status(), at));
     is_example("gone.json", &said::gone("edge-a", "a"));
-    let answer = crate::remote_orders::OrderAnswer {
+    let answer = palisade_client::order::signed::OrderAnswer {
         schema: said::SCHEMA,
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
         time_ms: since_epoch(at),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use palisade_agent::fences::access;
 use palisade_agent::journal::{Durable, Journal, JournalHealth, Options};
-use palisade_agent::text::plain;
+use palisade_client::plain;
 use palisade_core::config::{Cluster, Device, Host};
 use palisade_core::record::{
     self, AlarmCode, Basis, Event, FenceFailure, FenceReason, Hindrance, HostLife, Subject, Verb,

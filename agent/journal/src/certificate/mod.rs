@@ -17,7 +17,7 @@ use std::fmt;
 use palisade_core::config::Operator;
 use serde::{Deserialize, Serialize};
 
-use crate::journal::{self, Broken, Line, LineHash};
+use crate::{Broken, Line, LineHash};
 
 pub use signed::{Word, words};
 
@@ -233,7 +233,7 @@ fn check_records(head: &Head, records: &[&[u8]]) -> Result<(Vec<Line>, LineHash)
         let flaw = |what| Flaw { line: at as u64 + 2, what };
         let line = record.strip_suffix(b"\n").ok_or(flaw(FlawKind::CutShort))?;
         let expected = head.first.saturating_add(at as u64);
-        let (hash, links) = journal::follows(line, before, expected).map_err(|broken| {
+        let (hash, links) = crate::follows(line, before, expected).map_err(|broken| {
             flaw(match broken {
                 Broken::Hash => FlawKind::Altered,
                 Broken::Link => FlawKind::Unchained,

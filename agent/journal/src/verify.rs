@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use super::file;
-use super::line::{self, LineHash, Links};
+use crate::files;
+use crate::line::{self, LineHash, Links};
 
 /// A chain that holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Summary {
 
 impl Summary {
     /// Of no line at all.
-    pub(super) const EMPTY: Self =
+    pub(crate) const EMPTY: Self =
         Self { files: 0, first_n: 0, last_n: 0, last_hash: LineHash::NONE, unfinished_bytes: 0 };
 }
 
@@ -33,7 +33,7 @@ impl Summary {
 #[derive(Debug)]
 pub struct ChainError {
     /// The file.
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
     /// The line in that file, from 1; 0 for the file as a whole.
     pub line: u64,
     /// The fault.
@@ -79,7 +79,7 @@ impl std::error::Error for ChainError {}
 
 /// Checks every line's hash, number and link, over all files.
 pub fn verify(dir: &Path) -> Result<Summary, ChainError> {
-    let files = file::list(dir).map_err(|error| broken(dir, 0, Broken::Read(error)))?;
+    let files = files::list(dir).map_err(|error| broken(dir, 0, Broken::Read(error)))?;
     let mut summary = Summary { files: files.len(), ..Summary::EMPTY };
     let newest = files.last().map(|(first_n, _)| *first_n);
     for (named_n, path) in &files {
@@ -94,7 +94,7 @@ fn verify_file(path: &Path, named_n: u64, newest: bool, summary: &mut Summary) -
 }
 
 /// The lines of one file, which is called `path` and whose name says that it begins with line `named_n`.
-pub(super) fn verify_lines(
+pub(crate) fn verify_lines(
     lines: impl Read,
     path: &Path,
     named_n: u64,
@@ -102,7 +102,7 @@ pub(super) fn verify_lines(
     summary: &mut Summary,
 ) -> Result<(), ChainError> {
     let fail = |line, what| Err(broken(path, line, what));
-    let mut lines = file::lines(lines);
+    let mut lines = files::lines(lines);
     let mut number = 0;
     loop {
         number += 1;

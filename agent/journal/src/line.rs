@@ -8,12 +8,11 @@ use std::fmt;
 use std::io::Write;
 use std::time::SystemTime;
 
+use palisade_client::plain;
 use palisade_core::record::Event;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::text::plain;
 
 /// The longest event, serialised. A record larger than this is a bug of ours, not a reason to fill the disk.
 pub const MAX_EVENT_BYTES: usize = 64 * 1024;
@@ -33,7 +32,7 @@ impl LineHash {
         Self::of(&[bytes])
     }
 
-    pub(super) fn of(bytes: &[&[u8]]) -> Self {
+    pub(crate) fn of(bytes: &[&[u8]]) -> Self {
         let mut context = digest::Context::new(&digest::SHA256);
         bytes.iter().for_each(|part| context.update(part));
         let mut hash = [0; 32];
@@ -105,7 +104,7 @@ fn in_words(value: &Value) -> String {
 }
 
 /// The number with which a line begins, whatever follows.
-pub(super) fn number(line: &[u8]) -> Option<u64> {
+pub(crate) fn number(line: &[u8]) -> Option<u64> {
     let rest = line.strip_prefix(b"{\"n\":")?;
     let digits = rest.split(|byte| *byte == b',').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
@@ -113,28 +112,25 @@ pub(super) fn number(line: &[u8]) -> Option<u64> {
 
 /// The fields that chain one line to the next.
 #[derive(Deserialize)]
-pub(super) struct Links {
-    pub(super) n: u64,
-    pub(super) prev: String,
+pub struct Links {
+    /// The number of the line.
+    pub n: u64,
+    /// The hash of the previous line.
+    pub prev: String,
 }
 
 /// A record before it has its place in the chain.
-pub(super) struct Draft {
-    pub(super) time: SystemTime,
-    pub(super) boot_ms: u64,
+pub struct Draft {
+    /// See [`Line::time`].
+    pub time: SystemTime,
+    /// See [`Line::boot_ms`].
+    pub boot_ms: u64,
     /// The event as JSON.
-    pub(super) event: Vec<u8>,
+    pub event: Vec<u8>,
 }
 
 /// Writes `draft` as line `n` after the line `prev` into `out`; returns its hash.
-pub(super) fn encode(
-    out: &mut Vec<u8>,
-    n: u64,
-    draft: &Draft,
-    host: &str,
-    life: &str,
-    prev: LineHash,
-) -> LineHash {
+pub fn encode(out: &mut Vec<u8>, n: u64, draft: &Draft, host: &str, life: &str, prev: LineHash) -> LineHash {
     let start = out.len();
     let time = humantime::format_rfc3339_millis(draft.time);
     // Host names and lives hold no character that JSON escapes: the configuration and `identity` see to it. A Vec never
@@ -153,7 +149,7 @@ pub(super) fn encode(
 }
 
 /// The hash that a line states, if its bytes have that hash. `line` is without its newline.
-pub(crate) fn check(line: &[u8]) -> Option<LineHash> {
+pub fn check(line: &[u8]) -> Option<LineHash> {
     const TAIL: usize = r#","hash":"""#.len() + 64 + 1;
     let (body, tail) = line.split_at_checked(line.len().checked_sub(TAIL)?)?;
     let hash = LineHash::of(&[body, b"}"]);

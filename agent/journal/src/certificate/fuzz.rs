@@ -7,9 +7,9 @@
     reason = "a fuzz test panics when a check fails"
 )]
 
+use crate::Line;
 use crate::certificate::{FlawKind, check, make};
 use crate::incident::{self, Names};
-use crate::journal::{self, Line};
 
 /// Whatever comes is judged without a panic. A certificate of any events holds, but for an operator's signature that does not; with one
 /// bit of it changed, it does not hold. Every story about any events ends, and has a first line.
@@ -17,13 +17,13 @@ pub fn fence_certificate(bytes: &[u8]) {
     if let Ok(shown) = check(bytes, &[]) {
         assert!(!shown.entries.is_empty(), "a certificate of nothing");
     }
-    let file = journal::fuzz::lines(bytes);
+    let file = crate::fuzz::lines(bytes);
     let lines: Vec<Vec<u8>> =
         file.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(<[u8]>::to_vec).collect();
     let (mut newest, mut entries) = (None, Vec::new());
     for (at, line) in lines.iter().enumerate() {
         let before = newest.map(|(_, hash)| hash);
-        let (hash, n) = journal::follows(line, before, at as u64 + 1).expect("a chain of ours");
+        let (hash, n) = crate::follows(line, before, at as u64 + 1).expect("a chain of ours");
         newest = Some((n, hash));
         entries.push(serde_json::from_slice::<Line>(line).unwrap());
     }

@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::*;
-use crate::journal;
 
 /// The first line about each host, as all journals of the incident together tell it.
 fn told(incident: &Path) -> String {
@@ -15,7 +14,7 @@ fn told(incident: &Path) -> String {
     journals.sort();
     let entries = |dir: &PathBuf| {
         let mut entries = Vec::new();
-        journal::scan(dir, |line| {
+        crate::scan(dir, |line| {
             entries.push(line);
             ControlFlow::Continue(())
         })

@@ -1,11 +1,11 @@
 //! The operators' words in the records, and whose signature is under each.
 
+use palisade_client::order::signed::{PURPOSE, Written, split};
+use palisade_client::statement::{self, Refusal, Statement};
 use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 
-use crate::journal::Line;
-use crate::remote_orders::written::{PURPOSE, Written, split};
-use crate::statement::{self, Refusal, Statement};
+use crate::Line;
 
 /// The statement of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]

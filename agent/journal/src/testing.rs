@@ -4,8 +4,8 @@ use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject,
 use palisade_ladder::Command;
 use palisade_proto::WorkloadId;
 
+use crate::Line;
 use crate::incident::event;
-use crate::journal::Line;
 
 /// The records of one host as the first release wrote them, each some milliseconds after the one before.
 pub struct Journal {

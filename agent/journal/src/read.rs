@@ -5,16 +5,16 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 
-use super::file::{self, lines};
-use super::line::{self, Line, LineHash};
+use crate::files::{self, lines};
+use crate::line::{self, Line, LineHash};
 
 /// The end of a journal that [`tail`] reads: about 500 records.
 const TAIL_BYTES: u64 = 256 * 1024;
 
 /// Shows every whole record, oldest first, until `f` breaks. Lines that are none (damaged, being written) are passed over:
-/// [`super::verify()`] speaks about those.
+/// [`crate::verify()`] speaks about those.
 pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Result<()> {
-    for (_, path) in file::list(dir)? {
+    for (_, path) in files::list(dir)? {
         if scan_file(&path, &mut f)?.is_break() {
             break;
         }
@@ -23,9 +23,9 @@ pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Resul
 }
 
 /// The records at the end of the journal, from the number `from` on, oldest first. It is quick however large the journal is.
-pub(crate) fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
+pub fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
     let (mut found, mut left) = (Vec::new(), TAIL_BYTES);
-    for (first, path) in file::list(dir)?.iter().rev() {
+    for (first, path) in files::list(dir)?.iter().rev() {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
         // The rest of a line that is cut here is not a whole record.
@@ -45,7 +45,7 @@ pub(crate) fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
 
 /// The numbers of the oldest and the newest record, if there are any.
 pub fn numbers(dir: &Path) -> io::Result<Option<RangeInclusive<u64>>> {
-    let files = file::list(dir)?;
+    let files = files::list(dir)?;
     let Some((oldest, _)) = files.first() else { return Ok(None) };
     for (_, path) in files.iter().rev() {
         let mut lines = lines(File::open(path)?);
@@ -64,7 +64,7 @@ pub fn numbers(dir: &Path) -> io::Result<Option<RangeInclusive<u64>>> {
 
 /// Shows the whole records with these numbers, oldest first. The others are passed over unread, however many there are.
 pub fn scan_numbers(dir: &Path, numbers: &RangeInclusive<u64>, mut f: impl FnMut(Line)) -> io::Result<()> {
-    let files = file::list(dir)?;
+    let files = files::list(dir)?;
     for (at, (first, path)) in files.iter().enumerate() {
         let next = files.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
         if next <= *numbers.start() || first > numbers.end() {
@@ -84,7 +84,7 @@ pub fn scan_numbers(dir: &Path, numbers: &RangeInclusive<u64>, mut f: impl FnMut
 
 /// The same with each record's bytes as they lie on the disk, without the newline, and its hash.
 pub fn scan_raw(dir: &Path, mut f: impl FnMut(&[u8], LineHash, Line) -> ControlFlow<()>) -> io::Result<()> {
-    for (_, path) in file::list(dir)? {
+    for (_, path) in files::list(dir)? {
         let mut lines = lines(File::open(&path)?);
         while let Some(raw) = lines.next()? {
             if let Some(hash) = line::check(raw.bytes)
@@ -118,7 +118,7 @@ pub fn last_matching(
     needle: &str,
     mut wanted: impl FnMut(&Line) -> bool,
 ) -> io::Result<Option<Line>> {
-    let files = match file::list(dir) {
+    let files = match files::list(dir) {
         Ok(files) => files,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),

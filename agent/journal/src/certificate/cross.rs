@@ -52,7 +52,7 @@ pub fn check(all: &[Shown]) -> Vec<Finding> {
 }
 
 fn deaths(shown: &Shown) -> Vec<Death> {
-    let one = |entry: &crate::journal::Line| {
+    let one = |entry: &crate::Line| {
         let Some(Event::Dead(record::Dead { victim, proof, basis, .. })) = incident::event(entry) else {
             return None;
         };

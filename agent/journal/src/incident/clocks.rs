@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use palisade_core::record::{Admitted, Electorate, Founded, HostLife};
 
 use super::Moment;
-use crate::journal::Line;
+use crate::Line;
 
 /// Within one boot the wall clock may be set; further apart than this, and in another life, it is another boot.
 const SAME_BOOT_MS: i64 = 1_000;

@@ -7,15 +7,18 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_client::RestorePoint;
 use palisade_core::config::Verb;
+use serde::{Deserialize, Serialize};
 
+use crate::RestorePoint;
 use crate::statement::{BEGIN, fields};
 
 /// The purpose of the signature: a signature of a statement is not valid for an order.
 pub const PURPOSE: &str = "palisade-order";
+/// The longest that an order counts.
+pub const COUNTS_MAX: Duration = Duration::from_secs(600);
 /// The longest message.
-pub(crate) const MESSAGE_MAX: usize = 6 * 1024;
+pub const MESSAGE_MAX: usize = 6 * 1024;
 const TITLE: &str = "palisade order, version 1";
 const TITLE_WITH_TIME: &str = "palisade order, version 2";
 /// Where there is nothing to say.
@@ -95,7 +98,7 @@ impl Written {
     }
 
     /// The order in a few words, for the record.
-    pub(crate) fn words(&self) -> String {
+    pub fn words(&self) -> String {
         let Self { verb, about, length_ms, at, reason, .. } = self;
         let data = at.as_ref().map(|point| format!(" with {}", point.words())).unwrap_or_default();
         let about = if about.is_empty() { String::new() } else { format!(" {about}") };
@@ -105,6 +108,21 @@ impl Written {
         };
         format!("{}{about}{length}{data} ({reason})", verb.name)
     }
+}
+
+/// The answer to a signed order, on `palisade/<cluster>/host/<host>/order`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderAnswer {
+    /// The version of this format.
+    pub schema: u32,
+    /// Which order this answers.
+    pub nonce: String,
+    /// When, by this host's clock.
+    pub time_ms: u64,
+    /// Whether it was taken on.
+    pub accepted: bool,
+    /// The next steps, or the reason why there are none.
+    pub message: String,
 }
 
 /// The text of a message, and the signatures under it.

@@ -8,7 +8,7 @@ use super::Moment;
 use super::Names;
 use super::clocks::Clock;
 use super::extent::{AFTERMATH_MS, Finder};
-use crate::journal::Line;
+use crate::Line;
 
 /// Records of a journal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Story {
 }
 
 /// Chooses the records of a host's story while a journal is read. It needs little memory, because it never holds the whole journal.
-pub(crate) struct Chooser {
+pub struct Chooser {
     finder: Finder,
     clock: Clock,
     /// When a host last decided to fence the host, or had a proof of its death.
@@ -28,13 +28,14 @@ pub(crate) struct Chooser {
 }
 
 impl Chooser {
-    pub(crate) fn new(host: &str) -> Self {
+    /// For the story of `host`.
+    pub fn new(host: &str) -> Self {
         Self { finder: Finder::new(host, &Names::default()), clock: Clock::default(), end_ms: None }
     }
 
     /// The next record of the journal, if it belongs to the story. The incidents are those that `palisade why` finds. The story also has
     /// every record of the host itself, every record that names the host, and every record that follows soon after the host's end.
-    pub(crate) fn choose(&mut self, line: Line) -> Option<Line> {
+    pub fn choose(&mut self, line: Line) -> Option<Line> {
         let moment = Moment::next(&mut self.clock, line);
         self.finder.note_device(&moment);
         self.finder.take(0, &moment);

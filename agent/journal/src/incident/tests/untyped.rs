@@ -158,27 +158,6 @@ fn what_an_operator_asked_for_and_about_which_host() {
     assert_eq!(reason, Some(WorkloadReason::GivenAway { why: "x: y".to_owned() }));
 }
 
-/// The sentences in a recording of the first release say what today's engine decides by codes on the same inputs.
-#[test]
-fn the_first_releases_sentences_say_what_the_engine_decides() {
-    let flight = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden/layout-15.seg");
-    let open = || crate::recording::Segment::open(&flight).unwrap();
-    let codes = |event: &Event| {
-        let mut fields = serde_json::to_value(event).unwrap();
-        let codes = ["kind", "reason", "code", "basis", "counted", "step", "about", "order", "refused"];
-        fields.as_object_mut().unwrap().retain(|name, _| codes.contains(&name.as_str()));
-        fields
-    };
-    let is_alarm = |event: &Event| matches!(event, Event::Alarm { .. } | Event::AlarmCleared { .. });
-    let said = open().flat_map(|step| step.outcome.events).filter(|event| !is_alarm(event));
-    let said: Vec<_> = said.map(|event| codes(&typed(a().says(0, event)))).collect();
-    let segment = open();
-    let replayed = palisade_core::replay::replay(segment.engine(segment.written()).unwrap(), segment);
-    let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
-    assert_eq!(said, decided.map(codes).collect::<Vec<_>>());
-    assert!(said.iter().filter(|fields| fields.as_object().unwrap().len() > 1).count() > 5);
-}
-
 /// A journal may be read by an older program than wrote it.
 #[test]
 fn a_code_of_a_later_version_keeps_the_record_readable() {

@@ -12,7 +12,7 @@ use palisade_ladder::Command;
 use palisade_proto::WorkloadId;
 
 use super::*;
-use crate::testing::journal::*;
+use crate::testing::*;
 
 const OFF: &str = "bmc-b acknowledged the off and then read off";
 

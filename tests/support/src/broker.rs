@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
-use crate::testing::TempDir;
+use crate::TempDir;
 
 /// A port that nobody listens at.
 pub fn free_port() -> u16 {

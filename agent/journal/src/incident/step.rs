@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use palisade_client::plain;
 use palisade_core::record::{Event, NamedWorkload};
 use palisade_core::with_record;
 use serde::Serialize;
@@ -10,7 +11,6 @@ use serde::Serialize;
 use super::facts::Facts;
 use super::records::InStory as _;
 use super::{Moment, words};
-use crate::text::plain;
 
 /// Changes of standing so close together are one: each change of the view asks for every vote anew.
 const BURST_MS: i64 = 100;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::clocks::{Clock, align};
 use super::untyped;
-use crate::journal::Line;
+use crate::Line;
 
 /// One record, when it was written, and what it says if this program knows such records.
 #[derive(Clone, Debug)]

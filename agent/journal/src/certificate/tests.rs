@@ -1,17 +1,16 @@
-use std::ops::ControlFlow;
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
+use palisade_client::order::signed::{PURPOSE, Written};
+use palisade_client::statement::{NAMESPACE, Statement};
 use palisade_core::config::Verb;
 use palisade_core::record::{self, Event, HostLife, Lost, Subject};
+use palisade_testing::{TempDir, keys};
 use proptest::prelude::*;
 
 use super::*;
-use crate::journal::{Journal, Options};
-use crate::remote_orders::written::{PURPOSE, Written};
-use crate::statement::{NAMESPACE, Statement};
-use crate::testing::{TempDir, keys, run};
+use crate::line::{Draft, encode};
 
 fn b() -> HostLife {
     HostLife { host: "b".to_owned(), life: "0123456789abcdef".to_owned() }
@@ -48,17 +47,13 @@ fn stated(text: &str) -> Event {
 
 /// The lines that a real journal has of these events, and its newest.
 fn lines(events: &[Event]) -> (Vec<Vec<u8>>, (u64, LineHash)) {
-    let dir = TempDir::new();
-    let (mut journal, _durable) = Journal::open(Options::new(dir.path().to_owned(), "a", [7; 8])).unwrap();
-    events.iter().for_each(|event| journal.try_append(event, None).unwrap());
-    run(async { journal.close().await.unwrap() });
     let (mut lines, mut newest) = (Vec::new(), (0, LineHash::NONE));
-    journal::scan_raw(dir.path(), |raw, hash, line| {
-        lines.push(raw.to_vec());
-        newest = (line.n, hash);
-        ControlFlow::Continue(())
-    })
-    .unwrap();
+    for (event, n) in events.iter().zip(1..) {
+        let draft = Draft { time: UNIX_EPOCH, boot_ms: n, event: serde_json::to_vec(event).unwrap() };
+        let mut line = Vec::new();
+        newest = (n, encode(&mut line, n, &draft, "a", "0707070707070707", newest.1));
+        lines.push(line.trim_ascii_end().to_vec());
+    }
     (lines, newest)
 }
 

@@ -2,35 +2,18 @@
 //!
 //! Decides: whether an order is complete, and which request of the engine it is. Never: whether whoever gave it may.
 
-use palisade_client::RestorePoint;
+pub mod signed;
+
 use palisade_core::config::order::{About, Given, Names, Request, Verb};
 use palisade_core::config::{Cluster, Orders};
-use palisade_proto::{Duration, Time};
+use palisade_proto::Duration;
 
-use crate::api::Outcome;
+use crate::{Outcome, RestorePoint};
 
 /// The longest reason, in characters: it is kept in the journal for good.
 pub const REASON_MAX: usize = 500;
 /// The longest name that is passed on.
 const NAME_MAX: usize = 64;
-
-/// Whoever gives an order waits for its answer so long.
-pub(crate) const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// Why an order is not carried out that was given at `given` (CLOCK_BOOTTIME): its operator was told that nobody answers, and may have
-/// given it to another host since. A run loop that was frozen comes upon such orders.
-///
-/// # Errors
-/// It has waited for too long.
-pub(crate) fn in_time(given: Time, now: Time) -> Result<(), String> {
-    let waited = now.since(given);
-    if u128::from(waited.0) < ANSWER_TIMEOUT.as_millis() {
-        return Ok(());
-    }
-    Err(format!(
-        "the order waited for {waited}, and its sender has stopped waiting for the answer, so nothing was done. Give the order again"
-    ))
-}
 
 /// A reason as the journal keeps it.
 ///
@@ -46,7 +29,7 @@ pub fn one_line(reason: &str) -> Result<String, String> {
 }
 
 /// How many operators have to give an order. The choice of the data begins a plan's restore, so it also needs as many as `plan-run` does.
-pub(crate) fn operators_needed(orders: &Orders, verb: Verb, at: Option<&RestorePoint>) -> usize {
+pub fn operators_needed(orders: &Orders, verb: Verb, at: Option<&RestorePoint>) -> usize {
     orders.signatures(verb).max(at.map_or(1, |_| orders.signatures(Verb::PlanRun)))
 }
 
@@ -121,7 +104,7 @@ impl Wanted {
     ///
     /// # Errors
     /// There is nothing of that name.
-    pub(crate) fn request(self, cluster: &Cluster, by: String) -> Result<Request, Outcome> {
+    pub fn request(self, cluster: &Cluster, by: String) -> Result<Request, Outcome> {
         let Self { verb, name, to, length_ms, reason, at: _ } = self;
         let host = |name: &str| {
             let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
@@ -153,16 +136,4 @@ impl Wanted {
 pub fn is_name(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_MAX).contains(&text.len()) && text.bytes().all(allowed)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_order_that_nobody_waits_for_any_more_is_too_late() {
-        assert_eq!(in_time(Time(1_000), Time(5_999)), Ok(()));
-        let late = in_time(Time(1_000), Time(6_000)).unwrap_err();
-        assert!(late.starts_with("the order waited for 5 s, and its sender"), "{late}");
-    }
 }

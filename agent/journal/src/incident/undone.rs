@@ -1,5 +1,6 @@
 //! The actions that were not done, and why. They are as important as those that were done.
 
+use palisade_client::plain;
 use palisade_core::record::{
     Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Operator, Standing, Withheld,
 };
@@ -7,7 +8,6 @@ use palisade_core::record::{
 use super::fact::Fact;
 use super::facts::Facts;
 use super::words::undone as words;
-use crate::text::plain;
 
 /// Each once, in the order in which it began.
 pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {

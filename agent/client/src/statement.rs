@@ -47,7 +47,7 @@ pub struct Statement {
 
 /// Why a statement is not taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     /// The text is none that this version writes.
     NoStatement {
         /// The line that is missing or otherwise, from 1.
@@ -122,7 +122,7 @@ impl Statement {
     }
 
     /// Reads the text back, letter by letter: another text says nothing.
-    pub(crate) fn parse(text: &str) -> Result<Self, Refusal> {
+    pub fn parse(text: &str) -> Result<Self, Refusal> {
         let names = ["", "cluster", "host", "life", "says", "checked", "reason", "time"];
         let [title, cluster, host, life, says, checked, reason, time] =
             fields(text, names).map_err(|line| Refusal::NoStatement { line })?;
@@ -137,7 +137,7 @@ impl Statement {
     }
 
     /// SAFE-7: whether it is about this (the cluster, the host, its life as this agent knows it, and the reason), and made just now.
-    pub(crate) fn is_about(&self, this: [&str; 4], now: SystemTime) -> Result<(), Refusal> {
+    pub fn is_about(&self, this: [&str; 4], now: SystemTime) -> Result<(), Refusal> {
         let says = [
             ("cluster", &self.cluster),
             ("host", &self.host),
@@ -174,7 +174,7 @@ pub(crate) fn fields<const N: usize>(text: &str, names: [&str; N]) -> Result<[St
 }
 
 /// SAFE-7: the operator whose signature over `text` this is. `armoured` is what `ssh-keygen -Y sign -n PURPOSE` writes.
-pub(crate) fn signer<'a>(
+pub fn signer<'a>(
     purpose: &str,
     operators: &'a [Operator],
     text: &str,
@@ -237,14 +237,14 @@ fn of_ed25519(mut blob: &[u8]) -> Option<&[u8]> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::process::Command;
 
     use palisade_core::config::Cluster;
+    use palisade_testing::TempDir;
+    use palisade_testing::keys::*;
 
     use super::*;
-    use crate::testing::TempDir;
-    use crate::testing::keys::*;
 
     const TEXT: &str = "palisade statement, version 1\ncluster: edge-7\nhost: b\nlife: b/0102030405060708\n\
                         says: this host is dead and can do no more harm\nchecked: both power cords are out\n\

@@ -1,0 +1,18 @@
+//! Reads the journals of agents: finds records, checks the chain of hashes, explains incidents, and makes and checks fence certificates.
+//! Never changes a journal. The agent writes its journal with the format of [`mod@line`].
+
+pub mod certificate;
+pub mod files;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
+pub mod incident;
+pub mod line;
+mod read;
+#[cfg(any(test, feature = "testing"))]
+#[allow(missing_docs, clippy::unwrap_used, reason = "only tests use it")]
+pub mod testing;
+mod verify;
+
+pub use line::{Line, LineHash, MAX_EVENT_BYTES};
+pub use read::{last_matching, numbers, scan, scan_file, scan_numbers, scan_raw, tail};
+pub use verify::{Broken, ChainError, Summary, follows, verify};
