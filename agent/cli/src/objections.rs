@@ -7,11 +7,11 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use palisade_agent::mqtt::tls;
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::address;
 use palisade_agent::workload::ocf::{self, Objection};
 use palisade_agent::{fences, identity, watchdog};
+use palisade_broker::tls;
 use palisade_core::config::part::Drbd;
 use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
 use palisade_jobs::secrets::SecretFiles;

@@ -14,7 +14,6 @@ pub mod identity;
 pub mod journal;
 mod link;
 mod log;
-pub mod mqtt;
 mod notes;
 mod order_deadline;
 mod realtime;

@@ -19,7 +19,7 @@ mod start;
 mod watchdog_handle;
 
 pub use accepted::in_force;
-pub use setup::{broker_access, telemetry_access};
+pub use setup::telemetry_access;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;

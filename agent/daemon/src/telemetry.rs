@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use palisade_broker::{Access, Session, Settings, Talk};
 use palisade_core::config::{Cluster, Level};
 use palisade_core::health::LevelReport;
 use palisade_core::status::Status;
@@ -25,7 +26,6 @@ use tokio::sync::mpsc;
 
 use crate::counters::{Counters, OrderRefused};
 use crate::health::Health;
-use crate::mqtt::{self, Access, Session, Settings, Talk};
 use crate::run::RUN_DIR;
 use crate::workload::address;
 pub(crate) use said::{SCHEMA, Teller, since_epoch};
@@ -90,7 +90,7 @@ pub(crate) async fn run(
         named: VecDeque::new(),
         counters,
     };
-    mqtt::keep(settings, session, outbox, talk).await;
+    palisade_broker::keep(settings, session, outbox, talk).await;
 }
 
 struct Telling {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use palisade_broker::{Session, Settings, Talk};
 use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
@@ -18,7 +19,6 @@ use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
 use crate::counters::Counters;
-use crate::mqtt::{self, Session, Settings, Talk};
 use left::Relay;
 
 /// Asks that may wait for the session: more than a round trip's worth is late anyway.
@@ -89,7 +89,7 @@ pub(crate) struct Access {
     /// The keys shared with the witness, never the cluster's own.
     pub(crate) keyring: Keyring,
     /// At its broker.
-    pub(crate) broker: mqtt::Access,
+    pub(crate) broker: palisade_broker::Access,
     /// The cluster's own keys, if its hosts say through the broker that they have left.
     pub(crate) of_cluster: Option<Keyring>,
 }
@@ -135,7 +135,7 @@ pub(crate) async fn run(
         answers,
         counters,
     };
-    mqtt::keep(settings, &way.session, asks, talk).await;
+    palisade_broker::keep(settings, &way.session, asks, talk).await;
     Ok(())
 }
 

@@ -6,7 +6,7 @@ pub(crate) mod broker;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palisade_agent::mqtt::Settings;
+use palisade_broker::Settings;
 use palisade_core::config::Telemetry;
 use tokio::sync::mpsc;
 

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use palisade_agent::mqtt::{self, Session, Settings, Talk};
 use palisade_agent::run::telemetry_access;
+use palisade_broker::{Session, Settings, Talk};
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
 use palisade_client::order::signed::{PURPOSE, Written, split};
@@ -232,7 +232,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         };
         tokio::select! {
             answer = tokio::time::timeout(wait, answered.recv()) => answer.ok().flatten(),
-            () = mqtt::keep(settings, &session, outbox, talk) => None,
+            () = palisade_broker::keep(settings, &session, outbox, talk) => None,
             () = repeat => None,
         }
     });

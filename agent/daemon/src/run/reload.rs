@@ -12,7 +12,6 @@ use super::{Agent, Setup};
 use crate::api::Outcome;
 use crate::api::peers::Membership;
 use crate::fences;
-use crate::mqtt;
 use crate::systemd;
 use crate::telemetry;
 use crate::witness::{self, Access};
@@ -111,7 +110,7 @@ impl Agent {
         &mut self,
         witness: Option<Access>,
         fingerprint: Option<[u8; 32]>,
-        telemetry: mqtt::Access,
+        telemetry: palisade_broker::Access,
     ) {
         let broker = |cluster: &palisade_core::config::Cluster| {
             cluster.witness.as_ref().map(|witness| witness.broker.clone())

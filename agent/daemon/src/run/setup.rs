@@ -4,15 +4,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use palisade_core::config::{Broker, Cluster, KeyRef, Login, MachineId, Written};
+use palisade_broker::Access;
+use palisade_core::config::{Cluster, KeyRef, MachineId, Written};
 use palisade_os::{config_file, secret};
 use palisade_proto::HostId;
 use palisade_proto::seal::{Keyring, RootKey};
 use ring::digest;
-use zeroize::Zeroizing;
 
 use crate::fences::{self, Known};
-use crate::mqtt::{Access, Credentials, tls};
 use crate::{identity, witness};
 
 /// A configuration with its secrets.
@@ -57,7 +56,8 @@ impl Setup {
         if let Some(configured) = &cluster.witness {
             let of_cluster = (!cluster.sites.is_empty()).then(|| keyring.clone());
             let (keyring, mut fingerprint) = self::keyring(&cluster, &configured.keys)?;
-            let broker = access("witness", &configured.broker, configured.login.as_ref(), &mut fingerprint)?;
+            let broker =
+                Access::load("witness", &configured.broker, configured.login.as_ref(), &mut fingerprint)?;
             if of_cluster.is_some() {
                 fingerprint.update(of_keys.finish().as_ref());
             }
@@ -97,35 +97,5 @@ fn keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Conte
 
 /// How to be let in by the telemetry broker; without telemetry there is nothing to know.
 pub fn telemetry_access(cluster: &Cluster) -> Result<Access, String> {
-    Ok(cluster.telemetry.as_ref().map(broker_access).transpose()?.unwrap_or_default())
-}
-
-/// The same for this broker.
-pub fn broker_access(telemetry: &palisade_core::config::Telemetry) -> Result<Access, String> {
-    // Its session begins anew at each reload.
-    let mut fingerprint = digest::Context::new(&digest::SHA256);
-    access("telemetry", &telemetry.broker, telemetry.login.as_ref(), &mut fingerprint)
-}
-
-fn access(
-    whose: &str,
-    broker: &Broker,
-    configured: Option<&Login>,
-    fingerprint: &mut digest::Context,
-) -> Result<Access, String> {
-    let login = configured.map(login).transpose()?;
-    if let Some((user, password)) = &login {
-        fingerprint.update(user.as_bytes());
-        fingerprint.update(password.as_bytes());
-    }
-    let tls = broker.tls.as_ref().map(|tls| tls::load(tls, fingerprint)).transpose();
-    let tls = tls.map_err(|error| format!("cannot use TLS with the {whose} broker: {error}"))?;
-    Ok(Access { login, tls })
-}
-
-fn login(login: &Login) -> Result<Credentials, String> {
-    let password = secret::load(&login.password).map_err(|error| error.to_string())?;
-    let password = String::from_utf8(password.into_bytes())
-        .map_err(|_| format!("the broker password of `{}` is not UTF-8. Save it as UTF-8", login.username))?;
-    Ok((login.username.clone(), Zeroizing::new(password)))
+    Ok(cluster.telemetry.as_ref().map(Access::of_telemetry).transpose()?.unwrap_or_default())
 }

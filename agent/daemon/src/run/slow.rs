@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use palisade_broker::Session;
 use palisade_client::notes::NoteHead;
 use palisade_core::Input;
 use palisade_core::config::Cluster;
@@ -24,7 +25,6 @@ use crate::api::{self, ApiRequest};
 use crate::counters::Counters;
 use crate::fences::{self, Known};
 use crate::health::{self, Health};
-use crate::mqtt::{self, Session};
 use crate::notes::Notes;
 use crate::remote_orders;
 use crate::systemd::{self, StopKind};
@@ -89,7 +89,7 @@ pub(crate) enum Control {
 }
 
 /// How to reach the telemetry broker, and the outbox's other end, for the spool.
-pub(crate) type Monitoring = (mqtt::Access, mpsc::WeakSender<Tell>);
+pub(crate) type Monitoring = (palisade_broker::Access, mpsc::WeakSender<Tell>);
 
 /// An MQTT session to begin; the one before ended when its sender was dropped.
 pub(crate) struct Brokered<A, T> {

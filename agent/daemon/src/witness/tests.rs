@@ -96,8 +96,11 @@ fn asks_are_answered_again_after_the_broker_was_away() {
         let (answers, mut heard) = mpsc::channel(ANSWERS_MAX);
         let (session_way, session_counters) = (way.clone(), counters.clone());
         let session = async move {
-            let access =
-                Access { keyring: ring(), broker: mqtt::Access::default(), of_cluster: Some(ring()) };
+            let access = Access {
+                keyring: ring(),
+                broker: palisade_broker::Access::default(),
+                of_cluster: Some(ring()),
+            };
             super::run(&cluster(port), me(), access, session_way, outbox, answers, session_counters)
                 .await
                 .unwrap();

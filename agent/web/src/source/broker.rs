@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_agent::mqtt::{self, Session, Settings, Talk};
+use palisade_broker::{Session, Settings, Talk};
 use palisade_client::Status;
 use palisade_client::order::is_name;
 use palisade_client::order::signed::OrderAnswer;
@@ -44,7 +44,7 @@ pub(super) fn settings(telemetry: &Telemetry) -> Result<Settings, String> {
     Ok(Settings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-web-{}", random_id().map_err(|refusal| refusal.detail)?),
-        access: palisade_agent::run::broker_access(telemetry)?,
+        access: palisade_broker::Access::of_telemetry(telemetry)?,
         keep_alive: KEEP_ALIVE,
         last_will: None,
         queue: 16,
@@ -62,7 +62,7 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
         }
     };
     tokio::select! {
-        () = mqtt::keep(settings, &session, outbox, Listener::new(app)) => {}
+        () = palisade_broker::keep(settings, &session, outbox, Listener::new(app)) => {}
         () = watch => {}
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use palisade_agent::mqtt::Talk as _;
+use palisade_broker::Talk as _;
 use palisade_testing::run;
 use rumqttc::{Publish, QoS};
 use serde_json::json;

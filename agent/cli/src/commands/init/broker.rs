@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use palisade_agent::mqtt::{self, Access, Settings};
+use palisade_broker::{Access, Settings};
 use palisade_core::config::{self, Cluster, SecretRef};
 use palisade_os::secret;
 use rumqttc::{ConnectReturnCode, ConnectionError, TlsError};
@@ -289,7 +289,7 @@ impl Broker {
             Ok((user.to_owned(), Zeroizing::new(password.to_owned())))
         });
         let tls = self.ca.as_deref().map(|ca| {
-            mqtt::tls::of_ca(ca).ok_or_else(|| {
+            palisade_broker::tls::of_ca(ca).ok_or_else(|| {
                 other("the broker's CA file on the witness's machine has no valid certificate".to_owned())
             })
         });
@@ -336,8 +336,9 @@ fn misnamed(error: &ConnectionError) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use palisade_agent::testing::broker::{Broker as Mosquitto, Ca, free_port};
+
+    use super::*;
 
     fn told<'a>(witness: &'a str, mosquitto: &'a str) -> WitnessMachine<'a> {
         let certificates = &|path: &str| std::fs::read(path).map_err(|error| error.to_string());

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::io::BufRead as _;
 use std::process::{Child, Command, Stdio};
 
+use palisade_broker::tls;
+
 use super::*;
-use crate::mqtt::tls;
 use crate::testing::broker::{Ca, free_port};
 
 /// Ten events a second and host, each with a long text: an incident that does not end.

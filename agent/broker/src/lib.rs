@@ -1,11 +1,14 @@
 //! One MQTT session, kept up: connects, subscribes again after each connect, backs off with jitter, and throws away what
 //! an old connection still held (a late message is worse than none). What is said and heard is the caller's.
 
+mod access;
+pub mod tls;
+
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher as _, Hasher as _};
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use palisade_core::config::Broker;
@@ -16,7 +19,8 @@ use rumqttc::{
     mqttbytes,
 };
 use tokio::sync::mpsc;
-use zeroize::Zeroizing;
+
+pub use access::Access;
 
 /// The longest wait, for a broker that has been away for half a minute.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -30,18 +34,6 @@ const THROWN_OUT: u32 = 3;
 const FLUSH: Duration = Duration::from_millis(200);
 /// Larger than anything that is heard on these topics. A larger message is dropped.
 const HEARD_MAX: usize = 16 * 1024;
-
-/// User and password at a broker.
-pub(crate) type Credentials = (String, Zeroizing<String>);
-
-/// The secrets for a session with a broker, from the files that the configuration names.
-#[derive(Clone, Default)]
-pub struct Access {
-    /// User and password, if the broker asks for them.
-    pub login: Option<Credentials>,
-    /// Whom to believe, and how to be believed; there if and only if the broker's address says so.
-    pub tls: Option<Arc<rustls::ClientConfig>>,
-}
 
 /// How to reach a broker.
 pub struct Settings {
@@ -110,7 +102,7 @@ struct Latest {
 }
 
 /// One session's own say in [`Session`]: what a replaced one says changes nothing.
-pub(crate) struct Own<'session> {
+pub struct Own<'session> {
     session: &'session Session,
     number: u64,
     connected: Cell<bool>,
@@ -120,7 +112,7 @@ pub(crate) struct Own<'session> {
 
 impl Session {
     /// Whether the broker has accepted this connection.
-    pub(crate) fn is_connected(&self) -> bool {
+    pub fn is_connected(&self) -> bool {
         self.connected.load(Relaxed)
     }
 
@@ -130,7 +122,7 @@ impl Session {
     }
 
     /// A new session takes the place of the one before.
-    pub(crate) fn begin(&self) -> Own<'_> {
+    pub fn begin(&self) -> Own<'_> {
         let number = self.latest.lock().map_or(0, |mut latest| {
             latest.number += 1;
             latest.number
@@ -145,7 +137,7 @@ impl Own<'_> {
     }
 
     /// Says how it stands: `None`, it does.
-    pub(crate) fn set(&self, trouble: Option<String>) {
+    pub fn set(&self, trouble: Option<String>) {
         self.tell(trouble.is_none(), trouble);
     }
 
@@ -355,22 +347,20 @@ async fn pass_over<T: Talk>(outbox: &mut mpsc::Receiver<T::Out>, talk: &RefCell<
 }
 
 /// Between half of `wait` and one and a half: hosts that lost the broker together do not come back in step.
-pub(crate) fn jittered(wait: Duration) -> Duration {
+fn jittered(wait: Duration) -> Duration {
     let random = std::collections::hash_map::RandomState::new().build_hasher().finish();
     let thousandths = u32::try_from(random % 1000).unwrap_or(0);
     wait / 2 + wait * thousandths / 1000
 }
-
-pub mod tls;
 
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
 
     use palisade_core::config::Cluster;
+    use palisade_testing::run;
 
     use super::*;
-    use crate::testing::run;
 
     struct Silent;
 
@@ -413,7 +403,7 @@ mod tests {
     #[test]
     fn two_clients_of_one_name_are_told_of_each_other() {
         run(async {
-            let broker = crate::testing::broker::Broker::start(None);
+            let broker = palisade_testing::broker::Broker::start(None);
             let cluster = cluster_at(broker.port);
             let (one, other) = (Session::default(), Session::default());
             let rivals = [&one, &other].map(|session| {

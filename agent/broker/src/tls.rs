@@ -130,13 +130,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use palisade_core::config::Cluster;
+    use palisade_testing::broker::{Broker, Ca, free_port};
+    use palisade_testing::run;
     use rumqttc::{AsyncClient, Publish};
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::mqtt::{Access, Session, Settings, Talk, keep};
-    use crate::testing::broker::{Broker, Ca, free_port};
-    use crate::testing::run;
+    use crate::{Access, Session, Settings, Talk, keep};
 
     struct Silent;
 
