@@ -1,6 +1,6 @@
 //! The files of a journal: their names and their lines. The agent's recording and telemetry spool use the same scheme.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,14 @@ pub fn name(first_n: u64) -> String {
 /// The journal's files, oldest first.
 pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     numbered(dir, "journal-", ".jsonl")
+}
+
+/// Opens a listed file. `None`: the agent has deleted the file since, to make room for a new one.
+pub(crate) fn open(path: &Path) -> io::Result<Option<File>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
 }
 
 /// The lines of a file of the journal.

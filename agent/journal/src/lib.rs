@@ -2,17 +2,20 @@
 //! Never changes a journal. The agent writes its journal with the format of [`mod@line`].
 
 pub mod certificate;
+pub mod excerpt;
 pub mod files;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod incident;
 pub mod line;
+mod marks;
 mod read;
 #[cfg(any(test, feature = "testing"))]
-#[allow(missing_docs, clippy::unwrap_used, reason = "only tests use it")]
+#[allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing, reason = "only tests use it")]
 pub mod testing;
 mod verify;
 
 pub use line::{Line, LineHash, MAX_EVENT_BYTES};
-pub use read::{last_matching, numbers, scan, scan_file, scan_numbers, scan_raw, tail};
+pub use marks::{MARKS, Marks, NAMES_MAX, marks};
+pub use read::{last_matching, page, scan, scan_file, scan_kind, scan_raw, tail};
 pub use verify::{Broken, ChainError, Summary, follows, verify};

@@ -110,6 +110,36 @@ pub(crate) fn number(line: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
+/// The parts of a line, as a search for bytes finds them. Neither its hash nor its JSON is checked.
+pub(crate) struct Unparsed<'a> {
+    pub(crate) whole: &'a str,
+    /// The fields before the event.
+    pub(crate) head: &'a str,
+    /// The kind of the event.
+    pub(crate) kind: &'a str,
+    /// The other fields of the event.
+    pub(crate) fields: &'a str,
+}
+
+impl<'a> Unparsed<'a> {
+    /// `None`: these bytes are not a line whose event begins with its kind.
+    pub(crate) fn of(bytes: &'a [u8]) -> Option<Self> {
+        const CHAIN: usize = r#","prev":"","hash":""}"#.len() + 2 * 64;
+        let whole = std::str::from_utf8(bytes).ok()?;
+        let (head, event) = whole.get(1..whole.len().checked_sub(CHAIN)?)?.split_once('{')?;
+        let (kind, fields) = event.strip_prefix(r#""kind":""#)?.split_once('"')?;
+        Some(Self { whole, head, kind, fields })
+    }
+
+    pub(crate) fn number(&self) -> Option<u64> {
+        number(self.whole.as_bytes())
+    }
+
+    pub(crate) fn boot_ms(&self) -> Option<u64> {
+        self.head.split(',').find_map(|field| field.strip_prefix(r#""boot_ms":"#))?.parse().ok()
+    }
+}
+
 /// The fields that chain one line to the next.
 #[derive(Deserialize)]
 pub struct Links {

@@ -1,12 +1,14 @@
 //! Finds records in the journal, for `why` and for a starting agent. Writes nothing.
 
+use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Seek as _, SeekFrom};
-use std::ops::{ControlFlow, RangeInclusive};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::files::{self, lines};
-use crate::line::{self, Line, LineHash};
+use crate::incident::story::Story;
+use crate::line::{self, Line, LineHash, Unparsed};
 
 /// The end of a journal that [`tail`] reads: about 500 records.
 const TAIL_BYTES: u64 = 256 * 1024;
@@ -15,7 +17,9 @@ const TAIL_BYTES: u64 = 256 * 1024;
 /// [`crate::verify()`] speaks about those.
 pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
-        if scan_file(&path, &mut f)?.is_break() {
+        if let Some(file) = files::open(&path)?
+            && scan_open(file, &mut f)?.is_break()
+        {
             break;
         }
     }
@@ -43,36 +47,60 @@ pub fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
     Ok(found)
 }
 
-/// The numbers of the oldest and the newest record, if there are any.
-pub fn numbers(dir: &Path) -> io::Result<Option<RangeInclusive<u64>>> {
+/// The last `count` records before the number `before`, or the newest ones. Damaged lines count, but are left out. No other line is parsed.
+pub fn page(dir: &Path, before: Option<u64>, count: usize) -> io::Result<Story> {
     let files = files::list(dir)?;
-    let Some((oldest, _)) = files.first() else { return Ok(None) };
-    for (_, path) in files.iter().rev() {
-        let mut lines = lines(File::open(path)?);
-        let mut newest = None;
-        while let Some(raw) = lines.next()? {
-            if line::check(raw.bytes).is_some() {
-                newest = line::number(raw.bytes).or(newest);
-            }
+    let before = before.unwrap_or(u64::MAX);
+    let (mut entries, mut left) = (Vec::new(), count);
+    for (_, path) in files.iter().rev().filter(|(first, _)| *first < before) {
+        if left == 0 {
+            break;
         }
-        if let Some(newest) = newest {
-            return Ok(Some(*oldest..=newest));
-        }
-    }
-    Ok(None)
-}
-
-/// Shows the whole records with these numbers, oldest first. The others are passed over unread, however many there are.
-pub fn scan_numbers(dir: &Path, numbers: &RangeInclusive<u64>, mut f: impl FnMut(Line)) -> io::Result<()> {
-    let files = files::list(dir)?;
-    for (at, (first, path)) in files.iter().enumerate() {
-        let next = files.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
-        if next <= *numbers.start() || first > numbers.end() {
+        let Some(mut file) = files::open(path)? else { continue };
+        let (bytes, found) = last_lines(&file, before, left)?;
+        if found == 0 {
             continue;
         }
-        let mut lines = lines(File::open(path)?);
+        file.seek(SeekFrom::Start(bytes.start))?;
+        let (mut lines, mut own) = (lines(file.take(bytes.end - bytes.start)), Vec::new());
         while let Some(raw) = lines.next()? {
-            if line::number(raw.bytes).is_some_and(|n| numbers.contains(&n))
+            own.extend(parse(raw.bytes).filter(|line| line.n < before));
+        }
+        entries.splice(0..0, own);
+        left -= found;
+    }
+    let older = entries.first().zip(files.first()).map(|(line, (oldest, _))| line.n.saturating_sub(*oldest));
+    Ok(Story { entries, left_out: older.unwrap_or(0) })
+}
+
+/// Where the last `count` lines of a file with a number below `before` lie, and how many they are.
+fn last_lines(file: &File, before: u64, count: usize) -> io::Result<(Range<u64>, usize)> {
+    let (mut lines, mut starts, mut at, mut end) = (lines(file), VecDeque::new(), 0, 0);
+    while let Some(raw) = lines.next()? {
+        match line::number(raw.bytes) {
+            Some(n) if n < before && (raw.terminated || line::check(raw.bytes).is_some()) => {
+                if starts.len() == count {
+                    starts.pop_front();
+                }
+                starts.push_back(at);
+                end = raw.end_at;
+            }
+            // A damaged line may have any number.
+            Some(n) if n >= before && line::check(raw.bytes).is_some() => break,
+            Some(_) | None => {}
+        }
+        at = raw.end_at;
+    }
+    Ok((starts.front().copied().unwrap_or(0)..end, starts.len()))
+}
+
+/// Shows the whole records of one kind, oldest first. No other line is parsed.
+pub fn scan_kind(dir: &Path, kind: &str, mut f: impl FnMut(Line)) -> io::Result<()> {
+    for (_, path) in files::list(dir)? {
+        let Some(file) = files::open(&path)? else { continue };
+        let mut lines = lines(file);
+        while let Some(raw) = lines.next()? {
+            if Unparsed::of(raw.bytes).is_some_and(|line| line.kind == kind)
                 && let Some(line) = parse(raw.bytes)
             {
                 f(line);
@@ -82,14 +110,22 @@ pub fn scan_numbers(dir: &Path, numbers: &RangeInclusive<u64>, mut f: impl FnMut
     Ok(())
 }
 
-/// The same with each record's bytes as they lie on the disk, without the newline, and its hash.
-pub fn scan_raw(dir: &Path, mut f: impl FnMut(&[u8], LineHash, Line) -> ControlFlow<()>) -> io::Result<()> {
-    for (_, path) in files::list(dir)? {
-        let mut lines = lines(File::open(&path)?);
+/// Shows the whole records from the number `from` on, until `f` breaks: the bytes of each as they lie on the disk without the newline, its
+/// hash, and its number.
+pub fn scan_raw(
+    dir: &Path,
+    from: u64,
+    mut f: impl FnMut(&[u8], LineHash, u64) -> ControlFlow<()>,
+) -> io::Result<()> {
+    let files = files::list(dir)?;
+    let older = files.partition_point(|(first, _)| *first <= from).saturating_sub(1);
+    for (_, path) in files.iter().skip(older) {
+        let Some(file) = files::open(path)? else { continue };
+        let mut lines = lines(file);
         while let Some(raw) = lines.next()? {
-            if let Some(hash) = line::check(raw.bytes)
-                && let Ok(line) = serde_json::from_slice(raw.bytes)
-                && f(raw.bytes, hash, line).is_break()
+            if let Some(n) = line::number(raw.bytes).filter(|n| *n >= from)
+                && let Some(hash) = line::check(raw.bytes)
+                && f(raw.bytes, hash, n).is_break()
             {
                 return Ok(());
             }
@@ -98,9 +134,13 @@ pub fn scan_raw(dir: &Path, mut f: impl FnMut(&[u8], LineHash, Line) -> ControlF
     Ok(())
 }
 
-/// The same for one file of a journal; whether `f` broke.
+/// Shows every whole record of one file of a journal, and returns whether `f` broke.
 pub fn scan_file(path: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
-    let mut lines = lines(File::open(path)?);
+    scan_open(File::open(path)?, &mut f)
+}
+
+fn scan_open(file: File, f: &mut impl FnMut(Line) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+    let mut lines = lines(file);
     while let Some(raw) = lines.next()? {
         if let Some(line) = parse(raw.bytes)
             && f(line).is_break()

@@ -1,11 +1,15 @@
 //! Journals in the making.
 
+use std::path::Path;
+
 use palisade_core::record::{self, Event, HostLife, Lost, NamedWorkload, Subject, WorkloadState};
 use palisade_ladder::Command;
 use palisade_proto::WorkloadId;
+use serde::Deserialize as _;
 
-use crate::Line;
+use crate::files;
 use crate::incident::event;
+use crate::line::{Draft, Line, LineHash, encode};
 
 /// The records of one host as the first release wrote them, each some milliseconds after the one before.
 pub struct Journal {
@@ -143,6 +147,38 @@ impl Journal {
 
     pub fn alarms(self, after_ms: u64, what: &str) -> Self {
         self.says(after_ms, record::Alarm { what: what.to_owned(), code: None, about: Subject::default() })
+    }
+
+    /// So many records that are part of no incident, a minute apart.
+    pub fn idles(self, count: usize) -> Self {
+        (0..count)
+            .fold(self, |journal, _| journal.says(60_000, record::Configuration { outcome: String::new() }))
+    }
+
+    /// Continues with the records of `later`.
+    pub fn then(mut self, later: Self) -> Self {
+        let mut before_ms = 0;
+        for entry in later.entries {
+            let event = Event::deserialize(&entry.event).unwrap();
+            self = self.in_life(&entry.life).says(entry.boot_ms - before_ms, event);
+            before_ms = entry.boot_ms;
+        }
+        self
+    }
+
+    /// Stores the records as an agent does, with `per_file` records in each file.
+    pub fn write(&self, dir: &Path, per_file: usize) {
+        let mut prev = LineHash::NONE;
+        for entries in self.entries.chunks(per_file) {
+            let mut file = Vec::new();
+            for Line { n, time, boot_ms, host, life, event } in entries {
+                // A `Value` sorts the fields, and an agent does not.
+                let event = serde_json::to_vec(&Event::deserialize(event).unwrap()).unwrap();
+                let draft = Draft { time: humantime::parse_rfc3339(time).unwrap(), boot_ms: *boot_ms, event };
+                prev = encode(&mut file, *n, &draft, host, life, prev);
+            }
+            std::fs::write(dir.join(files::name(entries[0].n)), file).unwrap();
+        }
     }
 
     pub fn in_life(mut self, life: &str) -> Self {

@@ -99,12 +99,11 @@ fn export(options: &ExportOptions) -> Ended {
 /// Writes the certificate of the drill whose note has this name.
 pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
     let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
-    let scanned = journal::scan(journal, |line| {
+    let scanned = journal::scan_kind(journal, "job", |line| {
         if let Some(job) = job_of(&line).filter(|job| job.note == note) {
             first.get_or_insert(line.n);
             end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
         }
-        ControlFlow::Continue(())
     });
     scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
     let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
@@ -188,18 +187,32 @@ struct Copied {
 fn copy(journal: &Path, first: u64) -> Result<Copied, Failure> {
     let mut copied = Copied { lines: Vec::new(), newest: (0, LineHash::NONE) };
     let mut bytes = 0;
-    let scanned = journal::scan_raw(journal, |raw, hash, line| {
-        copied.newest = (line.n, hash);
+    let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", journal.display()));
+    let mut is_cut = false;
+    let scanned = journal::scan_raw(journal, first, |raw, hash, n| {
+        copied.newest = (n, hash);
         // SAFE-12: a certificate is held in memory.
         let fits = copied.lines.len() < RECORDS_MAX && bytes + raw.len() < BYTES_MAX - (1 << 20);
-        let in_order = line.n == first + copied.lines.len() as u64;
-        if line.n >= first && fits && in_order {
+        is_cut = !fits || n > first + copied.lines.len() as u64;
+        if is_cut {
+            return ControlFlow::Break(());
+        }
+        if n == first + copied.lines.len() as u64 {
             bytes += raw.len() + 1;
             copied.lines.push(raw.to_vec());
         }
         ControlFlow::Continue(())
     });
-    scanned.map_err(|error| Failure::failed(format!("{}: {error}", journal.display())))?;
+    scanned.map_err(failed)?;
+    if is_cut {
+        let last = journal::page(journal, None, 1).map_err(failed)?.entries.pop();
+        let scanned =
+            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.n), |_, hash, n| {
+                copied.newest = (n, hash);
+                ControlFlow::Continue(())
+            });
+        scanned.map_err(failed)?;
+    }
     Ok(copied)
 }
 

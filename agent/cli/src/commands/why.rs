@@ -3,26 +3,23 @@
 mod elsewhere;
 mod page;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
 use palisade_core::config::{Cluster, Workload};
+use palisade_journal::Line;
+use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_RECORDS, Source as _, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
-use palisade_journal::{self as journal, Line};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, JOURNAL};
 use crate::records;
 use crate::terminal::{self, clip, fold};
 
-/// The most records of one journal that are looked at, the newest or those around the one that is asked about: some months of a quiet
-/// cluster.
-const RECORDS_MAX: u64 = 20_000;
-/// The most incidents that the overview shows, the newest.
-const INCIDENTS_MAX: usize = 20;
 /// The most lines about what was not done, where a screen has to hold everything.
 const NOT_DONE_MAX: usize = 4;
 /// The fewest lines of the time line, however small the screen.
@@ -126,13 +123,13 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { about, all, json, journal, config } = options;
+    if about.is_none() && *all {
+        print(&everything(&read(journal, |dir| dir.page(None, NEWEST_RECORDS))?, *json)?);
+        return Ok(ExitCode::SUCCESS);
+    }
     let names = names(config);
     let (mut records, about) = read_about(journal, &names, about.as_deref())?;
     let account = match about {
-        About::Everything if *all => {
-            print(&everything(&records, *json)?);
-            return Ok(ExitCode::SUCCESS);
-        }
         About::Everything => {
             print(&overview(&records, &names, *json)?);
             return Ok(ExitCode::SUCCESS);
@@ -172,37 +169,38 @@ fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, 
     }
 }
 
-/// The newest records, or those around the one that is asked about.
+/// The records that tell of the subject `word`, or else of the newest incidents.
 fn read_about<'a>(
     journals: &[PathBuf],
     names: &Names,
     word: Option<&'a str>,
 ) -> Result<(Records, About<'a>), Failure> {
-    let records = read(journals, None)?;
+    // A number may be the name of a host that only the records know.
+    let is_name = matches!(About::parse(word, &names.hosts), About::Host(_) | About::Everything);
+    let records = read(journals, |dir| {
+        let newest = dir.page(None, NEWEST_RECORDS)?;
+        if is_name { excerpt(dir, newest, word, names) } else { Ok(newest) }
+    })?;
     let about = About::parse(word, &hosts(&records, names));
     match about {
         About::Record(n, _) if !records.moments.iter().any(|moment| moment.entry.n == n) => {
-            Ok((read(journals, Some(n))?, about))
+            let before = n.saturating_add(NEWEST_RECORDS as u64 / 2 + 1);
+            Ok((read(journals, |dir| dir.page(Some(before), NEWEST_RECORDS))?, about))
+        }
+        About::Host(name) if !is_name => {
+            let read_one = |dir: &Path| excerpt(dir, dir.page(None, NEWEST_RECORDS)?, Some(name), names);
+            Ok((read(journals, read_one)?, about))
         }
         About::Record(..) | About::Host(_) | About::Everything => Ok((records, about)),
     }
 }
 
-fn read(journals: &[PathBuf], around: Option<u64>) -> Result<Records, Failure> {
-    let mut left_out = 0;
-    let mut all = Vec::new();
+fn read(journals: &[PathBuf], read_one: impl Fn(&Path) -> io::Result<Story>) -> Result<Records, Failure> {
+    let (mut all, mut left_out) = (Vec::new(), 0);
     for dir in journals {
-        let mut entries: Vec<Line> = Vec::new();
-        let scanned = journal::numbers(dir).and_then(|numbers| {
-            let Some(numbers) = numbers else { return Ok(()) };
-            // SAFE-12: a journal of any size is read in bounded time and memory.
-            let last = around.map_or(*numbers.end(), |n| n.saturating_add(RECORDS_MAX / 2));
-            let first = last.saturating_sub(RECORDS_MAX - 1).max(*numbers.start());
-            left_out += first - numbers.start();
-            journal::scan_numbers(dir, &(first..=last), |line| entries.push(line))
-        });
-        scanned.map_err(|error| Failure::failed(page::unreadable(dir, &error)))?;
-        all.push(entries);
+        let story = read_one(dir).map_err(|error| Failure::failed(page::unreadable(dir, &error)))?;
+        left_out = story.left_out.saturating_add(left_out);
+        all.push(story.entries);
     }
     Ok(Records { moments: incident::merge(all), left_out })
 }
@@ -377,7 +375,7 @@ fn seconds(ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use palisade_agent::testing::TempDir;
-    use palisade_journal::testing::{Journal, three};
+    use palisade_journal::testing::{Journal, silent_b, three};
     use serde_json::json;
 
     use super::*;
@@ -498,6 +496,20 @@ mod tests {
     }
 
     #[test]
+    fn a_fence_before_the_newest_records_is_told_on_any_host() {
+        let dir = TempDir::new();
+        let off = "bmc-b acknowledged the off and then read off";
+        let fenced = silent_b().orders(5, "b", "bmc-b").proves(200, "b", "power_off", off);
+        three().idles(1_010).then(fenced).idles(NEWEST_RECORDS).write(dir.path(), 5_000);
+        let (here, _) = super::account(dir.path(), Path::new("none.toml"), "b").unwrap();
+        assert_eq!(here.cause, incident::Cause::Fenced, "{}", here.headline);
+        let socket = palisade_agent::testing::agent::agent(&dir);
+        let story = elsewhere::read(&socket, None, "b", &Names::default()).unwrap();
+        let there = incident::of_host(&incident::merge(vec![story.entries]), "b", &Names::default());
+        assert_eq!(there.headline, here.headline);
+    }
+
+    #[test]
     fn a_real_journal_is_told_listed_and_given_as_json() {
         use palisade_core::record::{self, Event, HostLife, Lost};
         let who = |host: &str| HostLife { host: host.to_owned(), life: "0123456789abcdef".to_owned() };
@@ -518,7 +530,7 @@ mod tests {
         for about in [None, Some("b"), Some("2"), Some("a:2")] {
             assert_eq!(run(&options(about, dir.path())).unwrap(), ExitCode::SUCCESS, "{about:?}");
         }
-        let records = read(&[dir.path().to_owned()], None).unwrap();
+        let records = read_about(&[dir.path().to_owned()], &Names::default(), None).unwrap().0;
         let listed = overview(&records, &Names::default(), false).unwrap();
         assert!(
             listed.contains(

@@ -17,6 +17,7 @@ use palisade_client::{LACKS, LOSSES, PREDICTION};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, LocalState, Status};
 use palisade_journal::incident::story::Story;
+use palisade_journal::{MARKS, NAMES_MAX};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -41,7 +42,7 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may read. Beside these, it may pass on orders, and read and store notes.
-const BETWEEN_HOSTS: [&str; 6] = ["/v1/status", "/v1/why", "/v1/records", NOTES, PREDICTION, LACKS];
+const BETWEEN_HOSTS: [&str; 7] = ["/v1/status", "/v1/why", MARKS, "/v1/records", NOTES, PREDICTION, LACKS];
 /// No user's number.
 const NOBODY: u32 = u32::MAX;
 
@@ -201,6 +202,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     }
     match path.as_str() {
         "/v1/why" => read_why(query?, shared).await,
+        MARKS => read_marks(query?, shared).await,
         "/v1/records" => read_records(query?, shared).await,
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
@@ -309,6 +311,8 @@ struct Query {
     host: Option<String>,
     /// The site that the question is about.
     site: Option<String>,
+    /// The hosts, sites or workloads that are searched for.
+    names: Vec<String>,
     /// The number of the record before which the records end.
     before: Option<u64>,
     /// The number of the record with which the records begin.
@@ -327,10 +331,15 @@ impl Query {
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
                 Some(("site", name)) if is_name(name) => parsed.site = Some(name.to_owned()),
                 Some(("plan", name)) if is_name(name) => name.clone_into(&mut parsed.plan),
+                Some(("names", names))
+                    if names.split(',').all(is_name) && names.split(',').count() <= NAMES_MAX =>
+                {
+                    parsed.names = names.split(',').map(str::to_owned).collect();
+                }
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what = "a query may have only the parts host=NAME, site=NAME, at=HOST, plan=NAME, before=NUMBER and from=NUMBER";
+                    let what = "a query may have only the parts host=NAME, site=NAME, at=HOST, plan=NAME, names=NAME,NAME, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }
@@ -341,6 +350,25 @@ impl Query {
 
 async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let Query { host, before, .. } = query;
+    let read = move |journal: &Path| {
+        Ok(json(StatusCode::OK, &why::read(journal, host.as_deref(), before, why::ENTRIES_MAX)?))
+    };
+    long_read(shared, Box::new(read)).await
+}
+
+async fn read_marks(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+    let Query { names, before, .. } = query;
+    let read = move |journal: &Path| {
+        Ok(json(StatusCode::OK, &palisade_journal::marks(journal, &names, before.unwrap_or(u64::MAX))?))
+    };
+    long_read(shared, Box::new(read)).await
+}
+
+/// One type for all callers: the agent is locked in memory, with each copy of the code that starts a thread.
+type LongRead = Box<dyn FnOnce(&Path) -> io::Result<Reply> + Send>;
+
+/// A read that may pass over the whole journal, in a thread that may hang.
+async fn long_read(shared: &Shared, read: LongRead) -> Result<Reply, Refusal> {
     let Ok(place) = Arc::clone(&shared.stories).try_acquire_owned() else {
         let what =
             "another request is reading the journal. Try again. If this persists, check the journal's disk";
@@ -348,13 +376,13 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     };
     let journal = shared.journal.clone();
     let read = tokio::task::spawn_blocking(move || {
-        let story = why::read(&journal, host.as_deref(), before, why::ENTRIES_MAX);
+        let reply = read(&journal);
         // Here, since the thread hangs on when nobody waits any more.
         drop(place);
-        story
+        reply
     });
     match read.await {
-        Ok(Ok(story)) => Ok(json(StatusCode::OK, &story)),
+        Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => {
             Err(Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("the journal cannot be read: {error}")))
         }

@@ -150,6 +150,8 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
             (Method::POST, "/v1/reload", r#"{"reason":"a\nb"}"#, StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why?host=..%2f", "", StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why?host=b&x=y", "", StatusCode::BAD_REQUEST),
+            (Method::GET, "/v1/why/marks?names=a,,b", "", StatusCode::BAD_REQUEST),
+            (Method::GET, "/v1/why/marks?names=a,b", "", StatusCode::INTERNAL_SERVER_ERROR),
             (Method::GET, "/v1/records?from=x", "", StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why", "", StatusCode::INTERNAL_SERVER_ERROR),
         ] {
@@ -336,7 +338,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
         for path in ["/v1/fence", "/v1/confirm", "/v1/unfence", "/v1/workload/stop", "/v1/workload/start"] {
             assert!(curl(&order, path).await.ends_with(" 404"), "{path}");
         }
-        for path in ["/v1/status", "/v1/why", "/v1/records", "/"] {
+        for path in ["/v1/status", "/v1/why", "/v1/why/marks", "/v1/records", "/"] {
             assert!(curl(&[], path).await.ends_with(" 404"), "{path}");
         }
         assert!(curl(&order, "/metrics").await.ends_with(" 405"));

@@ -17,18 +17,15 @@ pub(crate) fn read(
     before: Option<u64>,
     entries_max: usize,
 ) -> io::Result<Story> {
+    let Some(host) = host else { return palisade_journal::page(dir, before, entries_max) };
     let mut newest = VecDeque::new();
     let mut left_out = 0;
-    let mut chooser = host.map(Chooser::new);
+    let mut chooser = Chooser::new(host);
     palisade_journal::scan(dir, |line| {
         if before.is_some_and(|before| line.n >= before) {
             return ControlFlow::Break(());
         }
-        let chosen = match &mut chooser {
-            Some(chooser) => chooser.choose(line),
-            None => Some(line),
-        };
-        if let Some(line) = chosen {
+        if let Some(line) = chooser.choose(line) {
             if newest.len() >= entries_max {
                 newest.pop_front();
                 left_out += 1;

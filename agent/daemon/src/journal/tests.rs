@@ -8,9 +8,7 @@ use std::path::Path;
 use std::sync::Condvar;
 
 use nix::libc;
-use palisade_journal::{
-    Broken, ChainError, files, last_matching, line, numbers, scan, scan_numbers, tail, verify,
-};
+use palisade_journal::{Broken, ChainError, files, last_matching, line, page, scan, tail, verify};
 use serde::Serialize;
 use tokio::sync::mpsc::Receiver;
 
@@ -258,19 +256,16 @@ fn records_are_found_by_their_numbers_without_reading_the_others() {
     write(Options { file_bytes: 4096, total_bytes: 64 * 4096, ..options(dir.path()) }, 200);
     let files = files::list(dir.path()).unwrap();
     assert!(files.len() > 5, "{}", files.len());
-    let numbers = numbers(dir.path()).unwrap().unwrap();
-    assert_eq!((*numbers.start(), *numbers.end()), (1, 200));
     // Files that are not needed are not even opened.
     fs::remove_file(&files[0].1).unwrap();
     fs::create_dir(&files[0].1).unwrap();
-    let found = |range| {
-        let mut found = Vec::new();
-        scan_numbers(dir.path(), &range, |line| found.push(line.n)).unwrap();
-        found
+    let found = |before, count| {
+        let page = page(dir.path(), before, count).unwrap();
+        (page.left_out, page.entries.iter().map(|line| line.n).collect::<Vec<_>>())
     };
-    assert_eq!(found(150..=300), (150..=200).collect::<Vec<_>>());
-    assert_eq!(found(100..=101), [100, 101]);
-    assert!(found(500..=600).is_empty());
+    assert_eq!(found(None, 51), (149, (150..=200).collect()));
+    assert_eq!(found(Some(102), 2), (99, vec![100, 101]));
+    assert_eq!((found(Some(600), 1), found(Some(1), 9)), ((199, vec![200]), (0, vec![])));
     let last = |from| tail(dir.path(), from).unwrap().iter().map(|line| line.n).collect::<Vec<_>>();
     assert_eq!((last(150), last(200), last(201)), ((150..=200).collect(), vec![200], vec![]));
     // Of a large journal, only the end is read.

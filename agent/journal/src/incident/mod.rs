@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_core::record::Operator;
 use serde::Serialize;
 
+use crate::Line;
 use extent::Incident;
 use fact::Fact;
 use facts::Facts;
@@ -38,6 +39,7 @@ use workload::{Search, workload_of};
 pub use cause::Cause;
 pub(crate) use extent::ANY_LIFE;
 pub use extent::hosts;
+pub(crate) use facts::OUTAGE_MS;
 pub use moment::{Moment, event, merge};
 pub use site::of_site;
 pub use step::Step;
@@ -106,6 +108,22 @@ pub fn of_host(moments: &[Moment], host: &str, names: &Names) -> Account {
     let found = extent::find(moments, host, names);
     let last = found.iter().rev().find(|incident| incident.grave).or(found.last());
     last.map_or_else(|| nothing(moments, host), |incident| account(moments, incident, names))
+}
+
+/// The first record of the last incident in which something happened to this host, to the hosts of this site, or to this workload.
+pub fn last_began<'a>(moments: &'a [Moment], name: &str, names: &Names) -> Option<&'a Line> {
+    let of_host = |host: &str| {
+        let last = extent::find(moments, host, names).into_iter().rfind(|incident| incident.grave)?;
+        last.moments.into_iter().min()
+    };
+    let of_site =
+        || names.sites.iter().filter(|(_, site)| *site == name).filter_map(|(host, _)| of_host(host)).max();
+    let began = if names.hosts.iter().any(|host| host == name) {
+        of_host(name)
+    } else {
+        of_host(name).or_else(|| Search::new(moments, names).last_began(name)).or_else(of_site)
+    };
+    Some(&moments.get(began?)?.entry)
 }
 
 /// The incident to which the record number `n` belongs, of the journal of `writer` if several are at hand. `None`: there is no

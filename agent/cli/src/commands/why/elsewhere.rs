@@ -1,17 +1,23 @@
 //! The journals of the other hosts. The agents read them for each other, if the journal of this host does not say why.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use palisade_journal::Line;
+use palisade_client::order::is_name;
+use palisade_journal::excerpt::{Source, excerpt};
 use palisade_journal::incident::story::Story;
-use palisade_journal::incident::{Account, Cause, Names, merge};
+use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
+use palisade_journal::{Line, MARKS, Marks};
+use serde::de::DeserializeOwned;
 
 use super::{About, Records, find, page};
 use crate::command::Failure;
 use crate::socket;
 
-/// The most records of another journal that are looked at, the newest: some weeks of a quiet cluster. An answer has at most 500.
+/// The newest records of another journal, which are always read: some weeks of a quiet cluster. An answer has at most 500.
 const RECORDS_MAX: usize = 4_000;
+/// After this time, no more of the newest records are requested. An agent of release 0.3.0 parses its whole journal for each answer.
+const NEWEST_TIME_MAX: Duration = Duration::from_secs(1);
 /// A host that has said nothing for longer is not asked.
 const HEARD_MS: u64 = 5_000;
 
@@ -46,7 +52,7 @@ pub(super) fn complete(
     let mut journals = vec![records.moments.iter().map(|moment| moment.entry.clone()).collect::<Vec<Line>>()];
     let mut left_out = records.left_out;
     for host in hosts(socket) {
-        match read(socket, &host) {
+        match read(socket, Some(&host), about.name(), names) {
             Ok(story) => {
                 journals.push(story.entries);
                 left_out += story.left_out;
@@ -79,19 +85,59 @@ fn hosts(socket: &Path) -> Vec<String> {
     hosts
 }
 
-/// The newest records of the journal of `host`.
-fn read(socket: &Path, host: &str) -> Result<Story, Failure> {
-    let mut newest = Story::default();
-    loop {
-        let before = newest.entries.first().map_or_else(String::new, |line| format!("&before={}", line.n));
-        let answer = socket::ask(socket, &format!("/v1/why?at={host}{before}"), None)?;
-        let Story { mut entries, left_out } =
-            serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
-        let done = entries.is_empty() || left_out == 0;
-        entries.append(&mut newest.entries);
-        newest = Story { entries, left_out };
-        if done || newest.entries.len() >= RECORDS_MAX {
-            return Ok(newest);
+/// The records that tell of `name` in the journal of `host`, or of the agent at `socket` itself.
+pub(super) fn read(socket: &Path, host: Option<&str>, name: &str, names: &Names) -> Result<Story, Failure> {
+    let at = host.map_or_else(String::new, |host| format!("at={host}"));
+    let journal = AgentJournal { socket, at, name, names };
+    excerpt(&journal, journal.page(None, RECORDS_MAX)?, Some(name), names)
+}
+
+/// The journal of a host, as its agent gives it out.
+struct AgentJournal<'a> {
+    socket: &'a Path,
+    /// The part of a query that names the host.
+    at: String,
+    name: &'a str,
+    names: &'a Names,
+}
+
+impl AgentJournal<'_> {
+    fn get<T: DeserializeOwned>(&self, path: &str, query: &str) -> Result<T, Failure> {
+        let answer = socket::ask(self.socket, &format!("{path}?{}&{query}", self.at), None)?;
+        serde_json::from_slice(&answer.body).map_err(Failure::unreadable)
+    }
+}
+
+impl Source for AgentJournal<'_> {
+    type Error = Failure;
+
+    fn page(&self, before: Option<u64>, count: usize) -> Result<Story, Failure> {
+        let (mut page, began) = (Story::default(), Instant::now());
+        loop {
+            let first = page.entries.first().map(|line| line.n).or(before);
+            let query = first.map_or_else(String::new, |n| format!("before={n}"));
+            let Story { mut entries, left_out } = self.get("/v1/why", &query)?;
+            let done = entries.is_empty() || left_out == 0;
+            entries.append(&mut page.entries);
+            page = Story { entries, left_out };
+            if done || page.entries.len() >= count || (before.is_none() && began.elapsed() > NEWEST_TIME_MAX)
+            {
+                return Ok(page);
+            }
         }
+    }
+
+    fn marks(&self, names: &[String], before: u64) -> Result<Marks, Failure> {
+        // The agent rejects a word that cannot be a name, and no record has such a name.
+        if !is_name(self.name) {
+            return Ok(Marks::default());
+        }
+        self.get(MARKS, &format!("names={}&before={before}", names.join(","))).or_else(|_| {
+            // An agent of release 0.3.0 cannot search. It has the story of a host, for which it parses its whole journal.
+            let story: Story = self.get("/v1/why", &format!("host={}&before={before}", self.name))?;
+            let moments = merge(vec![story.entries]);
+            let began = last_began(&moments, self.name, self.names).map(|line| line.n);
+            Ok(Marks { numbers: Vec::from_iter(began), endings: Vec::new() })
+        })
     }
 }

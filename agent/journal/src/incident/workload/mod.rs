@@ -44,6 +44,11 @@ impl<'a> Search<'a> {
         self.account(last, name, true)
     }
 
+    /// The place of the first record of the last change in which something was done with the workload.
+    pub(super) fn last_began(&self, name: &str) -> Option<usize> {
+        changes::find(self.all, name).iter().rfind(|change| change.grave).map(Change::began)
+    }
+
     /// The change to which the record at this place belongs.
     pub(super) fn around(&self, at: usize, name: &str) -> Option<Account> {
         let changes = changes::find(self.all, name);
