@@ -17,6 +17,8 @@ use zeroize::Zeroizing;
 
 /// The file of the tokens.
 pub const FILE: &str = "/etc/palisade/web/tokens.json";
+/// The version of its format. A file without the field `format` has version 1, and release 0.3.0 ignores the field.
+const FORMAT: u64 = 1;
 /// The most tokens of one machine (SAFE-12).
 pub const TOKENS_MAX: usize = 256;
 /// Letters and digits that are not easily mistaken for one another: Crockford's base 32.
@@ -96,6 +98,11 @@ pub struct Tokens {
     pub tokens: Vec<Token>,
 }
 
+#[derive(Deserialize)]
+struct Version {
+    format: u64,
+}
+
 /// Why a token is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejected {
@@ -129,9 +136,32 @@ impl Tokens {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             read => read.map_err(|error| format!("{}: {error}", path.display()))?,
         };
-        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+        let text = text.trim_start_matches('\u{feff}');
+        // A later format may restrict a token in a way that this release would not see.
+        if let Ok(Version { format }) = serde_json::from_str(text)
+            && format > FORMAT
+        {
+            return Err(format!(
+                "{}: a later release of Palisade has written it (format {format}, and this release reads up to format {FORMAT}). Upgrade Palisade on this host",
+                path.display()
+            ));
+        }
+        serde_json::from_str(text).map_err(|error| {
             format!("{}: {error}. Correct the file, or delete it and make the tokens again", path.display())
         })
+    }
+
+    /// The text of the file.
+    ///
+    /// # Errors
+    /// The tokens cannot be written as JSON.
+    pub fn text(&self) -> serde_json::Result<String> {
+        #[derive(Serialize)]
+        struct Stored<'a> {
+            format: u64,
+            tokens: &'a [Token],
+        }
+        serde_json::to_string_pretty(&Stored { format: FORMAT, tokens: &self.tokens })
     }
 
     /// The token that has this secret.
@@ -166,4 +196,29 @@ pub fn new_secret() -> Option<Zeroizing<String>> {
         secret.push(char::from(*ALPHABET.get(usize::from(*byte) % ALPHABET.len())?));
     }
     Some(secret)
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_testing::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn a_file_of_release_0_3_0_is_read_and_a_later_format_is_rejected() {
+        let dir = TempDir::new();
+        let read = |text: &str| {
+            let path = dir.path().join("tokens.json");
+            std::fs::write(&path, text).unwrap();
+            Tokens::read(&path)
+        };
+        let old = r#"{"tokens":[{"name":"anna","role":"drill","sha256":"ab","expires_s":7}]}"#;
+        let tokens = read(old).unwrap();
+        let text = tokens.text().unwrap();
+        // Release 0.3.0 ignores unknown fields, so nothing else may differ.
+        assert_eq!(text.replace([' ', '\n'], "").replace(r#""format":1,"#, ""), old);
+        assert_eq!(read(&text), Ok(tokens));
+        let later = read(&text.replace(r#""format": 1"#, r#""format": 2"#)).unwrap_err();
+        assert!(later.contains("tokens.json: a later release of Palisade has written it"), "{later}");
+    }
 }

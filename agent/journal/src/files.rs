@@ -70,7 +70,7 @@ impl<R: Read> Lines<R> {
     }
 
     /// The next line, or `None` at the end of the file.
-    #[expect(clippy::should_implement_trait, reason = "an iterator cannot lend its buffer")]
+    #[allow(clippy::should_implement_trait, reason = "an iterator cannot lend its buffer")]
     pub fn next(&mut self) -> io::Result<Option<RawLine<'_>>> {
         self.buffer.clear();
         let limit = (self.longest + 1) as u64;

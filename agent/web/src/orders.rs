@@ -10,8 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::notes::NoteHead;
 use palisade_client::order::Wanted;
-use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
-use palisade_client::order::signed::{Written, split};
+use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, Written, split};
 use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
 use palisade_core::config::Verb;
 use palisade_core::record::Event;

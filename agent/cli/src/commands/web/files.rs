@@ -43,8 +43,7 @@ impl Folder {
     }
 
     pub(super) fn write_tokens(&self, tokens: &Tokens) -> Result<(), Failure> {
-        let text =
-            serde_json::to_string_pretty(tokens).map_err(|error| Failure::failed(error.to_string()))?;
+        let text = tokens.text().map_err(|error| Failure::failed(error.to_string()))?;
         self.write(tokens::FILE, format!("{text}\n").as_bytes())
     }
 
