@@ -26,7 +26,7 @@ fn about_b() -> Subject {
 
 fn stays_off(journal: Journal) -> Journal {
     let (what, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
-    journal.says(1_000, record::Alarm { what, code, about: about_b() })
+    journal.says(HOUR_MS, record::Alarm { what, code, about: about_b() })
 }
 
 fn is_on_again(journal: Journal) -> Journal {
