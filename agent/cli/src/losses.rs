@@ -11,7 +11,6 @@ use palisade_core::config::{Cluster, Device, Host};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Failure;
-use crate::socket::ask;
 use crate::{fence_paths, parcel};
 
 /// An agent has asked how each workload starts within this time after a reload.
@@ -103,8 +102,7 @@ pub(crate) fn starts(cluster: &Cluster, me: &Host) -> (Vec<String>, Vec<String>)
 }
 
 fn status() -> Result<Status, Failure> {
-    let answer = ask(Path::new(palisade_client::SOCKET), "/v1/status", None)?;
-    serde_json::from_slice(&answer.body).map_err(Failure::unreadable)
+    crate::socket::status(Path::new(palisade_client::SOCKET))
 }
 
 /// Why this host's agent is not armed, as the agent itself says once it has judged the configuration that it was just given. `None`: no

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::status::{HostState, Status, WorkloadStatus};
-use palisade_client::{LOSSES, Losses, OrderBody, SOCKET};
+use palisade_client::{OrderBody, SOCKET, routes};
 use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
 
@@ -73,16 +73,12 @@ fn send_accepted(socket: &Path, verb: Verb, body: &OrderBody, yes: bool) -> Ende
 /// The protection that the order would take away. Empty if the agent cannot tell: then the order itself fails, or the agent is of an
 /// earlier release.
 pub(crate) fn losses(socket: &Path, verb: Verb, body: &OrderBody) -> Vec<String> {
-    let asked = serde_json::to_vec(body).ok();
-    let answer = asked
-        .and_then(|body| palisade_client::ask(socket, &format!("{}{LOSSES}", verb.path), Some(&body)).ok());
-    let told = answer.and_then(|answer| serde_json::from_slice::<Losses>(&answer.body).ok());
-    told.map(|told| told.losses).unwrap_or_default()
+    routes::losses(verb, body).send(socket).map(|answer| answer.losses).unwrap_or_default()
 }
 
 pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
     let OrderBody { host: name, to, .. } = body;
-    let message = socket::give(socket, verb.path, body, |missing, known| match verb.names() {
+    let message = socket::give(socket, verb, body, |missing, known| match verb.names() {
         Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
         Names::Workload => unknown(to, known),
         Names::Site => unknown_name("site", name, known),

@@ -123,7 +123,7 @@ fn judged(config: &Packed<'_>) -> (Vec<String>, Vec<String>) {
             let newest = SecretFiles(|path| arrived(path).map_or_else(|| path.to_owned(), PathBuf::from));
             let Judged { doubts, mut faults, .. } = objections::judge(&cluster, newest);
             faults.extend(objections::elsewhere(&cluster));
-            faults.extend(missing_units(&cluster, load_state));
+            faults.extend(missing_units(&cluster, is_missing_unit));
             faults.extend(running_additions(&cluster));
             (doubts, faults)
         }
@@ -154,9 +154,10 @@ fn running_additions(new: &Cluster) -> Vec<String> {
     new.workloads.iter().filter(grows).flat_map(of).collect()
 }
 
-/// Systemd's word for whether a unit exists.
-pub(crate) fn load_state(unit: &str) -> String {
-    output_of("systemctl", &["show", "-P", "LoadState", unit])
+/// Whether systemd reports that a unit does not exist.
+pub(crate) fn is_missing_unit(unit: &str) -> bool {
+    const NOT_FOUND: &str = "not-found";
+    output_of("systemctl", &["show", "-P", "LoadState", unit]) == NOT_FOUND
 }
 
 /// The workloads of this host that cannot run here, each with a reason: a part of them is not installed, or rejects its settings.
@@ -166,7 +167,7 @@ pub(crate) fn unable(cluster: &Cluster) -> Vec<(String, String)> {
     let reason = |workload: &Workload| {
         let mut alone = cluster.clone();
         alone.workloads.retain(|other| other.id == workload.id);
-        let mut reasons = missing_units(&alone, load_state);
+        let mut reasons = missing_units(&alone, is_missing_unit);
         reasons.extend(objections::parts(&alone).1);
         reasons.extend(losses::starts(&alone, me).1);
         Some((workload.name.clone(), reasons.into_iter().next()?))
@@ -174,8 +175,8 @@ pub(crate) fn unable(cluster: &Cluster) -> Vec<(String, String)> {
     ours.filter_map(reason).collect()
 }
 
-/// The units that this host is to run and does not have; `load_state` is systemd's word for each.
-fn missing_units(cluster: &Cluster, load_state: impl Fn(&str) -> String) -> Vec<String> {
+/// The units that this host is to run and does not have.
+fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(me) = identity::host_in(cluster) else { return Vec::new() };
     let cluster = crate::this_host::parts_here(cluster);
     let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
@@ -186,7 +187,7 @@ fn missing_units(cluster: &Cluster, load_state: impl Fn(&str) -> String) -> Vec<
         });
         units.map(move |unit| (&workload.name, unit))
     });
-    let missing = units.filter(|(_, unit)| load_state(unit) == "not-found");
+    let missing = units.filter(|(_, unit)| is_missing(unit));
     missing
         .map(|(workload, unit)| {
             format!(
@@ -346,8 +347,8 @@ mod tests {
              [[workload]]\nid = 2\nname = \"web\"\nhosts = [\"b\"]\nsystemd = {{ unit = \"web.service\" }}\n"
         );
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(missing_units(&cluster, |_| "loaded".to_owned()), [""; 0]);
-        let missing = missing_units(&cluster, |_| "not-found".to_owned());
+        assert_eq!(missing_units(&cluster, |_| false), [""; 0]);
+        let missing = missing_units(&cluster, |_| true);
         assert!(
             missing.len() == 1
                 && missing[0].starts_with("the unit db.service of workload `db` does not exist")

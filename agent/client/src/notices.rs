@@ -8,6 +8,22 @@ use serde::{Deserialize, Serialize};
 /// The name of the note.
 pub const NOTICES: &str = "notices";
 
+palisade_core::states! {
+    /// The state of a notice in a notification.
+    pub NoticeState {
+        /// One of its problems lasts, and no operator has acknowledged it.
+        Open = "open",
+        /// One of its problems lasts, and an operator has acknowledged it.
+        Acknowledged = "acknowledged",
+        /// All of its problems are over.
+        Resolved = "resolved",
+        /// It is a message of a drill or a plan.
+        Message = "message",
+        /// An operator tests a channel.
+        Test = "test",
+    }
+}
+
 /// The content of the note.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notices {
@@ -85,14 +101,14 @@ impl Notice {
         self.is_open() && self.acknowledged.is_none()
     }
 
-    /// `message`, `open`, `acknowledged` or `resolved`.
+    /// Its state.
     #[must_use]
-    pub fn state(&self) -> &'static str {
+    pub fn state(&self) -> NoticeState {
         match () {
-            () if self.is_message => "message",
-            () if !self.is_open() => "resolved",
-            () if self.acknowledged.is_some() => "acknowledged",
-            () => "open",
+            () if self.is_message => NoticeState::Message,
+            () if !self.is_open() => NoticeState::Resolved,
+            () if self.acknowledged.is_some() => NoticeState::Acknowledged,
+            () => NoticeState::Open,
         }
     }
 

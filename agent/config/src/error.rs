@@ -37,6 +37,12 @@ impl ConfigError {
         &self.0.what
     }
 
+    /// The way out.
+    #[must_use]
+    pub fn fix(&self) -> &str {
+        &self.0.help
+    }
+
     /// The time-outs that contradict one another (SAFE-10), if that is what is wrong.
     #[must_use]
     pub fn contradictions(&self) -> &[Contradiction] {

@@ -1,6 +1,8 @@
 //! systemd's manager over D-Bus: the few calls that workloads and a stopping agent need. Connected on first use: a host whose
 //! workloads are not systemd's never pays for it.
 
+mod states;
+
 use std::fmt;
 use std::future::poll_fn;
 use std::os::fd::BorrowedFd;
@@ -11,12 +13,16 @@ use zbus::export::futures_core::Stream;
 use zbus::wire::{OwnedObjectPath, OwnedVariant, Variant};
 use zbus::{Connection, Fd, MatchRule, Message, MessageStream};
 
+pub(crate) use states::{ActiveState, JobResult, JobType, UnitFileState};
+
 const SYSTEMD: &str = "org.freedesktop.systemd1";
 const MANAGER: &str = "/org/freedesktop/systemd1";
 const MANAGER_INTERFACE: &str = "org.freedesktop.systemd1.Manager";
 const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
 const JOB_INTERFACE: &str = "org.freedesktop.systemd1.Job";
 const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
+/// The `Result` of a service that has not failed.
+const SUCCESS: &str = "success";
 /// systemd answers in a millisecond; what takes long is a job, and jobs are waited for apart.
 const CALL: Duration = Duration::from_secs(5);
 /// So often a job is looked for that has not ended yet: systemd tells nobody of its end while it starts itself anew.
@@ -159,14 +165,15 @@ impl Systemd {
     }
 
     /// The type of the job queued for a unit (`start`, `stop`, `restart`...), if there is one.
-    pub(crate) async fn queued_job(&self, unit: &OwnedObjectPath) -> Result<Option<String>, BusError> {
+    pub(crate) async fn queued_job(&self, unit: &OwnedObjectPath) -> Result<Option<JobType>, BusError> {
         let named = unit.as_str();
         let job: OwnedVariant = self.property(named, unit, UNIT_INTERFACE, "Job").await?;
         let (id, path) = <(u32, OwnedObjectPath)>::try_from(job).map_err(error("Job", named))?;
         if id == 0 {
             return Ok(None);
         }
-        self.property(named, &path, JOB_INTERFACE, "JobType").await.map(Some)
+        let kind: String = self.property(named, &path, JOB_INTERFACE, "JobType").await?;
+        Ok(Some(kind.as_str().into()))
     }
 
     /// The services that are parts of a unit that only starts them (`PartOf=`, as Debian's `postgresql.service` has them); `None`: the
@@ -238,7 +245,7 @@ impl Systemd {
     /// there for a unit that stops after the agent would never end. Nothing starts any more then.
     pub(crate) async fn is_to_stop(&self, unit: &str) -> Result<bool, BusError> {
         let path = self.manager_path("LoadUnit", unit, &unit).await?;
-        Ok(self.queued_job(&path).await?.is_some_and(|job| job == "stop"))
+        Ok(self.queued_job(&path).await? == Some(JobType::Stop))
     }
 
     /// Where a mount unit mounts.
@@ -250,8 +257,14 @@ impl Systemd {
     /// Whether a unit of any kind is active.
     pub(crate) async fn is_active(&self, unit: &str) -> Result<bool, BusError> {
         let path = self.manager_path("LoadUnit", unit, &unit).await?;
-        let state: String = self.property(unit, &path, UNIT_INTERFACE, "ActiveState").await?;
-        Ok(matches!(state.as_str(), "active" | "activating" | "deactivating" | "reloading"))
+        let state = self.active_state(unit, &path).await?;
+        Ok(matches!(
+            state,
+            ActiveState::Active
+                | ActiveState::Activating
+                | ActiveState::Deactivating
+                | ActiveState::Reloading
+        ))
     }
 
     /// The active units that may start a unit during this boot: its sockets, timers and paths.
@@ -261,18 +274,22 @@ impl Systemd {
         let mut active = Vec::new();
         for trigger in triggers {
             let path = self.manager_path("LoadUnit", &trigger, &trigger).await?;
-            let state: String = self.property(&trigger, &path, UNIT_INTERFACE, "ActiveState").await?;
-            if state == "active" {
+            if self.active_state(&trigger, &path).await? == ActiveState::Active {
                 active.push(trigger);
             }
         }
         Ok(active)
     }
 
-    /// `active`, `inactive`, `failed`, `activating`, ... and where its processes are in the cgroup tree (empty: nowhere).
-    pub(crate) async fn state(&self, unit: &str) -> Result<(String, String), BusError> {
+    async fn active_state(&self, unit: &str, path: &OwnedObjectPath) -> Result<ActiveState, BusError> {
+        let state: String = self.property(unit, path, UNIT_INTERFACE, "ActiveState").await?;
+        Ok(state.as_str().into())
+    }
+
+    /// The state of a service, and where its processes are in the cgroup tree (empty: nowhere).
+    pub(crate) async fn state(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
         let path = self.manager_path("LoadUnit", unit, &unit).await?;
-        let state = self.property(unit, &path, UNIT_INTERFACE, "ActiveState").await?;
+        let state = self.active_state(unit, &path).await?;
         let cgroup = self.property(unit, &path, SERVICE_INTERFACE, "ControlGroup").await?;
         Ok((state, cgroup))
     }
@@ -287,9 +304,12 @@ impl Systemd {
     }
 
     /// `enabled`, `disabled`, `static`, ...: whether the boot starts it. `None`: no such unit is installed.
-    pub(crate) async fn unit_file_state(&self, unit: &str) -> Result<Option<String>, BusError> {
+    pub(crate) async fn unit_file_state(&self, unit: &str) -> Result<Option<UnitFileState>, BusError> {
         match self.manager("GetUnitFileState", unit, &unit).await {
-            Ok(reply) => reply.body().deserialize().map(Some).map_err(error("GetUnitFileState", unit)),
+            Ok(reply) => {
+                let state: String = reply.body().deserialize().map_err(error("GetUnitFileState", unit))?;
+                Ok(Some(state.as_str().into()))
+            }
             Err(error) if error.is_no_such_unit() || error.is_named("FileNotFound") => Ok(None),
             Err(error) => Err(error),
         }
@@ -315,14 +335,16 @@ impl Systemd {
                 Err(error) => return Err(error),
             }
         }
-        let state: String = self.property(unit, &path, UNIT_INTERFACE, "ActiveState").await?;
-        if matches!(state.as_str(), "inactive" | "failed") {
+        let state = self.active_state(unit, &path).await?;
+        if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
             by.extend(self.active_triggers(unit).await?);
         }
         let triggers: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "TriggeredBy").await?;
         for trigger in triggers {
-            let enabled =
-                self.unit_file_state(&trigger).await?.is_some_and(|state| state.starts_with("enabled"));
+            let enabled = self
+                .unit_file_state(&trigger)
+                .await?
+                .is_some_and(|state| matches!(state, UnitFileState::Enabled | UnitFileState::EnabledRuntime));
             if enabled && !by.contains(&trigger) {
                 by.push(trigger);
             }
@@ -333,12 +355,12 @@ impl Systemd {
     }
 
     /// Starts a unit and waits for the job; its result: `done`, `failed`, `timeout`, `dependency`...
-    pub(crate) async fn start(&self, unit: &str) -> Result<String, BusError> {
+    pub(crate) async fn start(&self, unit: &str) -> Result<JobResult, BusError> {
         self.job("StartUnit", unit, &(unit, "replace")).await
     }
 
     /// Stops a unit and waits for the job.
-    pub(crate) async fn stop(&self, unit: &str) -> Result<String, BusError> {
+    pub(crate) async fn stop(&self, unit: &str) -> Result<JobResult, BusError> {
         self.job("StopUnit", unit, &(unit, "replace")).await
     }
 
@@ -357,7 +379,7 @@ impl Systemd {
 
     /// Makes and starts a oneshot service that stays active after its program has ended, and waits for the job. One of this
     /// name that is still there is stopped first.
-    pub(crate) async fn run(&self, unit: &Transient<'_>) -> Result<String, BusError> {
+    pub(crate) async fn run(&self, unit: &Transient<'_>) -> Result<JobResult, BusError> {
         let usec = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let mut properties = vec![
             ("Description", Variant::from(unit.description)),
@@ -401,7 +423,7 @@ impl Systemd {
     }
 
     /// Asks for a job and waits until systemd says how it ended. Without a limit of its own: the caller sets one.
-    async fn job<B>(&self, method: &'static str, unit: &str, body: &B) -> Result<String, BusError>
+    async fn job<B>(&self, method: &'static str, unit: &str, body: &B) -> Result<JobResult, BusError>
     where
         B: serde::Serialize + zbus::wire::DynamicType + Sync,
     {
@@ -427,7 +449,7 @@ impl Systemd {
                 match self.property::<String>(unit, &job, JOB_INTERFACE, "State").await {
                     // The caller reads what has become of the unit.
                     Err(error) if error.is_named("UnknownObject") => {
-                        return Ok(self.why(unit).await.unwrap_or_else(|| "done".to_owned()));
+                        return Ok(self.why(unit).await.unwrap_or(JobResult::Done));
                     }
                     Ok(_) | Err(_) => continue,
                 }
@@ -438,16 +460,21 @@ impl Systemd {
             let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
                 body.deserialize().map_err(&fail)?;
             if ended == job {
-                return Ok(if result == "failed" { self.why(unit).await.unwrap_or(result) } else { result });
+                let result = JobResult::from(result.as_str());
+                return Ok(if result == JobResult::Failed {
+                    self.why(unit).await.unwrap_or(result)
+                } else {
+                    result
+                });
             }
         }
     }
 
     /// The reason for the failure of a service, such as `exit-code` or `timeout`.
-    async fn why(&self, unit: &str) -> Option<String> {
+    async fn why(&self, unit: &str) -> Option<JobResult> {
         let path = self.manager_path("LoadUnit", unit, &unit).await.ok()?;
         let why: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await.ok()?;
-        (why != "success").then_some(why)
+        (why != SUCCESS).then(|| why.as_str().into())
     }
 }
 

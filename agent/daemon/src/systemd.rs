@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use sd_notify::NotifyState;
 
-use crate::bus::{BusError, Systemd};
+use crate::bus::{BusError, JobType, Systemd};
 
 /// systemd did not take our "ready" for now; it waits for that word, so it is said again with the next sign of life.
 static READY_OWED: AtomicBool = AtomicBool::new(false);
@@ -146,7 +146,7 @@ pub(crate) async fn stop_or_restart() -> StopKind {
         return StopKind::Stop;
     }
     match tokio::time::timeout(STOP_QUESTION, own_job()).await {
-        Ok(Ok(Some(job))) if job == "restart" => StopKind::Restart,
+        Ok(Ok(Some(JobType::Restart))) => StopKind::Restart,
         Ok(Ok(job)) => {
             tracing::debug!(?job, "systemd has not queued a restart of the agent's unit, so the agent stops");
             StopKind::Stop
@@ -164,7 +164,7 @@ pub(crate) async fn stop_or_restart() -> StopKind {
     }
 }
 
-async fn own_job() -> Result<Option<String>, BusError> {
+async fn own_job() -> Result<Option<JobType>, BusError> {
     let systemd = Systemd::connect().await?;
     let unit = systemd.unit_of_process(std::process::id()).await?;
     systemd.queued_job(&unit).await

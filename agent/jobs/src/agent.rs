@@ -2,36 +2,46 @@
 
 use std::path::Path;
 
-use palisade_client::{LACKS, Losses, OrderBody, Outcome, Response, SOCKET, Status};
+use palisade_client::routes::{self, Request};
+use palisade_client::{OrderBody, Outcome, Response, SOCKET, Status};
 use palisade_core::config::Verb;
 use serde::de::DeserializeOwned;
 
 /// The state of the cluster, as this host's agent sees it.
 pub(crate) fn status() -> Result<Status, String> {
-    get("/v1/status")
+    send(&routes::status())
 }
 
 /// The same as the agent of the named host sees it.
 pub(crate) fn status_at(host: &str) -> Result<Status, String> {
-    get(&format!("/v1/status?at={host}"))
+    send(&routes::status().at(host))
 }
 
 /// What a host lacks for a plan. Without a plan: for the fault of a drill.
 pub(crate) fn lacks_at(host: &str, plan: Option<&str>) -> Vec<String> {
-    let plan = plan.map(|plan| format!("&plan={plan}")).unwrap_or_default();
-    let lacks =
-        get::<Losses>(&format!("{LACKS}?at={host}{plan}")).map_or_else(|why| vec![why], |told| told.losses);
+    let lacks = send(&routes::lacks(plan).at(host)).map_or_else(|why| vec![why], |answer| answer.losses);
     lacks.into_iter().map(|lack| format!("{host}: {lack}")).collect()
 }
 
 /// Gives an order as an operator does. `at`: the host that has to take it.
 pub(crate) fn order(verb: Verb, body: &OrderBody, at: Option<&str>) -> Result<String, String> {
-    let route = at.map_or_else(|| verb.path.to_owned(), |host| format!("{}?at={host}", verb.path));
-    let body = serde_json::to_vec(body).map_err(|error| error.to_string())?;
-    match parsed(&ask(&route, Some(&body))?)? {
+    let request = routes::order(verb, body);
+    let request = match at {
+        Some(host) => request.at(host),
+        None => request,
+    };
+    match send(&request)? {
         Outcome::Accepted { message } => Ok(message),
         refused @ (Outcome::Refused { .. } | Outcome::UnknownHost { .. }) => Err(refused.message()),
     }
+}
+
+/// The agent's answer to one request, or the sentence that says why there is none.
+pub(crate) fn send<T>(request: &Request<T>) -> Result<T, String> {
+    request.send(Path::new(SOCKET)).map_err(|error| match error.is_unknown_route() {
+        true => "the agent is of an earlier version. Upgrade Palisade on every host".to_owned(),
+        false => error.to_string(),
+    })
 }
 
 pub(crate) fn get<T: DeserializeOwned>(route: &str) -> Result<T, String> {

@@ -16,6 +16,6 @@ pub mod testing;
 mod verify;
 
 pub use line::{Line, LineHash, MAX_EVENT_BYTES};
-pub use marks::{MARKS, Marks, NAMES_MAX, marks};
+pub use marks::{Marks, NAMES_MAX, marks};
 pub use read::{last_matching, page, scan, scan_file, scan_kind, scan_raw, tail};
 pub use verify::{Broken, ChainError, Summary, follows, verify};

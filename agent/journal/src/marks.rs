@@ -12,8 +12,6 @@ use crate::incident::OUTAGE_MS;
 use crate::line::{Line, Unparsed};
 use crate::{files, read};
 
-/// The path of the local API that answers with [`Marks`], for `?names=NAME,NAME&before=NUMBER`. An agent of release 0.3.0 has no such path.
-pub const MARKS: &str = "/v1/why/marks";
 /// The most names of one search: all hosts of a cluster, and a site.
 pub const NAMES_MAX: usize = 33;
 /// The marks of each sign in a search without names: as many as the list of all incidents has lines.

@@ -8,20 +8,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_client::effect::{EFFECT_TIMEOUT, Effect, Progress};
 use palisade_client::notes::NoteHead;
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, Written, split};
-use palisade_client::{LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome};
+use palisade_client::routes::{self, Request};
+use palisade_client::{OrderBody, Outcome};
 use palisade_core::config::Verb;
 use palisade_core::record::Event;
 use palisade_jobs::plan::point;
 use palisade_journal::incident;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
+use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::access::Visitor;
 use crate::refusal::{Reason, Refusal};
 use crate::source::{Source, agent, broker};
+use crate::view::View;
 use crate::{App, locked, random_id};
 
 /// The most orders that are kept. One that is younger than [`COUNTS_MAX`] is never dropped.
@@ -70,6 +73,10 @@ pub(crate) struct Order {
     /// The answer of the agent.
     pub(crate) message: String,
     given: Instant,
+    /// The host that ran the workload before the order.
+    ran_on: Option<String>,
+    /// The sentence about its effect, once a report has shown the effect.
+    effect: Option<String>,
     /// How many records of the cluster had arrived before.
     records_before: u64,
     /// The token of the first operator, while the order waits for a second one.
@@ -151,6 +158,24 @@ impl Order {
     /// The order in words, such as `fence b`.
     pub(crate) fn words(&self) -> String {
         self.wanted.words()
+    }
+
+    /// Whether the order has taken effect, by a report that is newer than the order. `None`: this is not known.
+    fn progress(&mut self, view: &View<'_>) -> Option<Progress> {
+        if let Some(words) = &self.effect {
+            return Some(Progress::Done(words.clone()));
+        }
+        let age = view.now.saturating_duration_since(self.given);
+        let report = view.report.filter(|report| report.is_fresh(view.now) && report.age(view.now) < age)?;
+        if self.stage != Stage::Accepted || age > EFFECT_TIMEOUT {
+            return None;
+        }
+        let progress =
+            Effect::of(self.wanted.verb, &self.wanted.name, self.ran_on.clone())?.progress(&report.status);
+        if let Progress::Done(words) = &progress {
+            self.effect = Some(words.clone());
+        }
+        Some(progress)
     }
 
     /// The records of all hosts about its subject, since it was given.
@@ -277,13 +302,23 @@ pub(crate) async fn approve(app: &Arc<App>, visitor: &Visitor, id: &str) -> Resu
     Ok(())
 }
 
+/// Whether the order with this id has taken effect. `None`: this is not known.
+pub(crate) fn progress(app: &App, id: &str) -> Option<Progress> {
+    // The two locks are never held together.
+    let mut order = locked(&app.orders).find(id).ok()?.clone();
+    let progress =
+        order.progress(&locked(&app.clusters).view(Some(&order.cluster.clone()), Instant::now()).ok()?);
+    if order.effect.is_some() {
+        locked(&app.orders).find(id).ok()?.effect = order.effect;
+    }
+    progress
+}
+
 /// The protection that an order would take away. Empty if the agent cannot tell.
 pub(crate) async fn losses(app: &App, visitor: &Visitor, wanted: &Wanted) -> Vec<String> {
     let Source::Agent(socket) = &app.source else { return Vec::new() };
-    let body = body(wanted, std::slice::from_ref(&visitor.token));
-    let answer = agent::ask(socket, &format!("{}{LOSSES}", wanted.verb.path), Some(&body)).await.ok();
-    let told = answer.and_then(|answer| serde_json::from_slice::<Losses>(&answer.body).ok());
-    told.map(|told| told.losses).unwrap_or_default()
+    let request = request(routes::losses, wanted, std::slice::from_ref(&visitor.token));
+    agent::send(socket, request).await.map(|answer| answer.losses).unwrap_or_default()
 }
 
 fn begin(
@@ -296,10 +331,11 @@ fn begin(
     visitor.may_give(wanted.verb)?;
     let wanted = wanted.checked().map_err(|why| Reason::NotValid.because(why))?;
     let (id, given) = (random_id()?, Instant::now());
-    let known = locked(&app.clusters)
-        .view(cluster, given)
-        .map(|view| (view.name.to_owned(), view.cluster.records.arrived()));
-    let (cluster, records_before) = known?;
+    let known = locked(&app.clusters).view(cluster, given).map(|view| {
+        let ran_on = view.report.and_then(|report| report.status.workload_named(&wanted.name)?.runs_on());
+        (view.name.to_owned(), view.cluster.records.arrived(), ran_on.map(str::to_owned))
+    });
+    let (cluster, records_before, ran_on) = known?;
     let order = Order {
         id: id.clone(),
         cluster,
@@ -309,6 +345,8 @@ fn begin(
         stage: Stage::Sent,
         message: String::new(),
         given,
+        ran_on,
+        effect: None,
         records_before,
         token: None,
         key,
@@ -318,15 +356,21 @@ fn begin(
     Ok(id)
 }
 
-fn body(wanted: &Wanted, tokens: &[Zeroizing<String>]) -> Zeroizing<Vec<u8>> {
+fn request<T>(
+    route: fn(Verb, &OrderBody) -> Request<T>,
+    wanted: &Wanted,
+    tokens: &[Zeroizing<String>],
+) -> Request<T> {
     let tokens = tokens.iter().map(|token| token.as_str().to_owned()).collect();
-    let body = OrderBody {
+    let mut body = OrderBody {
         length_ms: wanted.length_ms,
         at: wanted.at.clone(),
         tokens,
         ..OrderBody::new(&wanted.name, &wanted.reason)
     };
-    Zeroizing::new(serde_json::to_vec(&body).unwrap_or_default())
+    let request = route(wanted.verb, &body);
+    body.tokens.zeroize();
+    request
 }
 
 /// Asks the agent in a task of its own, which notes the answer also if the visitor has gone.
@@ -334,17 +378,12 @@ async fn send(app: &Arc<App>, socket: &Path, id: &str, mut tokens: Vec<Zeroizing
     let Ok(wanted) = locked(&app.orders).find(id).map(|order| order.wanted.clone()) else { return };
     let (app, socket, id) = (Arc::clone(app), socket.to_owned(), id.to_owned());
     let task = tokio::spawn(async move {
-        let answer = agent::ask(&socket, wanted.verb.path, Some(&body(&wanted, &tokens))).await;
-        let (stage, message) = match answer {
-            Ok(answer) => match serde_json::from_slice::<Outcome>(&answer.body) {
-                Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
-                Ok(refused) => (Stage::Rejected, refused.message()),
-                Err(_) if answer.status == NEEDS_OPERATOR => (Stage::Waiting, agent::error_of(&answer)),
-                Err(_) if answer.status < 500 => (Stage::Rejected, agent::error_of(&answer)),
-                Err(_) => (Stage::Unknown, agent::error_of(&answer)),
-            },
-            Err(error) if error.is_unsent() => (Stage::Rejected, error.to_string()),
-            Err(error) => (Stage::Unknown, error.to_string()),
+        let (stage, message) = match agent::send(&socket, request(routes::order, &wanted, &tokens)).await {
+            Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
+            Ok(refused) => (Stage::Rejected, refused.message()),
+            Err(error) if error.needs_operator() => (Stage::Waiting, error.to_string()),
+            Err(error) if error.may_have_effect() => (Stage::Unknown, error.to_string()),
+            Err(error) => (Stage::Rejected, error.to_string()),
         };
         if let Ok(order) = locked(&app.orders).find(&id) {
             order.end(stage, message);

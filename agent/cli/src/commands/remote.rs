@@ -21,7 +21,7 @@ use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
 use crate::socket::reload;
-use crate::staged::{self, Staged, arrived, back, clear, finish, keep, load_state, stage, take};
+use crate::staged::{self, Staged, arrived, back, clear, finish, is_missing_unit, keep, stage, take};
 use crate::this_host::{self, output_of};
 use crate::{database, fence_paths, losses, own_data, parcel, returned};
 
@@ -219,7 +219,7 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
             .filter(|unit| output_of("systemctl", &["is-active", unit]) == "active")
             .cloned()
             .collect(),
-        missing: units.iter().filter(|unit| load_state(unit) == "not-found").cloned().collect(),
+        missing: units.iter().filter(|unit| is_missing_unit(unit)).cloned().collect(),
         own_data: units.iter().filter_map(|unit| Some((unit.clone(), own_data::folder(unit)?))).collect(),
     })
 }
@@ -251,7 +251,7 @@ fn release(cluster: &Cluster) -> Result<(), Failure> {
             let units: Vec<&str> = triggers.split_whitespace().chain([unit.as_str()]).collect();
             // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
             quietly("systemctl", &[&["disable"][..], &units].concat());
-            let there = load_state(unit) != "not-found";
+            let there = !is_missing_unit(unit);
             if there && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
                 let what = format!("{unit} cannot be stopped. `systemctl status {unit}` shows why");
                 return Err(Failure::failed(what));

@@ -17,7 +17,7 @@ use crate::commands::status;
 use crate::facts::{have_units, look_at};
 use crate::files::{CONFIG, written};
 use crate::hosts::{Hosts, PALISADE, of_cluster, together};
-use crate::socket::ask;
+use crate::socket;
 use crate::{fence_paths, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
@@ -179,8 +179,7 @@ fn is_whole(status: &Status) -> bool {
 pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<Result<(), String>, Failure> {
     let end = Instant::now() + limit;
     loop {
-        let answer = ask(Path::new(palisade_client::SOCKET), "/v1/status", None)?;
-        let status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
+        let status = socket::status(Path::new(palisade_client::SOCKET))?;
         if is_so(&status) {
             return Ok(Ok(()));
         }

@@ -7,16 +7,16 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use palisade_client::SOCKET;
 use palisade_client::status::{CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus};
 use palisade_client::verdict::{
     Condition, Problem, Reboot, Verdict, before_reboot, could_start_on, ill_in_words, outlook,
 };
+use palisade_client::{SOCKET, routes};
 use palisade_core::health::Verdict as Grade;
 
 use super::copy;
 use crate::command::{Ended, Failure, ago, print, span, table};
-use crate::socket::ask;
+use crate::socket;
 use crate::time::interval;
 
 /// Of `--before-reboot`: the host should stay for now.
@@ -76,10 +76,9 @@ fn check(socket: &Path, json: bool) -> Ended {
 }
 
 fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
-    let answer = ask(socket, "/v1/status", None)?;
-    let mut status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
+    let (mut status, text) = socket::send(socket, &routes::status_with_json())?;
     if json {
-        print(&String::from_utf8_lossy(&answer.body));
+        print(&text);
     } else {
         copy::ask_others(socket, &mut status);
         print(&render(&status, SystemTime::now()));
@@ -88,7 +87,7 @@ fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
-    let mut status = crate::socket::status(socket)?;
+    let mut status = socket::status(socket)?;
     copy::ask_others(socket, &mut status);
     let host = if host.is_empty() { &status.host } else { host };
     let answer = before_reboot(&status, host).ok_or_else(|| {

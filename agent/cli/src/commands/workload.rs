@@ -9,7 +9,7 @@ use palisade_core::config::Verb;
 
 use super::status;
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{self, Effect, Waiting};
 use crate::{orders, socket};
 
 /// List workloads, and stop, start or move one.
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             if waiting.waits() {
                 crate::backups::wait_for_backups(&on.workload);
             }
-            let moved = Effect::moved(&on.workload);
+            let moved = effect::moved(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
             orders::give_to(Verb::Move, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)?;
             waiting.until(moved)
         }

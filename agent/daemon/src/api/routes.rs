@@ -12,12 +12,13 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use palisade_client::notes::{NOTE_MAX, NOTES};
 use palisade_client::order::is_name;
 use palisade_client::plans::{PLANS, PlanText};
+use palisade_client::routes::{MARKS, RECORDS, RELOAD, STATUS, WHY};
 use palisade_client::verdict::Verdict;
 use palisade_client::{LACKS, LOSSES, PREDICTION};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, LocalState, Status};
+use palisade_journal::NAMES_MAX;
 use palisade_journal::incident::story::Story;
-use palisade_journal::{MARKS, NAMES_MAX};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -42,7 +43,7 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may read. Beside these, it may pass on orders, and read and store notes.
-const BETWEEN_HOSTS: [&str; 7] = ["/v1/status", "/v1/why", MARKS, "/v1/records", NOTES, PREDICTION, LACKS];
+const BETWEEN_HOSTS: [&str; 7] = [STATUS, WHY, MARKS, RECORDS, NOTES, PREDICTION, LACKS];
 /// No user's number.
 const NOBODY: u32 = u32::MAX;
 
@@ -163,7 +164,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let allowed = match path.as_str() {
         _ if note.is_some() && request.method() == Method::POST => Method::POST,
         path if is_between_hosts || path == PLANS || is_for_monitoring(path) => Method::GET,
-        "/v1/reload" => Method::POST,
+        RELOAD => Method::POST,
         _ if verb.is_some() => Method::POST,
         _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
     };
@@ -201,14 +202,14 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         return runs_here(name, &status(shared).await?);
     }
     match path.as_str() {
-        "/v1/why" => read_why(query?, shared).await,
+        WHY => read_why(query?, shared).await,
         MARKS => read_marks(query?, shared).await,
-        "/v1/records" => read_records(query?, shared).await,
+        RECORDS => read_records(query?, shared).await,
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
         LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
         PREDICTION => predict(query?, shared).await,
-        "/v1/reload" => orders::reload(request, caller, shared).await,
+        RELOAD => orders::reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
         "/metrics" => status(shared).await.map(|status| {

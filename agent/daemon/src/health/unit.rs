@@ -18,7 +18,7 @@ impl Look for probe::Unit {
         match looked.await {
             Ok(Ok((bus, state))) => {
                 context.bus = Some(bus);
-                Sample::Unit { state }
+                Sample::Unit { state: state.to_string() }
             }
             // The unit may well run: it is systemd, or the bus, that does not say.
             Ok(Err(error)) => Sample::Untaken(error.to_string()),

@@ -186,13 +186,20 @@ pub(super) fn if_shed(number: u64, payload: &[u8]) -> Gap {
     }
     #[derive(Deserialize)]
     struct Kind {
-        kind: String,
+        kind: KindName,
         lost: Option<u64>,
         first: Option<String>,
         last: Option<String>,
     }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum KindName {
+        TelemetryGap,
+        #[serde(other)]
+        Other,
+    }
     match serde_json::from_slice(payload) {
-        Ok(Head { event: Kind { kind, lost: Some(lost), first, last }, .. }) if kind == "telemetry_gap" => {
+        Ok(Head { event: Kind { kind: KindName::TelemetryGap, lost: Some(lost), first, last }, .. }) => {
             Gap { number, lost, first, last }
         }
         Ok(Head { id, .. }) => Gap::of(number, &id),

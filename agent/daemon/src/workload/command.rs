@@ -17,7 +17,7 @@ use super::driver::{Connect, Drive, Driver, Host, Limits, Of, ProcessPlace, SWEE
 use super::helper_program::{HelperProgram, NOT_RUN, NoResult};
 use super::process::{Ended, Output, Program, RunError, Variable, run};
 use super::{Autostart, Observed};
-use crate::bus::Transient;
+use crate::bus::{ActiveState, JobResult, Transient};
 use crate::identity;
 
 /// The exit statuses and environment variables of a kind of program. After any other exit status the state is unknown.
@@ -355,7 +355,7 @@ impl Command {
             ProcessPlace::Units => {
                 let name = self.unit();
                 let work = async { self.host.systemd().await?.state(&name).await };
-                !self.host.on_bus(SWEEP, work).await.is_ok_and(|(state, _)| state == "inactive")
+                !self.host.on_bus(SWEEP, work).await.is_ok_and(|(state, _)| state == ActiveState::Inactive)
             }
             ProcessPlace::Cgroups(_) | ProcessPlace::Sessions => self.output_file().exists(),
         }
@@ -424,12 +424,12 @@ impl Command {
         let work = async {
             let systemd = self.host.systemd().await?;
             let job = systemd.run(&unit).await?;
-            let code = if job == "done" { None } else { systemd.exit_status(&name).await? };
+            let code = if job == JobResult::Done { None } else { systemd.exit_status(&name).await? };
             Ok((job, code))
         };
         let (job, code) = self.host.on_bus(limits.start + limits.stop, work).await?;
-        match (job.as_str(), code) {
-            ("done", _) => Ok(()),
+        match (&job, code) {
+            (JobResult::Done, _) => Ok(()),
             (_, Some(NOT_RUN)) => {
                 let program = start.first().map_or("", String::as_str);
                 let why = format!("cannot run {program}. Check that the file exists and is executable");
@@ -467,7 +467,7 @@ impl Command {
             let systemd = self.host.systemd().await?;
             match systemd.stop(&name).await {
                 // A unit that does not exist is stopped. The next look confirms it.
-                Err(error) if error.is_no_such_unit() => Ok("done".to_owned()),
+                Err(error) if error.is_no_such_unit() => Ok(JobResult::Done),
                 other => other,
             }
         };
@@ -481,7 +481,7 @@ impl Command {
         let work = async {
             let systemd = self.host.systemd().await?;
             let (state, _) = systemd.state(&name).await?;
-            if state == "activating" { systemd.stop(&name).await.map(drop) } else { Ok(()) }
+            if state == ActiveState::Activating { systemd.stop(&name).await.map(drop) } else { Ok(()) }
         };
         if let Err(why) = self.host.on_bus(LAST_WORD, work).await {
             tracing::warn!(why, "cannot cancel the start of a workload that is being killed");

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use super::copies::Copies;
 use super::libvirt::Creation;
 use super::{Autostart, KILL_BUDGET, Observed, Options, PartSpec, STATUS_TIMEOUT, Spec, TaskError, cgroup};
-use crate::bus::{BusError, Systemd};
+use crate::bus::{BusError, JobResult, Systemd};
 
 /// The part of [`KILL_BUDGET`] in which the processes must be gone after SIGKILL.
 pub(super) const SWEEP: Duration = Duration::from_secs(1);
@@ -62,11 +62,11 @@ pub(super) enum MigrateError {
 }
 
 /// An error if systemd has not completed the `job` that was to start or stop the unit.
-pub(super) fn done(what: &str, unit: &str, job: &str) -> Result<(), String> {
-    if job == "done" {
+pub(super) fn done(what: &str, unit: &str, job: &JobResult) -> Result<(), String> {
+    if *job == JobResult::Done {
         return Ok(());
     }
-    Err(format!("systemd could not {what} {unit}: {job:?}. `journalctl -u {unit}` may show why"))
+    Err(format!("systemd could not {what} {unit}: {:?}. `journalctl -u {unit}` may show why", job.name()))
 }
 
 /// The state that all drivers of a host share.

@@ -64,7 +64,7 @@ impl Drive for Container {
         let name = &self.name;
         let none = || StartError::NotBegun(format!("there is no container {name} on this host"));
         let found = self.find(STATUS_TIMEOUT).await?.ok_or_else(none)?;
-        if found.state == "stopping" {
+        if found.state == ContainerState::Stopping {
             // SAFE-1: a container that is being stopped by hand has this state too, and still runs.
             return Err(if found.observed() == Observed::Stopped {
                 StartError::NotBegun(format!(
@@ -228,11 +228,25 @@ fn is_missing() -> bool {
     !Path::new(PODMAN).exists()
 }
 
+palisade_core::states! {
+    /// The state of a container, as Podman lists it.
+    ContainerState {
+        Created = "created",
+        Exited = "exited",
+        Stopping = "stopping",
+        Running = "running",
+        Paused = "paused",
+        Initialized = "initialized",
+        Stopped = "stopped",
+        Removing = "removing",
+    }
+}
+
 /// The result of `podman inspect`.
 struct Found {
     id: String,
     name: String,
-    state: String,
+    state: ContainerState,
     process: Process,
     stop_timeout: Duration,
     restart: String,
@@ -265,7 +279,7 @@ impl Found {
             stop_timeout: Duration::from_secs(stop_timeout.parse().ok()?).min(STOP_MAX),
             id: (*id).to_owned(),
             name: (*name).to_owned(),
-            state: (*state).to_owned(),
+            state: (*state).into(),
             restart: (*restart).to_owned(),
             unit: (*unit).to_owned(),
         })
@@ -273,19 +287,25 @@ impl Found {
 
     /// Podman learns of an end by conmon, a process beside the container. Once that was killed, it takes the container for running.
     fn observed(&self) -> Observed {
-        match (&self.process, self.state.as_str()) {
+        match (&self.process, &self.state) {
             (Process::Own(_), _) => Observed::Running,
-            (_, "created" | "exited") | (Process::Gone, "stopping") => Observed::Stopped,
+            (_, ContainerState::Created | ContainerState::Exited)
+            | (Process::Gone, ContainerState::Stopping) => Observed::Stopped,
             (Process::Other(pid), _) => Observed::Unknown {
                 why: format!(
                     "cannot tell whether container {} is running, because process {pid} is not in a cgroup of the container. Create the container again without `--cgroups=disabled`",
                     self.name
                 ),
             },
-            (Process::Gone, "running" | "paused" | "initialized" | "stopped" | "removing") => {
-                Observed::Left { what: format!("Podman still lists the container as `{}`", self.state) }
-            }
-            (Process::Gone, other) => Observed::Unknown {
+            (
+                Process::Gone,
+                ContainerState::Running
+                | ContainerState::Paused
+                | ContainerState::Initialized
+                | ContainerState::Stopped
+                | ContainerState::Removing,
+            ) => Observed::Left { what: format!("Podman still lists the container as `{}`", self.state) },
+            (Process::Gone, ContainerState::Other(other)) => Observed::Unknown {
                 why: format!("Podman reports an unknown state of container {}: {other:?}", self.name),
             },
         }

@@ -14,7 +14,7 @@ use autostart::{autostart, generated, is_wanted_by_generator};
 use super::cgroup::{Cgroup, mount};
 use super::driver::{Connect, Drive, Driver, Host, Of, SWEEP, StartError, done};
 use super::{Autostart, Observed, STATUS_TIMEOUT};
-use crate::bus::{BusError, Systemd, Transient};
+use crate::bus::{ActiveState, BusError, JobResult, Systemd, Transient, UnitFileState};
 
 /// How long systemd may take to stop a unit that is being killed.
 const KILL_JOB: Duration = Duration::from_secs(2);
@@ -78,7 +78,8 @@ impl Drive for Unit {
             let systemd = self.host.systemd().await?;
             // If its services have ended while the unit is still active, a start would do nothing.
             let parts = systemd.parts(&self.name).await?;
-            if parts.is_some_and(|parts| !parts.is_empty()) && systemd.state(&self.name).await?.0 == "active"
+            if parts.is_some_and(|parts| !parts.is_empty())
+                && systemd.state(&self.name).await?.0 == ActiveState::Active
             {
                 systemd.stop(&self.name).await?;
             }
@@ -178,7 +179,8 @@ impl Drive for Unit {
                     mounted.push(mount);
                 }
             }
-            let restarts = own.0 == "activating" && systemd.is_between_restarts(&self.name).await?;
+            let restarts =
+                own.0 == ActiveState::Activating && systemd.is_between_restarts(&self.name).await?;
             let own_stop = systemd.has_own_stop(&self.name).await?;
             let client = own_stop && is_container_client(&systemd.command(&self.name).await?);
             Ok((own, parts, states, mounted, (restarts, own_stop, client)))
@@ -189,7 +191,7 @@ impl Drive for Unit {
                 Err(why) => return Observed::Unknown { why },
             };
         let mut cgroups = Vec::new();
-        let mut look = |unit: &str, state: &str, cgroup: &str| {
+        let mut look = |unit: &str, state: &ActiveState, cgroup: &str| {
             let cgroup = mount()
                 .filter(|_| !cgroup.is_empty())
                 .map(|mount| Cgroup::at(mount.join(cgroup.trim_start_matches('/'))));
@@ -199,7 +201,8 @@ impl Drive for Unit {
         };
         let (own, populated) = look(&self.name, &state, &cgroup);
         let parts_read = states.iter().map(|(part, (state, cgroup))| look(part, state, cgroup).0).collect();
-        let outlives_processes = parts.as_ref().is_some_and(Vec::is_empty) && state == "active" && !populated;
+        let outlives_processes =
+            parts.as_ref().is_some_and(Vec::is_empty) && state == ActiveState::Active && !populated;
         let found = LastLook {
             cgroups,
             parts: parts.unwrap_or_default(),
@@ -212,7 +215,7 @@ impl Drive for Unit {
             // A unit that crashes again and again would otherwise count as running, and would never move to another host.
             return Observed::Left { what: "systemd is about to restart the unit".to_owned() };
         }
-        let read = with_parts(own, state == "active", parts_read);
+        let read = with_parts(own, state == ActiveState::Active, parts_read);
         if read == Observed::Running {
             drop(std::fs::remove_file(&self.cut_short));
         } else if read == Observed::Stopped && self.cut_short.exists() {
@@ -232,13 +235,13 @@ impl Drive for Unit {
                     let by = systemd.started_by(&self.name).await?;
                     // An enabled SysV script is wanted by a target, as any enabled unit.
                     let enabled = !by.is_empty() && systemd.is_sysv(&self.name).await?;
-                    Ok(Some((if enabled { "enabled".to_owned() } else { state }, by)))
+                    Ok(Some((if enabled { UnitFileState::Enabled } else { state }, by)))
                 }
                 None => Ok(None),
             }
         };
         match self.on_bus(STATUS_TIMEOUT, work).await {
-            Ok(Some((state, _))) if state == "enabled-runtime" && is_wanted_by_generator(&self.name) => {
+            Ok(Some((UnitFileState::EnabledRuntime, _))) if is_wanted_by_generator(&self.name) => {
                 Autostart::On { what: generated(&self.name) }
             }
             Ok(Some((state, by))) => autostart(&self.name, &state, &by),
@@ -268,7 +271,7 @@ impl Unit {
 
     /// Stops the unit, the units that could start it again, its services, and the mounts that it has pulled in. systemd would leave the
     /// mounts, while another host mounts the same file system. It stops the services together with the unit, but does not wait for them.
-    async fn stop_all(&self, systemd: &Systemd) -> Result<String, BusError> {
+    async fn stop_all(&self, systemd: &Systemd) -> Result<JobResult, BusError> {
         for trigger in systemd.active_triggers(&self.name).await? {
             if !systemd.is_to_stop(&trigger).await? {
                 systemd.stop(&trigger).await?;
@@ -278,13 +281,13 @@ impl Unit {
         let mut job = systemd.stop(&self.name).await?;
         for part in parts {
             let ended = systemd.stop(&part).await?;
-            if ended != "done" {
+            if ended != JobResult::Done {
                 job = ended;
             }
         }
         for mount in systemd.own_mounts(&self.name).await? {
             let ended = unmount(systemd, &mount).await?;
-            if ended != "done" {
+            if ended != JobResult::Done {
                 job = ended;
             }
         }
@@ -323,7 +326,7 @@ impl Unit {
 
 /// While the host shuts down, systemd unmounts file systems only after the end of the agent. But the agent has to know before that this one
 /// is unmounted.
-async fn unmount(systemd: &Systemd, mount: &str) -> Result<String, BusError> {
+async fn unmount(systemd: &Systemd, mount: &str) -> Result<JobResult, BusError> {
     if !systemd.is_to_stop(mount).await? || !systemd.is_active(mount).await? {
         return systemd.stop(mount).await;
     }
@@ -359,16 +362,21 @@ fn with_parts(own: Observed, active: bool, parts: Vec<Observed>) -> Observed {
 }
 
 /// A unit counts as running in every state in which it may have processes.
-fn read(unit: &str, state: &str, populated: bool) -> Observed {
+fn read(unit: &str, state: &ActiveState, populated: bool) -> Observed {
     match state {
-        "active" | "reloading" | "refreshing" | "activating" | "deactivating" | "maintenance" => {
-            Observed::Running
-        }
-        "inactive" | "failed" if populated => {
+        ActiveState::Active
+        | ActiveState::Reloading
+        | ActiveState::Refreshing
+        | ActiveState::Activating
+        | ActiveState::Deactivating
+        | ActiveState::Maintenance => Observed::Running,
+        ActiveState::Inactive | ActiveState::Failed if populated => {
             Observed::Unknown { why: format!("{unit} is {state}, but still has processes") }
         }
-        "inactive" | "failed" => Observed::Stopped,
-        other => Observed::Unknown { why: format!("{unit} has the unknown state {other:?}") },
+        ActiveState::Inactive | ActiveState::Failed => Observed::Stopped,
+        ActiveState::Other(other) => {
+            Observed::Unknown { why: format!("{unit} has the unknown state {other:?}") }
+        }
     }
 }
 
@@ -379,12 +387,12 @@ mod tests {
     #[test]
     fn a_unit_that_may_have_processes_runs() {
         for state in ["active", "reloading", "activating", "deactivating"] {
-            assert_eq!(read("x.service", state, false), Observed::Running);
+            assert_eq!(read("x.service", &state.into(), false), Observed::Running);
         }
-        assert_eq!(read("x.service", "inactive", false), Observed::Stopped);
-        assert_eq!(read("x.service", "failed", false), Observed::Stopped);
-        assert!(matches!(read("x.service", "failed", true), Observed::Unknown { .. }));
-        assert!(matches!(read("x.service", "new-word", false), Observed::Unknown { .. }));
+        assert_eq!(read("x.service", &"inactive".into(), false), Observed::Stopped);
+        assert_eq!(read("x.service", &"failed".into(), false), Observed::Stopped);
+        assert!(matches!(read("x.service", &"failed".into(), true), Observed::Unknown { .. }));
+        assert!(matches!(read("x.service", &"new-word".into(), false), Observed::Unknown { .. }));
     }
 
     #[test]

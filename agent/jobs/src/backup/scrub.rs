@@ -2,12 +2,11 @@
 //! passed the same check. A primary is never touched: an operator moves the workload first.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::copies::CORRUPT_FILE;
-use palisade_client::{OrderBody, Outcome, SOCKET, Status};
+use palisade_client::{OrderBody, Status};
 use palisade_core::config::{ScrubBy, Verb};
 
 use super::database::{Database, write_as_postgres};
@@ -88,7 +87,7 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
         .find(|one| one.name == workload)
         .and_then(|one| one.on.into_iter().next());
     let primary = primary.ok_or("no host runs the workload")?;
-    let there = crate::agent::get::<palisade_client::Status>(&format!("/v1/status?at={primary}"))?;
+    let there = crate::agent::status_at(&primary)?;
     match there.jobs.iter().any(|one| one.name == job && one.succeeded_ms.is_some() && one.failure.is_none())
     {
         true => Ok(primary),
@@ -99,17 +98,10 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
 /// The same order as `palisade copy rebuild`.
 fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
-    let body = serde_json::to_vec(&OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) })
-        .map_err(|error| error.to_string())?;
-    let answer = palisade_client::ask(Path::new(SOCKET), Verb::RebuildCopy.path, Some(&body))
-        .map_err(|error| error.to_string())?;
-    match serde_json::from_slice(&answer.body) {
-        Ok(Outcome::Accepted { .. }) => Ok(()),
-        Ok(Outcome::Refused { message, .. }) => Err(format!("{reason}. It cannot be made anew: {message}")),
-        Ok(Outcome::UnknownHost { .. }) | Err(_) => {
-            Err(format!("{reason}. The agent has not taken the order to make it anew"))
-        }
-    }
+    let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) };
+    crate::agent::order(Verb::RebuildCopy, &body, None)
+        .map(drop)
+        .map_err(|why| format!("{reason}. It cannot be made anew: {why}"))
 }
 
 fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {

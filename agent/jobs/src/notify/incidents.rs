@@ -187,6 +187,7 @@ fn begin(notices: &mut Notices, is_message: bool, now_ms: u64) {
 #[cfg(test)]
 mod tests {
     use palisade_client::notes::NOTE_MAX;
+    use palisade_client::notices::NoticeState;
     use palisade_core::config::Cluster;
 
     use super::*;
@@ -196,7 +197,7 @@ mod tests {
         notices: Notices,
         channel: Channel,
         now_ms: u64,
-        sent: Vec<(u64, u32, &'static str)>,
+        sent: Vec<(u64, u32, NoticeState)>,
     }
 
     impl Bench {
@@ -257,15 +258,15 @@ mod tests {
         bench.lasts(100, &[CLOCK, WEB, DB]);
         bench.lasts(5000, &[]);
         let expected = [
-            (0, 1, "open"),
-            (900, 1, "open"),
-            (1000, 1, "acknowledged"),
-            (4000, 1, "acknowledged"),
-            (5100, 2, "open"),
-            (5200, 2, "acknowledged"),
-            (5300, 2, "open"),
-            (5400, 1, "resolved"),
-            (5400, 2, "resolved"),
+            (0, 1, NoticeState::Open),
+            (900, 1, NoticeState::Open),
+            (1000, 1, NoticeState::Acknowledged),
+            (4000, 1, NoticeState::Acknowledged),
+            (5100, 2, NoticeState::Open),
+            (5200, 2, NoticeState::Acknowledged),
+            (5300, 2, NoticeState::Open),
+            (5400, 1, NoticeState::Resolved),
+            (5400, 2, NoticeState::Resolved),
         ];
         assert_eq!(bench.sent, expected);
     }
@@ -283,7 +284,7 @@ mod tests {
             "{:?}",
             bench.sent
         );
-        assert_eq!(bench.sent.last().map(|(.., state)| *state), Some("resolved"));
+        assert_eq!(bench.sent.last().map(|(.., state)| state.clone()), Some(NoticeState::Resolved));
     }
 
     #[test]
@@ -292,7 +293,7 @@ mod tests {
         bench.lasts(100, &[CLOCK]);
         bench.lasts(100, &[CLOCK, DB]);
         bench.lasts(5000, &[DB]);
-        assert_eq!(bench.sent, [(100, 1, "open")]);
+        assert_eq!(bench.sent, [(100, 1, NoticeState::Open)]);
         note_delivery(&mut bench.notices, (1, 9), "n", &Err("503".to_owned()), bench.now_ms);
         bench.lasts(100, &[DB]);
         assert_eq!(bench.sent.len(), 2);

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use palisade_client::notices::{Item, Notice, NotifyEvent};
+use palisade_client::notices::{Item, Notice, NoticeState, NotifyEvent};
 use palisade_core::config::Channel;
 use serde::Serialize;
 
@@ -22,8 +22,7 @@ pub(super) struct Message {
     cluster: String,
     /// The number of the incident or message. A test has 0.
     pub(super) incident: u32,
-    /// `open`, `acknowledged`, `resolved`, `message` or `test`.
-    pub(super) state: &'static str,
+    pub(super) state: NoticeState,
     /// The kind of its worst problem.
     event: NotifyEvent,
     pub(super) subject: String,
@@ -76,14 +75,18 @@ impl Message {
             host,
             now_ms,
         );
-        Self { id: format!("{cluster}-test-{now_ms}"), state: "test", ..real }
+        Self { id: format!("{cluster}-test-{now_ms}"), state: NoticeState::Test, ..real }
     }
 
     fn new(mut notice: Notice, repeat: Option<String>, cluster: &str, host: &str, now_ms: u64) -> Self {
         notice.items.sort_by_key(|item| (item.is_over, item.event));
         let (state, number, began) = (notice.state(), notice.number, shown_ms(notice.began_ms));
         let (event, what) = notice.worst().map_or((NotifyEvent::Alarm, ""), |item| (item.event, &item.what));
-        let label = if ["open", "message"].contains(&state) { event.to_string() } else { state.to_owned() };
+        let label = if matches!(state, NoticeState::Open | NoticeState::Message) {
+            event.to_string()
+        } else {
+            state.to_string()
+        };
         let others = notice.items.iter().filter(|item| !item.is_over).count().saturating_sub(1);
         let others = if others > 0 { format!(" (and {others} more)") } else { String::new() };
         let subject =
@@ -129,10 +132,13 @@ impl Message {
 
     /// How a record names it.
     pub(super) fn name(&self) -> String {
-        match self.state {
-            "test" => "a test".to_owned(),
-            "message" => format!("message {}", self.incident),
-            state => format!("incident {} ({state})", self.incident),
+        match &self.state {
+            NoticeState::Test => "a test".to_owned(),
+            NoticeState::Message => format!("message {}", self.incident),
+            state @ (NoticeState::Open
+            | NoticeState::Acknowledged
+            | NoticeState::Resolved
+            | NoticeState::Other(_)) => format!("incident {} ({state})", self.incident),
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) fn send(by: &SentBy, message: &Message, run: &Run<'_>) -> Result<Stri
         SentBy::SecretWebhook(secret) => post(&SecretFiles::PRESENT.webhook(secret)?, &json, run),
         SentBy::Command(words) => {
             let mut command = program::of_words(words);
-            command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state);
+            command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state.name());
             command.env("PALISADE_SUBJECT", &message.subject).env("PALISADE_TEXT", &message.text);
             told("the program has succeeded", &mut command, &json, run)
         }

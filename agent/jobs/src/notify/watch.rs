@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent};
 use palisade_client::status::{HostHealth, HostState};
 use palisade_client::verdict::{Problem, Topic, Verdict};
+use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
 use palisade_core::record::{AlarmCode, Event};
 use serde::Deserialize;
@@ -66,7 +66,7 @@ impl Watch {
             return Ok(());
         }
         // A journal that cannot be read has an alarm, which must still be sent.
-        if let Ok(records) = agent::get::<Records>(&format!("/v1/records?from={}", self.next)) {
+        if let Ok(records) = agent::send(&routes::records::<Records>(self.next)) {
             records.entries.iter().for_each(|line| self.take_record(line));
         }
         let sends = sends(status);

@@ -1,11 +1,13 @@
 //! What each kind of step does. Steps change the cluster by the same commands as an operator, so no step gets past a proof.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::Status;
+use palisade_client::effect::Effect;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::plans::PlanRun;
-use palisade_client::status::{CheckState, DesiredState};
+use palisade_client::status::DesiredState;
+use palisade_client::{SOCKET, Status};
 use palisade_core::config::{Cluster, Program, Step};
 
 use crate::job::Stopped;
@@ -120,37 +122,22 @@ impl Steps<'_> {
             return program.done.as_deref().map(ask).transpose();
         }
         // An agent that restarts tells nothing, and an order does no harm then.
-        let status = agent::status().ok().filter(|status| status.quorate).unwrap_or_default();
-        let (workload, host) =
-            (|name: &str| status.workload_named(name), |name: &str| status.host_named(name));
-        let answers = |name: &str| {
-            let there = workload(name)
-                .filter(|state| state.is_wanted())
-                .and_then(|state| agent::status_at(state.runs_on()?).ok());
-            there.is_some_and(|there| {
-                there
-                    .workload_named(name)
-                    .is_some_and(|state| state.check.iter().all(|check| check.state == CheckState::Answers))
-            })
-        };
-        let can_leave = |name: &String| {
-            workload(name).is_some_and(|state| state.can_run_on.iter().flatten().next().is_some())
+        let has_effect = |mut effect: Effect<'_>| {
+            effect.read_status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
         };
         Ok(Some(match step {
-            Step::Stop(name) => workload(name)
-                .is_some_and(|state| state.desired == DesiredState::Stopped && state.on.is_empty()),
+            Step::Stop(name) => has_effect(Effect::Stopped(name)),
             Step::Resume(name) if !self.plan.ran_on.contains_key(name) && !self.plan.undoes => true,
-            Step::Start(name) | Step::Resume(name) => answers(name),
-            Step::Move(name, to) => workload(name).is_some_and(|state| state.runs_on() == Some(to)),
-            Step::Drain(name) => {
-                host(name).is_some_and(|host| host.drained && !host.last_ran.iter().any(can_leave))
-            }
-            Step::Undrain(name) => host(name).is_some_and(|host| !host.drained),
-            Step::ReplaceHost(name) => status.view.contains(name),
+            Step::Start(name) | Step::Resume(name) => has_effect(Effect::Answers(name)),
+            Step::Move(workload, host) => has_effect(Effect::RunsOn { workload, host }),
+            Step::Drain(name) => has_effect(Effect::Drained(name)),
+            Step::Undrain(name) => has_effect(Effect::Undrained(name)),
+            Step::ReplaceHost(name) => has_effect(Effect::Member(name)),
             Step::PowerOff => {
+                let status = agent::status().unwrap_or_default();
                 let has_ended = |(name, life): (&String, &String)| {
                     notes::is_gone(name, &status)
-                        || host(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
+                        || status.host_named(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
                 };
                 status.quorate && !self.plan.lives.is_empty() && self.plan.lives.iter().all(has_ended)
             }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
+use palisade_client::effect::Progress;
 use palisade_client::notes::NoteHead;
 use palisade_client::order::{REASON_MAX, Wanted};
 use palisade_client::verdict::could_start_on;
@@ -228,6 +229,7 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
     visit.cluster = visit.app.source.is_fleet().then_some(cluster);
     live::respond(visit, live::QUICK, move |visit| {
         let order = locked(&visit.app.orders).find(&id)?.clone();
+        let progress = orders::progress(&visit.app, &id);
         let steps = order.steps(&visit.app).into_iter();
         let rows: Vec<_> = steps
             .map(|step| {
@@ -242,6 +244,7 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
                 h1 { (words) }
                 dl.facts {
                     dt { "State" } dd { span role="status" { (stage(order.stage)) } p { (prose(&order.message)) } }
+                    @if let Some(progress) = &progress { dt { "Effect" } dd { (effect(progress)) } }
                     dt { "Given" } dd { (origin(&order)) }
                     @if order.wanted.verb.lasts { dt { "For" } dd { (palisade_client::span(order.wanted.length_ms)) } }
                     dt { "Reason" } dd { (order.wanted.reason) }
@@ -261,6 +264,15 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
         };
         visit.page(Tab::Orders, |_, _| Ok((words, main)))
     })
+}
+
+fn effect(progress: &Progress) -> Markup {
+    let (mark, words) = match progress {
+        Progress::Done(words) => (label(State::Well, "done"), words),
+        Progress::Pending(words) | Progress::Stuck(words) => (label(State::Planned, "not yet"), words),
+        Progress::Failed(words) => (label(State::Down, "failed"), words),
+    };
+    html! { (mark) p { (prose(words)) } }
 }
 
 fn stage(stage: Stage) -> Markup {

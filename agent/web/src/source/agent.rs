@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use palisade_client::notes::{NOTES, Note, NoteHead};
+use palisade_client::notes::{Note, NoteHead};
 use palisade_client::notices::NOTICES;
-use palisade_client::plans::PLANS;
-use palisade_client::{ClientError, Response, Status};
+use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::{ClientError, Status};
 use palisade_journal::incident::story::Story;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -77,7 +76,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
     loop {
         let asked = Instant::now();
-        match get::<Status>(&asker.socket, "/v1/status").await {
+        match send(&asker.socket, routes::status()).await {
             Ok(status) => {
                 let names =
                     || status.hosts.iter().map(|host| &host.name).filter(|name| **name != status.host);
@@ -90,7 +89,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 }
                 asker.take_own(status, asked);
             }
-            Err(why) => locked(&asker.app.clusters).trouble = Some(why),
+            Err(why) => locked(&asker.app.clusters).trouble = Some(why.to_string()),
         }
         sleep(POLL).await;
     }
@@ -128,10 +127,10 @@ impl Asker {
         }
     }
 
-    async fn get_at<T: DeserializeOwned>(&self, host: Option<&str>, path: &str) -> Option<T> {
-        let Some(host) = host else { return get(&self.socket, path).await.ok() };
+    async fn get_at<T>(&self, host: Option<&str>, request: Request<T>) -> Option<T> {
+        let Some(host) = host else { return send(&self.socket, request).await.ok() };
         let _place = self.forwarded.acquire().await;
-        get(&self.socket, &format!("{path}&at={host}")).await.ok()
+        send(&self.socket, request.at(host)).await.ok()
     }
 
     async fn follow_state(self: Arc<Self>, host: String) {
@@ -139,7 +138,7 @@ impl Asker {
         loop {
             self.pause(Some(&host), last).await;
             let asked = *last.insert(Instant::now());
-            if let Some(status) = self.get_at::<Status>(Some(&host), "/v1/status?").await
+            if let Some(status) = self.get_at(Some(&host), routes::status()).await
                 && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&status.cluster)
             {
                 cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
@@ -164,8 +163,8 @@ impl Asker {
     }
 
     async fn read_notes(&self, known: &mut Vec<NoteHead>) -> Option<()> {
-        let (heads, plans): (Vec<NoteHead>, _) =
-            (self.get_at(None, NOTES).await?, self.get_at(None, PLANS).await?);
+        let (heads, plans) =
+            (self.get_at(None, routes::note_heads()).await?, self.get_at(None, routes::plans()).await?);
         known.retain(|head| heads.contains(head));
         self.change_notes(|notes| {
             notes.plans = plans;
@@ -175,7 +174,7 @@ impl Asker {
             if known.contains(&head) {
                 continue;
             }
-            let Note::<Value> { content, .. } = self.get_at(None, &format!("{NOTES}/{}", head.name)).await?;
+            let Note { content, .. } = self.get_at(None, routes::note::<Value>(&head.name)).await??;
             // A note of a later version of Palisade may not be readable.
             self.change_notes(|notes| match (head.drill(), head.plan()) {
                 (Some(number), _) => {
@@ -205,8 +204,10 @@ impl Asker {
         loop {
             self.pause(host.as_deref(), asked).await;
             asked = Some(Instant::now());
-            let path = format!("/v1/records?from={}", last.as_ref().map_or(0, |last| last.n));
-            let Some(Story { mut entries, .. }) = self.get_at(host.as_deref(), &path).await else { continue };
+            let request = routes::records(last.as_ref().map_or(0, |last| last.n));
+            let Some(Story { mut entries, .. }) = self.get_at(host.as_deref(), request).await else {
+                continue;
+            };
             let Some(name) = locked(&self.own).cluster.clone() else { continue };
             // The answer begins with the last known record, unless more have followed it than one answer has.
             let is_another_journal = last
@@ -228,29 +229,20 @@ impl Asker {
     }
 }
 
-async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, String> {
-    let answer = ask(socket, path, None).await.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&answer.body).map_err(|_| error_of(&answer))
-}
-
-/// The sentence with which the agent has refused a request.
-pub(crate) fn error_of(answer: &Response) -> String {
-    let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let unreadable =
-        "the agent's answer cannot be read. If Palisade was upgraded, run `systemctl restart palisade`";
-    body.get("error").and_then(|error| error.as_str()).unwrap_or(unreadable).to_owned()
-}
-
-/// [`palisade_client::ask`], without a thread that waits.
-pub(crate) async fn ask(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<Response, ClientError> {
+/// [`Request::send`], without a thread that waits.
+pub(crate) async fn send<T>(socket: &Path, request: Request<T>) -> Result<T, AgentError> {
+    let bytes = request.bytes();
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
-        stream.write_all(&zeroize::Zeroizing::new(palisade_client::request(path, body))).await?;
+        stream.write_all(&bytes).await?;
         let mut whole = Vec::new();
         stream.take(ANSWER_MAX).read_to_end(&mut whole).await?;
         Ok(whole)
     };
     let whole = timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-    let whole = whole.map_err(|source| ClientError::Socket { path: socket.to_owned(), source })?;
-    palisade_client::parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+    let answer =
+        whole.map_err(|source| ClientError::Socket { path: socket.to_owned(), source }).and_then(|whole| {
+            palisade_client::parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+        });
+    request.read(&answer.map_err(AgentError::Unreachable)?)
 }

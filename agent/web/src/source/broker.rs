@@ -85,9 +85,18 @@ struct Known {
 /// The fields of a state message beside the status.
 #[derive(Deserialize)]
 struct Head {
-    agent: String,
+    agent: AgentState,
     #[serde(default)]
     time_ms: u64,
+}
+
+#[derive(PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum AgentState {
+    /// The message is the last will of the agent.
+    Gone,
+    #[serde(other)]
+    Running,
 }
 
 #[derive(Deserialize)]
@@ -116,7 +125,7 @@ impl<'a> Listener<'a> {
             return Some(());
         }
         let head: Head = serde_json::from_slice(&publish.payload).ok()?;
-        let is_gone = head.agent == "gone";
+        let is_gone = head.agent == AgentState::Gone;
         // The last will leaves the last report in its place.
         let bytes = HOST_BYTES.max(if is_gone { before.bytes } else { publish.payload.len() });
         if self.bytes - before.bytes + bytes > STATE_BYTES {

@@ -97,7 +97,7 @@ impl Source<'_> {
             (format!("`{key}` is written twice"), key)
         } else if said.starts_with("invalid value") {
             ("this number must be from 0 to 255".to_owned(), "")
-        } else if said.starts_with("a secret") {
+        } else if said == super::place::INLINE_SECRET {
             (said, "")
         } else {
             ("this line is not written correctly".to_owned(), key)

@@ -19,6 +19,10 @@ const CERTIFICATES_BYTES_MAX: u64 = 64 * 1024;
 /// Permissions of others that a secret's file must not grant.
 const GROUP_AND_OTHERS: u32 = 0o077;
 
+/// The reader of TOML passes on only the text of an error, so this text identifies the error.
+pub(super) const INLINE_SECRET: &str =
+    "a secret must not be in the configuration. Write { file = PATH } or { credential = NAME }";
+
 /// `{ file = PATH }` or `{ credential = NAME }`.
 pub(super) struct SecretText {
     pub(super) file: Option<String>,
@@ -43,9 +47,7 @@ impl<'de> Deserialize<'de> for SecretText {
 
             // SAFE-6: serde would repeat the text, which may be the secret itself.
             fn visit_str<E: Error>(self, _: &str) -> Result<Fields, E> {
-                Err(E::custom(
-                    "a secret must not be in the configuration. Write { file = PATH } or { credential = NAME }",
-                ))
+                Err(E::custom(INLINE_SECRET))
             }
 
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Fields, A::Error> {

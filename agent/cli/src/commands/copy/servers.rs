@@ -9,6 +9,7 @@ use palisade_core::config::{Part, PartKind, Verb};
 
 use super::ask_others;
 use crate::command::Failure;
+use crate::effect::Effect;
 use crate::files::{CONFIG, configuration};
 use crate::{orders, socket};
 
@@ -117,7 +118,7 @@ impl Servers<'_> {
     pub(super) fn order(&self, verb: Verb, host: &str) -> Result<(), Failure> {
         let body = OrderBody { to: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
         let unknown = |name: &str, known: &[String]| orders::unknown_name("host or workload", name, known);
-        socket::give(Path::new(SOCKET), verb.path, &body, unknown).map(drop)
+        socket::give(Path::new(SOCKET), verb, &body, unknown).map(drop)
     }
 
     /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
@@ -125,10 +126,8 @@ impl Servers<'_> {
         let (interval, limit) = SWITCHOVER_POLL;
         let end = Instant::now() + limit;
         while Instant::now() < end {
-            let workloads =
-                socket::status(Path::new(SOCKET)).map(|status| status.workloads).unwrap_or_default();
-            if workloads.iter().any(|workload| workload.name == self.name && workload.runs_on() == Some(host))
-            {
+            let mut effect = Effect::RunsOn { workload: self.name, host };
+            if socket::status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done()) {
                 return true;
             }
             std::thread::park_timeout(interval);

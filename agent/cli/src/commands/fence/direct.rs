@@ -11,7 +11,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
-use palisade_client::Status;
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
 use palisade_ladder::{DeviceId, Effect};
 use palisade_proto::HostId;
@@ -20,7 +19,7 @@ use super::Options;
 use crate::command::{Ended, Failure, print, table};
 use crate::files::{JOURNAL, configuration};
 use crate::orders;
-use crate::socket::ask;
+use crate::socket;
 use fence::Direct;
 
 /// Beside the journal of an agent that runs, which no second one may write.
@@ -108,14 +107,13 @@ fn agent_without_quorum(socket: &Path) -> Result<bool, Failure> {
 }
 
 fn has_quorum(socket: &Path) -> Result<bool, Failure> {
-    let answer = ask(socket, "/v1/status", None).map_err(|failure| Failure {
+    let status = socket::status(socket).map_err(|failure| Failure {
         message: format!(
             "an agent runs on this host, but does not report whether it has a quorum: {}. Run `systemctl stop palisade`, then try again",
             failure.message
         ),
         ..failure
     })?;
-    let status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
     Ok(status.quorate)
 }
 

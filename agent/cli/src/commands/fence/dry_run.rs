@@ -12,12 +12,11 @@ use palisade_ladder::Effect;
 use crate::command::{Ended, Failure, ago, print, table};
 use crate::files::configuration;
 use crate::orders;
-use crate::socket::ask;
+use crate::socket;
 
 pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
     let cluster = configuration(config)?;
-    let answer = ask(socket, "/v1/status", None)?;
-    let status: Status = serde_json::from_slice(&answer.body).map_err(Failure::unreadable)?;
+    let status = socket::status(socket)?;
     orders::known(&status, name)?;
     let host = cluster.host_named(name).ok_or_else(|| {
         Failure::failed(format!(

@@ -151,7 +151,7 @@ fn leaving(status: &Status, name: &str) -> Result<Vec<String>, Failure> {
 }
 
 fn order(verb: Verb, name: &str) -> Result<String, Failure> {
-    socket::give(Path::new(SOCKET), verb.path, &OrderBody::new(name, REASON), orders::unknown)
+    socket::give(Path::new(SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
 }
 
 /// Moves the workloads away, and ends the part that the host takes in the cluster.

@@ -93,9 +93,7 @@ fn table_at(tables: &[(Table, String)], line: usize) -> Table {
 
 /// The fault and the way out. Lines change when a table is held back, so the name of the table stands for them.
 fn reason(error: &ConfigError, draft: &Draft<'_>, tables: &[(Table, String)]) -> String {
-    let text = error.to_string();
-    let fix = text.rsplit_once("\n  fix: ").map_or("", |(_, fix)| fix);
-    let what = format!("{}. To correct this, {fix}", error.what());
+    let what = format!("{}. To correct this, {}", error.what(), error.fix());
     let Ok(lines) = Regex::new("line ([0-9]+)") else { return what };
     let named = |found: &regex_lite::Captures<'_>| {
         let line = found.get(1).and_then(|line| line.as_str().parse().ok()).unwrap_or(0);

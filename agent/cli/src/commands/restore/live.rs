@@ -181,15 +181,19 @@ impl<'a> LiveWorkload<'a> {
 
     fn order(&self, verb: Verb) -> Result<(), Failure> {
         let body = OrderBody::new(&self.workload.name, &self.reason);
-        socket::give(Path::new(SOCKET), verb.path, &body, |name, known| {
+        socket::give(Path::new(SOCKET), verb, &body, |name, known| {
             orders::unknown_name("workload", name, known)
         })
         .map(drop)
     }
 
     fn stop(&self) -> Result<(), Failure> {
-        if self.state()?.is_wanted() {
+        let state = self.state()?;
+        if state.is_wanted() {
             self.order(Verb::Stop)?;
+        } else if state.on.is_empty() && !socket::status(Path::new(SOCKET))?.quorate {
+            // The data of a stopped workload can also be restored on a host that is alone.
+            return Ok(());
         }
         Waiting::default().until(Effect::Stopped(&self.workload.name)).map(drop)
     }

@@ -9,7 +9,7 @@ use palisade_client::{SOCKET, all_of};
 use palisade_core::config::{Cluster, Verb, Workload};
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{self, Effect, Waiting};
 use crate::files::{CONFIG, configuration};
 use crate::{backups, orders, socket};
 
@@ -64,7 +64,7 @@ fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Resu
     Waiting::default().until(Effect::MayRunAt { workload: name, site, from })?;
     let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)
         .ok_or_else(|| Failure::failed(format!("no host of site {site} can run workload {name} any more")))?;
-    let moved = Effect::moved(name);
+    let moved = effect::moved(name, Some(&to));
     orders::give_to(Verb::Move, name, &to, reason)?;
     Waiting::default().until(moved).map(drop)
 }

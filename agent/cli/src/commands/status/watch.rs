@@ -17,7 +17,7 @@ use palisade_client::status::{Status, WitnessStatus};
 
 use crate::command::{Ended, Failure, ago, span, table};
 use crate::commands::status::{self, here, on};
-use crate::socket::ask;
+use crate::socket;
 use crate::terminal::{self, clip};
 
 /// Another screen, so that the operator's own comes back as it was; no cursor to flicker.
@@ -118,8 +118,7 @@ impl Asking {
 }
 
 fn status(socket: &Path) -> Asked {
-    let answer = ask(socket, "/v1/status", None).map_err(|failure| failure.message)?;
-    serde_json::from_slice(&answer.body).map(Box::new).map_err(|error| Failure::unreadable(error).message)
+    socket::status(socket).map(Box::new).map_err(|failure| failure.message)
 }
 
 /// The terminal as this program needs it, given back when dropped.

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::order::is_name;
+use palisade_client::routes::{self, Request};
 use palisade_journal::excerpt::{Source, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
-use palisade_journal::{Line, MARKS, Marks};
-use serde::de::DeserializeOwned;
+use palisade_journal::{Line, Marks};
 
 use super::{About, Records, find, page};
 use crate::command::Failure;
@@ -87,24 +87,25 @@ fn hosts(socket: &Path) -> Vec<String> {
 
 /// The records that tell of `name` in the journal of `host`, or of the agent at `socket` itself.
 pub(super) fn read(socket: &Path, host: Option<&str>, name: &str, names: &Names) -> Result<Story, Failure> {
-    let at = host.map_or_else(String::new, |host| format!("at={host}"));
-    let journal = AgentJournal { socket, at, name, names };
+    let journal = AgentJournal { socket, host, name, names };
     excerpt(&journal, journal.page(None, RECORDS_MAX)?, Some(name), names)
 }
 
 /// The journal of a host, as its agent gives it out.
 struct AgentJournal<'a> {
     socket: &'a Path,
-    /// The part of a query that names the host.
-    at: String,
+    /// `None`: the host of the agent at `socket`.
+    host: Option<&'a str>,
     name: &'a str,
     names: &'a Names,
 }
 
 impl AgentJournal<'_> {
-    fn get<T: DeserializeOwned>(&self, path: &str, query: &str) -> Result<T, Failure> {
-        let answer = socket::ask(self.socket, &format!("{path}?{}&{query}", self.at), None)?;
-        serde_json::from_slice(&answer.body).map_err(Failure::unreadable)
+    fn get<T>(&self, request: Request<T>) -> Result<T, Failure> {
+        match self.host {
+            Some(host) => socket::send(self.socket, &request.at(host)),
+            None => socket::send(self.socket, &request),
+        }
     }
 }
 
@@ -115,8 +116,7 @@ impl Source for AgentJournal<'_> {
         let (mut page, began) = (Story::default(), Instant::now());
         loop {
             let first = page.entries.first().map(|line| line.n).or(before);
-            let query = first.map_or_else(String::new, |n| format!("before={n}"));
-            let Story { mut entries, left_out } = self.get("/v1/why", &query)?;
+            let Story { mut entries, left_out } = self.get(routes::why(None, first))?;
             let done = entries.is_empty() || left_out == 0;
             entries.append(&mut page.entries);
             page = Story { entries, left_out };
@@ -132,9 +132,9 @@ impl Source for AgentJournal<'_> {
         if !is_name(self.name) {
             return Ok(Marks::default());
         }
-        self.get(MARKS, &format!("names={}&before={before}", names.join(","))).or_else(|_| {
+        self.get(routes::marks(names, before)).or_else(|_| {
             // An agent of release 0.3.0 cannot search. It has the story of a host, for which it parses its whole journal.
-            let story: Story = self.get("/v1/why", &format!("host={}&before={before}", self.name))?;
+            let story: Story = self.get(routes::why(Some(self.name), Some(before)))?;
             let moments = merge(vec![story.entries]);
             let began = last_began(&moments, self.name, self.names).map(|line| line.n);
             Ok(Marks { numbers: Vec::from_iter(began), endings: Vec::new() })

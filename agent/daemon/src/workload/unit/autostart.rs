@@ -3,26 +3,35 @@
 use std::path::Path;
 
 use super::super::Autostart;
+use crate::bus::UnitFileState;
 
 /// SAFE-9: what the unit file says of itself is half of it: a unit that is not enabled starts with what wants, requires, upholds
 /// or triggers it.
-pub(crate) fn autostart(unit: &str, state: &str, by: &[String]) -> Autostart {
+pub(crate) fn autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Autostart {
     match state {
-        "enabled" => Autostart::On {
+        UnitFileState::Enabled => Autostart::On {
             what: format!(
                 "{unit} is enabled. Run `systemctl disable {unit}`, so that only the agent starts it"
             ),
         },
-        "enabled-runtime" => Autostart::On {
+        UnitFileState::EnabledRuntime => Autostart::On {
             what: format!(
                 "{unit} is enabled until the next boot. Run `systemctl disable --runtime {unit}`, so that only the agent starts it"
             ),
         },
-        "masked" | "masked-runtime" => Autostart::Off,
+        UnitFileState::Masked | UnitFileState::MaskedRuntime => Autostart::Off,
         // `generated`: by a generator at each boot, as Podman's Quadlet does; it starts by itself only if something wants it.
-        "disabled" | "static" | "indirect" | "linked" | "linked-runtime" | "transient" | "generated"
-        | "alias" => started_by(unit, by),
-        other => Autostart::Unknown { why: format!("{unit} has the unknown unit file state {other:?}") },
+        UnitFileState::Disabled
+        | UnitFileState::Static
+        | UnitFileState::Indirect
+        | UnitFileState::Linked
+        | UnitFileState::LinkedRuntime
+        | UnitFileState::Transient
+        | UnitFileState::Generated
+        | UnitFileState::Alias => started_by(unit, by),
+        UnitFileState::Other(other) => {
+            Autostart::Unknown { why: format!("{unit} has the unknown unit file state {other:?}") }
+        }
     }
 }
 
@@ -81,24 +90,24 @@ mod tests {
     #[test]
     fn safe_9_an_enabled_unit_is_autostarted_and_an_unheard_of_state_is_not_taken_for_off() {
         assert!(
-            matches!(autostart("x.service", "enabled", &[]), Autostart::On { what } if what.contains("systemctl disable x.service"))
+            matches!(autostart("x.service", &"enabled".into(), &[]), Autostart::On { what } if what.contains("systemctl disable x.service"))
         );
-        assert!(matches!(autostart("x.service", "enabled-runtime", &[]), Autostart::On { .. }));
-        assert_eq!(autostart("x.service", "disabled", &[]), Autostart::Off);
-        assert_eq!(autostart("x.service", "static", &[]), Autostart::Off);
-        assert!(matches!(autostart("x.service", "new-word", &[]), Autostart::Unknown { .. }));
+        assert!(matches!(autostart("x.service", &"enabled-runtime".into(), &[]), Autostart::On { .. }));
+        assert_eq!(autostart("x.service", &"disabled".into(), &[]), Autostart::Off);
+        assert_eq!(autostart("x.service", &"static".into(), &[]), Autostart::Off);
+        assert!(matches!(autostart("x.service", &"new-word".into(), &[]), Autostart::Unknown { .. }));
         let postgres = generated("postgresql@15-main.service");
         assert!(postgres.contains("`manual` into /etc/postgresql/15/main/start.conf"), "{postgres}");
         assert!(generated("x.service").contains("systemctl daemon-reload"));
         for state in ["generated", "alias"] {
-            assert_eq!(autostart("x.service", state, &[]), Autostart::Off, "{state}");
+            assert_eq!(autostart("x.service", &state.into(), &[]), Autostart::Off, "{state}");
         }
-        let until_boot = autostart("x.service", "enabled-runtime", &[]);
+        let until_boot = autostart("x.service", &"enabled-runtime".into(), &[]);
         assert!(
             matches!(&until_boot, Autostart::On { what } if what.contains("systemctl disable --runtime x.service")),
             "{until_boot:?}"
         );
-        let socket = autostart("x.service", "disabled", &["x.socket".to_owned()]);
+        let socket = autostart("x.service", &"disabled".into(), &["x.socket".to_owned()]);
         assert!(
             matches!(&socket, Autostart::On { what } if what.contains("`systemctl disable --now x.socket`")),
             "{socket:?}"
@@ -109,12 +118,12 @@ mod tests {
     fn safe_9_a_unit_that_another_unit_starts_is_autostarted() {
         let by = ["x.timer".to_owned(), "site.target".to_owned()];
         for state in ["disabled", "static", "indirect", "linked"] {
-            let found = autostart("x.service", state, &by);
+            let found = autostart("x.service", &state.into(), &by);
             assert!(
                 matches!(&found, Autostart::On { what } if what.contains("started by x.timer, site.target")),
                 "{found:?}"
             );
         }
-        assert_eq!(autostart("x.service", "masked", &by), Autostart::Off, "nothing can start it");
+        assert_eq!(autostart("x.service", &"masked".into(), &by), Autostart::Off, "nothing can start it");
     }
 }

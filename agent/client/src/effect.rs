@@ -1,0 +1,320 @@
+//! Whether an order has taken effect. Commands, the steps of plans and the page all ask here.
+//!
+//! Decides: from a status, whether the effect is there. Never: gives an order, takes one back, or waits.
+
+use std::path::Path;
+use std::time::Duration;
+
+use palisade_core::config::Verb;
+use palisade_core::record::AlarmCode;
+
+use crate::routes::{self, AgentError};
+use crate::status::{CheckState, DesiredState, HostState, HostStatus, Status, WorkloadStatus};
+
+/// For so long, an order is followed. It is longer than a stop and a start by systemd's own limits, of 90 s each.
+pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What an order is to bring about.
+#[derive(Debug)]
+pub enum Effect<'a> {
+    /// No host runs this workload.
+    Stopped(&'a str),
+    /// A host runs this workload.
+    Runs(&'a str),
+    /// A host runs this workload, and the workload answers its `check`.
+    Answers(&'a str),
+    /// This host runs this workload.
+    RunsOn {
+        /// The workload.
+        workload: &'a str,
+        /// The host.
+        host: &'a str,
+    },
+    /// Another host than before runs this workload.
+    Moved {
+        /// The workload.
+        workload: &'a str,
+        /// The host that ran it before the order.
+        from: Option<String>,
+        /// The host that the operator has named.
+        to: Option<&'a str>,
+        /// Whether the previous host was seen without it since the order.
+        left: bool,
+    },
+    /// This host runs no workload that another host could run.
+    Drained(&'a str),
+    /// This host may run workloads again.
+    Undrained(&'a str),
+    /// This host is a member.
+    Member(&'a str),
+    /// This host is out of the cluster.
+    Out(&'a str),
+    /// This site runs no workload that the other site could run, and those that have left it run.
+    Away(&'a str),
+    /// A host of a site could take a workload over now.
+    MayRunAt {
+        /// The workload.
+        workload: &'a str,
+        /// The site.
+        site: &'a str,
+        /// The host that runs the workload, and decides about a move.
+        from: &'a str,
+    },
+}
+
+/// What a status says about an effect, with a sentence for the operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The effect is there.
+    Done(String),
+    /// The order has ended without its effect.
+    Failed(String),
+    /// The effect is not there yet.
+    Pending(String),
+    /// Nothing is under way. The news of the order may not have reached all hosts yet.
+    Stuck(String),
+}
+
+impl Progress {
+    /// Whether the effect is there.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        matches!(self, Self::Done(_))
+    }
+}
+
+impl<'a> Effect<'a> {
+    /// The effect of an order about `name`. `from` is the host that ran the workload before the order. `None`: a status does not show the
+    /// effect of this order.
+    #[must_use]
+    pub fn of(verb: Verb, name: &'a str, from: Option<String>) -> Option<Self> {
+        let effects = [
+            (Verb::Stop, Self::Stopped(name)),
+            (Verb::Start, Self::Runs(name)),
+            (Verb::AcceptLoss, Self::Runs(name)),
+            (Verb::Move, Self::Moved { workload: name, from, to: None, left: false }),
+            (Verb::Drain, Self::Drained(name)),
+            (Verb::Undrain, Self::Undrained(name)),
+            (Verb::MaintenanceOn, Self::Out(name)),
+            (Verb::MaintenanceOff, Self::Member(name)),
+            (Verb::SiteAway, Self::Away(name)),
+        ];
+        effects.into_iter().find_map(|(known, effect)| (known == verb).then_some(effect))
+    }
+
+    /// A move, by the status before the order.
+    #[must_use]
+    pub fn moved(workload: &'a str, to: Option<&'a str>, before: Option<&Status>) -> Self {
+        let from = before.and_then(|status| status.workload_named(workload)?.runs_on()).map(str::to_owned);
+        Self::Moved { workload, from, to, left: false }
+    }
+
+    /// Reads the status of the host that knows about this effect, through the agent at `socket`.
+    ///
+    /// # Errors
+    /// That host or the local agent does not answer.
+    pub fn read_status(&self, socket: &Path) -> Result<Status, AgentError> {
+        if let Self::MayRunAt { from, .. } = self {
+            return routes::status().at(from).send(socket);
+        }
+        let own = routes::status().send(socket)?;
+        if let Self::Answers(name) = self
+            && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::runs_on)
+            && host != own.host
+        {
+            return routes::status().at(host).send(socket);
+        }
+        Ok(own)
+    }
+
+    /// Why a workload that is to run does not, once its hosts have tried.
+    #[must_use]
+    pub fn alarm<'s>(&self, status: &'s Status) -> Option<&'s str> {
+        let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
+        status.workload_named(name).filter(|workload| workload.on.is_empty())?;
+        let failed = status.active_alarms().find(|alarm| {
+            matches!(alarm.code, AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere)
+                && alarm.is_about_workload(name)
+        });
+        failed.map(|alarm| alarm.what)
+    }
+
+    /// How far the order is. A move remembers the earlier statuses that it was given.
+    pub fn progress(&mut self, status: &Status) -> Progress {
+        // A host that goes into maintenance gives up its quorum itself.
+        if !status.quorate && !matches!(self, Self::Out(_)) {
+            return Progress::Pending(format!(
+                "{} has no quorum, and cannot tell what the other hosts run",
+                status.host
+            ));
+        }
+        let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::runs_on);
+        match self {
+            Self::Stopped(name) => stopped(status, name),
+            Self::Runs(name) => runs(name, runs_on(name), |_| true),
+            Self::Answers(name) => answers(status, name),
+            Self::RunsOn { workload, host } => runs(workload, runs_on(workload), |on| on == *host),
+            Self::Moved { workload: name, from, to, left } => {
+                let on = runs_on(name);
+                *left |= on.is_none();
+                match (on, *to) {
+                    (Some(host), _) if Some(host) == from.as_deref() && *left => Progress::Failed(format!(
+                        "workload {name} was not moved, and runs on {host} again. To see the cause, run `palisade why {name}`"
+                    )),
+                    (Some(host), Some(to))
+                        if host != to && from.as_deref().is_some_and(|from| from != host) =>
+                    {
+                        Progress::Failed(format!(
+                            "workload {name} runs on {host}, and not on {to}. To see the cause, run `palisade why {name}`"
+                        ))
+                    }
+                    (_, Some(to)) => runs(name, on, |host| host == to),
+                    (_, None) => runs(name, on, |host| Some(host) != from.as_deref()),
+                }
+            }
+            Self::Drained(name) => drained(status, name),
+            Self::Undrained(name) => match status.host_named(name).is_some_and(|host| !host.drained) {
+                true => Progress::Done(format!("{name} may run workloads again")),
+                false => Progress::Pending(format!("{name} is still drained")),
+            },
+            Self::Member(name) if status.view.iter().any(|member| member == name) => {
+                Progress::Done(format!("{name} is a member"))
+            }
+            Self::Out(name)
+                if status.host_named(name).is_some_and(|host| host.state == HostState::Maintenance) =>
+            {
+                Progress::Done(format!("{name} is out of the cluster: you may switch it off"))
+            }
+            Self::Member(name) | Self::Out(name) => {
+                let state = status.host_named(name).map_or("unknown", |host| host.state.name());
+                Progress::Pending(format!("the state of {name} is `{state}`"))
+            }
+            Self::Away(site) => away(status, site),
+            Self::MayRunAt { workload: name, site, .. } => {
+                let is_there = |host: &str| status.site_of(host) == Some(site);
+                match status.workload_named(name) {
+                    Some(one) if can_run(one, is_there) => {
+                        Progress::Done(format!("workload {name} can run at site {site}"))
+                    }
+                    Some(one) if is_copied_to(status, one, is_there) => Progress::Pending(format!(
+                        "the copy of {name} at site {site} does not have every write yet"
+                    )),
+                    Some(_) | None => Progress::Stuck(format!(
+                        "no host of site {site} can run workload {name}. To see the cause, run `palisade status`"
+                    )),
+                }
+            }
+        }
+    }
+}
+
+fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progress {
+    match on {
+        Some(host) if is_meant(host) => Progress::Done(format!("workload {name} runs on {host}")),
+        Some(host) => Progress::Pending(format!("workload {name} still runs on {host}")),
+        None => Progress::Pending(format!("workload {name} does not run yet")),
+    }
+}
+
+/// Only the host that runs a workload knows the result of its `check`.
+fn answers(status: &Status, name: &str) -> Progress {
+    let answers = status.workload_named(name).is_some_and(|workload| {
+        workload.is_wanted()
+            && workload.runs_on() == Some(status.host.as_str())
+            && workload.check.iter().all(|check| check.state == CheckState::Answers)
+    });
+    match answers {
+        true => Progress::Done(format!("workload {name} answers")),
+        false => Progress::Pending(format!("workload {name} does not answer yet")),
+    }
+}
+
+fn stopped(status: &Status, name: &str) -> Progress {
+    let Some(workload) = status.workload_named(name) else {
+        return Progress::Stuck(format!("the agent no longer knows workload {name}"));
+    };
+    let lost = unconfirmed(status).find(|host| host.last_ran.contains(&workload.name));
+    if !workload.on.is_empty() {
+        Progress::Pending(format!("workload {name} still stops on {}", workload.on.join(", ")))
+    } else if workload.desired != DesiredState::Stopped {
+        Progress::Pending(format!("workload {name} is still set to run"))
+    } else if let Some(HostStatus { name: host, .. }) = lost {
+        Progress::Pending(format!(
+            "workload {name} may still run on {host}, which is unreachable and not confirmed off"
+        ))
+    } else {
+        Progress::Done(format!("workload {name} is stopped"))
+    }
+}
+
+fn drained(status: &Status, name: &str) -> Progress {
+    if !status.host_named(name).is_some_and(|host| host.drained) {
+        return Progress::Pending(format!("{name} is not drained"));
+    }
+    if let Some(lost) = unconfirmed(status).find(|host| host.name == name && !host.last_ran.is_empty()) {
+        return Progress::Pending(format!(
+            "{name} is unreachable, and may still run {}",
+            lost.last_ran.join(", ")
+        ));
+    }
+    let there = status.workloads.iter().filter(|workload| workload.on.iter().any(|on| on == name));
+    // A host that takes a guest over live is busy with it, too, and is not among those that could.
+    let (stays, leaves): (Vec<_>, Vec<_>) = there.partition(|workload| {
+        workload.on.len() == 1 && workload.can_run_on.as_ref().is_some_and(Vec::is_empty)
+    });
+    match (leaves.as_slice(), stays.as_slice()) {
+        ([], []) => Progress::Done(format!("{name} runs no workloads")),
+        ([], stays) => {
+            Progress::Done(format!("{name} runs only workloads that no other host can run: {}", names(stays)))
+        }
+        (leaves, _) => Progress::Pending(format!("{name} still runs {}", names(leaves))),
+    }
+}
+
+/// The unreachable hosts that are neither confirmed off nor isolated. A status does not list them among the hosts that run a workload.
+fn unconfirmed(status: &Status) -> impl Iterator<Item = &HostStatus> {
+    status.hosts.iter().filter(|host| matches!(host.state, HostState::Suspect | HostState::Fencing))
+}
+
+fn away(status: &Status, site: &str) -> Progress {
+    let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
+    let has_arrived = |workload: &WorkloadStatus| workload.runs_on().is_some_and(is_elsewhere);
+    let is_concerned = |one: &&WorkloadStatus| !one.on.is_empty() || one.home.as_deref() == Some(site);
+    let concerned =
+        status.workloads.iter().filter(is_concerned).filter(|one| one.is_wanted() && !has_arrived(one));
+    let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
+        let is_taken = one.on.iter().any(|host| is_elsewhere(host));
+        is_taken
+            || can_run(one, is_elsewhere)
+            || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere))
+    });
+    match (moving.as_slice(), stuck.as_slice()) {
+        ([], []) => Progress::Done(format!("site {site} runs no workloads")),
+        ([], stuck) if stuck.iter().all(|one| one.runs_on().is_some()) => Progress::Done(format!(
+            "site {site} runs only workloads that the other site cannot run: {}",
+            names(stuck)
+        )),
+        ([], stuck) => Progress::Stuck(format!(
+            "the order was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
+            names(stuck)
+        )),
+        (moving, _) => Progress::Pending(format!("the other site does not run {} yet", names(moving))),
+    }
+}
+
+fn can_run(workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
+    workload.can_run_on.iter().flatten().any(|host| is_meant(host))
+}
+
+/// Whether such a member has a copy of the workload's data, which may still be catching up.
+fn is_copied_to(status: &Status, workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
+    let mut copies = workload.copies.iter().flat_map(|copies| &copies.hosts);
+    copies.any(|copy| is_meant(&copy.host) && status.view.contains(&copy.host))
+}
+
+fn names(workloads: &[&WorkloadStatus]) -> String {
+    workloads.iter().map(|workload| workload.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,121 @@
+use palisade_core::record::Subject;
+
+use super::*;
+use crate::status::{CheckStatus, HostStatus};
+
+fn names(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Three members, the hosts that are busy with db, and those of them that do not run it.
+fn status(on: &[&str], not_yet_on: &[&str]) -> Status {
+    let host = |name| HostStatus { name, state: HostState::Member, ..HostStatus::default() };
+    let db = WorkloadStatus {
+        name: "db".to_owned(),
+        desired: DesiredState::Running,
+        on: names(on),
+        not_yet_on: names(not_yet_on),
+        ..WorkloadStatus::default()
+    };
+    let hosts = names(&["a", "b", "c"]).into_iter().map(host).collect();
+    Status { host: "a".to_owned(), quorate: true, hosts, workloads: vec![db], ..Status::default() }
+}
+
+fn done(words: &str) -> Progress {
+    Progress::Done(words.to_owned())
+}
+
+fn pending(words: &str) -> Progress {
+    Progress::Pending(words.to_owned())
+}
+
+#[test]
+fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
+    type Change = fn(&mut Status);
+    let cases: [(Change, Progress); 7] = [
+        (|_| (), done("workload db is stopped")),
+        (|status| status.workloads[0].on = names(&["a"]), pending("workload db still stops on a")),
+        (
+            |status| status.workloads[0].desired = DesiredState::Running,
+            pending("workload db is still set to run"),
+        ),
+        (
+            |status| status.quorate = false,
+            pending("a has no quorum, and cannot tell what the other hosts run"),
+        ),
+        (
+            |status| (status.hosts[1].state, status.hosts[1].last_ran) = (HostState::Suspect, names(&["db"])),
+            pending("workload db may still run on b, which is unreachable and not confirmed off"),
+        ),
+        (|status| status.hosts[1].state = HostState::Suspect, done("workload db is stopped")),
+        (
+            |status| (status.hosts[1].state, status.hosts[1].last_ran) = (HostState::Dead, names(&["db"])),
+            done("workload db is stopped"),
+        ),
+    ];
+    for (change, expected) in cases {
+        let mut status = status(&[], &[]);
+        status.workloads[0].desired = DesiredState::Stopped;
+        change(&mut status);
+        assert_eq!(Effect::Stopped("db").progress(&status), expected);
+    }
+}
+
+#[test]
+fn a_start_is_done_when_a_host_runs_the_workload_and_not_when_it_claims_it() {
+    assert_eq!(Effect::Runs("db").progress(&status(&["b"], &["b"])), pending("workload db does not run yet"));
+    assert_eq!(Effect::Runs("db").progress(&status(&["b"], &[])), done("workload db runs on b"));
+    assert!(!Effect::Answers("db").progress(&status(&["b"], &[])).is_done(), "only b knows its check");
+    for (state, is_done) in
+        [(None, true), (Some(CheckState::Answers), true), (Some(CheckState::Waiting), false)]
+    {
+        let mut status = status(&["a"], &[]);
+        status.workloads[0].check = state.map(|state| CheckStatus { state, why: None });
+        assert_eq!(Effect::Answers("db").progress(&status).is_done(), is_done);
+    }
+    let mut status = status(&[], &[]);
+    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    status.add_alarm_about(AlarmCode::RunsNowhere, about, "workload db runs nowhere".to_owned());
+    assert_eq!(Effect::Runs("db").alarm(&status), Some("workload db runs nowhere"));
+    status.workloads[0].on.push("b".to_owned());
+    assert_eq!(Effect::Runs("db").alarm(&status), None, "b tries it again");
+}
+
+#[test]
+fn a_move_is_done_only_on_the_host_that_the_operator_has_named() {
+    for (to, arrives, is_done) in
+        [(None, "b", true), (Some("c"), "c", true), (Some("c"), "b", false), (None, "a", false)]
+    {
+        let mut moved = Effect::moved("db", to, Some(&status(&["a"], &[])));
+        assert_eq!(moved.progress(&status(&["a"], &[])), pending("workload db still runs on a"));
+        assert_eq!(moved.progress(&status(&["a"], &["a"])), pending("workload db does not run yet"));
+        let end = moved.progress(&status(&[arrives], &[]));
+        assert_eq!(
+            (end.is_done(), matches!(end, Progress::Failed(_))),
+            (is_done, !is_done),
+            "{to:?}: {end:?}"
+        );
+    }
+}
+
+#[test]
+fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
+    let drained = |able: &[&str], on: &[&str], state: HostState| {
+        let mut status = status(on, &[]);
+        status.workloads[0].can_run_on = Some(names(able));
+        (status.hosts[1].drained, status.hosts[1].state, status.hosts[1].last_ran) =
+            (true, state, names(&["db"]));
+        Effect::Drained("b").progress(&status)
+    };
+    assert_eq!(drained(&["a"], &["b"], HostState::Member), pending("b still runs db"));
+    assert_eq!(drained(&[], &["a", "b"], HostState::Member), pending("b still runs db"));
+    assert_eq!(drained(&["c"], &["a"], HostState::Member), done("b runs no workloads"));
+    let only = "b runs only workloads that no other host can run: db";
+    assert_eq!(drained(&[], &["b"], HostState::Member), done(only));
+    assert!(!drained(&["a"], &[], HostState::Fencing).is_done());
+    let mut status = status(&[], &[]);
+    assert_eq!(Effect::Drained("b").progress(&status), pending("b is not drained"));
+    assert_eq!(Effect::Out("b").progress(&status), pending("the state of b is `member`"));
+    status.hosts[1].state = HostState::Maintenance;
+    assert_eq!(Effect::Out("b").progress(&status), done("b is out of the cluster: you may switch it off"));
+}

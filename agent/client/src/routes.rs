@@ -1,0 +1,269 @@
+//! One function for each route of the local API. A function makes a [`Request`], which knows its path, its body and the type of its answer.
+
+use std::fmt;
+use std::path::Path;
+
+use palisade_core::config::Verb;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
+use crate::plans::{PLANS, PlanText};
+use crate::{ClientError, LACKS, LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome, Response, Status};
+
+/// The path of [`status`].
+pub const STATUS: &str = "/v1/status";
+/// The path of [`why`].
+pub const WHY: &str = "/v1/why";
+/// The path of [`marks`].
+pub const MARKS: &str = "/v1/why/marks";
+/// The path of [`records`].
+pub const RECORDS: &str = "/v1/records";
+/// The path of [`reload`].
+pub const RELOAD: &str = "/v1/reload";
+
+/// The HTTP status for a path that the agent does not know.
+const NO_ROUTE: u16 = 404;
+/// The HTTP status for a note of which the agent has a newer version.
+const OUTDATED_NOTE: u16 = 409;
+/// The HTTP status for a note that the agent does not have.
+const NO_NOTE: u16 = 410;
+
+/// The state of the cluster, as one agent sees it.
+pub fn status() -> Request<Status> {
+    Request::new(STATUS.to_owned(), None, read_status)
+}
+
+/// The same with the agent's own JSON, which also has the fields of a later release.
+pub fn status_with_json() -> Request<(Status, String)> {
+    Request::new(STATUS.to_owned(), None, |answer, host| {
+        Ok((read_status(answer, host)?, String::from_utf8_lossy(&answer.body).into_owned()))
+    })
+}
+
+/// Gives an order.
+pub fn order(verb: Verb, body: &OrderBody) -> Request<Outcome> {
+    Request::post(verb.path.to_owned(), body)
+}
+
+/// The protection that an order would take away. The order is not given.
+pub fn losses(verb: Verb, body: &OrderBody) -> Request<Losses> {
+    Request::post(format!("{}{LOSSES}", verb.path), body)
+}
+
+/// Has the agent read its configuration again. The reason is for its journal.
+pub fn reload(reason: Option<&str>) -> Request<Outcome> {
+    Request::post(RELOAD.to_owned(), &serde_json::json!({ "reason": reason }))
+}
+
+/// What a host lacks for a plan. Without a plan: what it lacks for the fault of a drill.
+pub fn lacks(plan: Option<&str>) -> Request<Losses> {
+    Request::get(plan.map_or_else(|| LACKS.to_owned(), |plan| format!("{LACKS}?plan={plan}")))
+}
+
+/// The records of a host's journal, from the record with this number. The crate that reads journals defines their type.
+pub fn records<T: DeserializeOwned>(from: u64) -> Request<T> {
+    Request::get(format!("{RECORDS}?from={from}"))
+}
+
+/// The newest records of a host's journal before the record with this number: all of them, or those about one host.
+pub fn why<T: DeserializeOwned>(about: Option<&str>, before: Option<u64>) -> Request<T> {
+    let query = about
+        .map(|host| format!("host={host}"))
+        .into_iter()
+        .chain(before.map(|number| format!("before={number}")));
+    Request::get(format!("{WHY}?{}", query.collect::<Vec<_>>().join("&")))
+}
+
+/// Where a host's journal tells of these hosts or workloads, before the record with this number. Release 0.3.0 does not have this route.
+pub fn marks<T: DeserializeOwned>(names: &[String], before: u64) -> Request<T> {
+    Request::get(format!("{MARKS}?names={}&before={before}", names.join(",")))
+}
+
+/// The plans in the agent's configuration.
+pub fn plans() -> Request<Vec<PlanText>> {
+    Request::get(PLANS.to_owned())
+}
+
+/// The heads of all notes of a host.
+pub fn note_heads() -> Request<Vec<NoteHead>> {
+    Request::get(NOTES.to_owned())
+}
+
+/// One note. The answer is `None` if the host does not have it.
+pub fn note<T: DeserializeOwned>(name: &str) -> Request<Option<Note<T>>> {
+    Request::new(format!("{NOTES}/{name}"), None, |answer, _| match answer.status == NO_NOTE {
+        true => Ok(None),
+        false => read_json(answer).map(Some),
+    })
+}
+
+/// Stores a note. The answer is `false` if the host keeps its own version.
+pub fn store_note<T: Serialize>(write: &NoteWrite<T>) -> Request<bool> {
+    let path = format!("{NOTES}/{}", write.note.head.name);
+    Request::new(path, Some(json(write)), |answer, _| match answer.status == OUTDATED_NOTE {
+        true => Ok(false),
+        false => read_json::<Outcome>(answer).map(|_| true),
+    })
+}
+
+/// Makes a value of an answer. The second argument is the host that was asked, if it is not this one.
+type Reader<T> = fn(&Response, Option<&str>) -> Result<T, AgentError>;
+
+/// A request whose answer is a `T`. A program that must not block sends [`Self::bytes`] itself, and passes the answer to [`Self::read`].
+#[must_use]
+pub struct Request<T> {
+    path: String,
+    host: Option<String>,
+    /// The body of an order may contain tokens.
+    body: Option<Zeroizing<Vec<u8>>>,
+    reader: Reader<T>,
+}
+
+impl<T> Request<T> {
+    fn new(path: String, body: Option<Zeroizing<Vec<u8>>>, reader: Reader<T>) -> Self {
+        Self { path, host: None, body, reader }
+    }
+
+    /// The same request for the agent of this host. The local agent passes it on.
+    pub fn at(self, host: &str) -> Self {
+        Self { host: Some(host.to_owned()), ..self }
+    }
+
+    /// Sends the request to the agent at `socket`, and waits for the answer.
+    ///
+    /// # Errors
+    /// No agent has answered, or [`Self::read`] fails.
+    pub fn send(&self, socket: &Path) -> Result<T, AgentError> {
+        self.read(&crate::ask(socket, &self.target(), self.body()).map_err(AgentError::Unreachable)?)
+    }
+
+    /// The request as HTTP.
+    #[must_use]
+    pub fn bytes(&self) -> Zeroizing<Vec<u8>> {
+        Zeroizing::new(crate::request(&self.target(), self.body()))
+    }
+
+    /// The content of the agent's answer.
+    ///
+    /// # Errors
+    /// The agent has refused the request, or its answer is not a `T`.
+    pub fn read(&self, answer: &Response) -> Result<T, AgentError> {
+        (self.reader)(answer, self.host.as_deref())
+    }
+
+    fn body(&self) -> Option<&[u8]> {
+        self.body.as_ref().map(|body| body.as_slice())
+    }
+
+    fn target(&self) -> String {
+        let Some(host) = &self.host else { return self.path.clone() };
+        format!("{}{}at={host}", self.path, if self.path.contains('?') { '&' } else { '?' })
+    }
+}
+
+impl<T: DeserializeOwned> Request<T> {
+    /// A GET that is answered in JSON.
+    pub(crate) fn get(path: String) -> Self {
+        Self::new(path, None, |answer, _| read_json(answer))
+    }
+
+    fn post(path: String, body: &impl Serialize) -> Self {
+        Self::new(path, Some(json(body)), |answer, _| read_json(answer))
+    }
+}
+
+/// Why a request has no result.
+#[derive(Debug)]
+pub enum AgentError {
+    /// No answer came.
+    Unreachable(ClientError),
+    /// The agent has refused the request.
+    Refused {
+        /// The HTTP status.
+        status: u16,
+        /// The agent's reason.
+        why: String,
+    },
+    /// The answer does not have the expected form.
+    Unreadable {
+        /// The HTTP status.
+        status: u16,
+        /// The fault in the answer.
+        source: serde_json::Error,
+    },
+    /// The local agent has answered for itself, because its release cannot pass a request on.
+    NotForwarded,
+}
+
+impl AgentError {
+    /// Whether the agent does not know the route, because it is of an earlier release.
+    #[must_use]
+    pub fn is_unknown_route(&self) -> bool {
+        matches!(self, Self::Refused { status: NO_ROUTE, .. })
+    }
+
+    /// Whether the token of an order is valid, and the order needs the token of a second operator.
+    #[must_use]
+    pub fn needs_operator(&self) -> bool {
+        matches!(self, Self::Refused { status: NEEDS_OPERATOR, .. })
+    }
+
+    /// Whether an order may have been carried out in spite of this error.
+    #[must_use]
+    pub fn may_have_effect(&self) -> bool {
+        match self {
+            Self::Unreachable(error) => !error.is_unsent(),
+            Self::Refused { status, .. } => *status >= 500,
+            Self::Unreadable { status, .. } => !(400..500).contains(status),
+            Self::NotForwarded => true,
+        }
+    }
+}
+
+impl fmt::Display for AgentError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable(error) => write!(f, "{error}"),
+            Self::Refused { why, .. } => f.write_str(why),
+            Self::Unreadable { source, .. } => write!(
+                f,
+                "the agent's answer cannot be read: {source}. If Palisade was upgraded, run `systemctl restart palisade`"
+            ),
+            Self::NotForwarded => f.write_str(
+                "the agent of this host is older than this command: run `systemctl restart palisade`",
+            ),
+        }
+    }
+}
+
+impl std::error::Error for AgentError {}
+
+/// Bodies consist of texts and numbers, which can always be written. The agent would refuse an empty body.
+fn json(body: &impl Serialize) -> Zeroizing<Vec<u8>> {
+    Zeroizing::new(serde_json::to_vec(body).unwrap_or_default())
+}
+
+fn read_status(answer: &Response, host: Option<&str>) -> Result<Status, AgentError> {
+    let status: Status = read_json(answer)?;
+    if host.is_some_and(|host| host != status.host) { Err(AgentError::NotForwarded) } else { Ok(status) }
+}
+
+/// An [`Outcome`] that rejects an order also comes with the HTTP status of an error, and has no `error`.
+fn read_json<T: DeserializeOwned>(answer: &Response) -> Result<T, AgentError> {
+    #[derive(Deserialize)]
+    struct Refusal {
+        error: String,
+    }
+    let status = answer.status;
+    if status >= 400
+        && let Ok(Refusal { error }) = serde_json::from_slice(&answer.body)
+    {
+        return Err(AgentError::Refused { status, why: error });
+    }
+    serde_json::from_slice(&answer.body).map_err(|source| AgentError::Unreadable { status, source })
+}
+
+#[cfg(test)]
+mod tests;

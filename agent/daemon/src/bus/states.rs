@@ -1,0 +1,51 @@
+//! The states that systemd reports of units, unit files and jobs.
+
+use palisade_core::states;
+
+states! {
+    /// The `ActiveState` of a unit.
+    pub(crate) ActiveState {
+        Active = "active",
+        Reloading = "reloading",
+        Refreshing = "refreshing",
+        Activating = "activating",
+        Deactivating = "deactivating",
+        Maintenance = "maintenance",
+        Inactive = "inactive",
+        Failed = "failed",
+    }
+}
+
+states! {
+    /// Whether the boot starts a unit, as `systemctl is-enabled` prints it.
+    pub(crate) UnitFileState {
+        Enabled = "enabled",
+        EnabledRuntime = "enabled-runtime",
+        Masked = "masked",
+        MaskedRuntime = "masked-runtime",
+        Disabled = "disabled",
+        Static = "static",
+        Indirect = "indirect",
+        Linked = "linked",
+        LinkedRuntime = "linked-runtime",
+        Transient = "transient",
+        Generated = "generated",
+        Alias = "alias",
+    }
+}
+
+states! {
+    /// The type of a queued job.
+    pub(crate) JobType {
+        Stop = "stop",
+        Restart = "restart",
+    }
+}
+
+states! {
+    /// How a job has ended. Any other word is a reason for a failure, such as `timeout` or `exit-code`.
+    pub(crate) JobResult {
+        Done = "done",
+        Failed = "failed",
+    }
+}
