@@ -148,19 +148,28 @@ pub(super) fn begin(budget: Option<u8>) -> Result<(Lab, Writers)> {
     begin_on(Hardware::read(&folder().join("hardware.toml"))?, budget)
 }
 
-pub(super) fn begin_on(mut hardware: Hardware, budget: Option<u8>) -> Result<(Lab, Writers)> {
+pub(super) fn begin_on(hardware: Hardware, budget: Option<u8>) -> Result<(Lab, Writers)> {
+    begin_with(hardware, budget, "")
+}
+
+/// Each takeover leaves a segment of the WAL behind. With segments of 1 MiB, the hosts' disks have room for hundreds of takeovers.
+fn begin_with_small_segments(budget: Option<u8>) -> Result<(Lab, Writers)> {
+    begin_with(Hardware::read(&folder().join("hardware.toml"))?, budget, "--wal-segsize=1")
+}
+
+fn begin_with(mut hardware: Hardware, budget: Option<u8>, initdb_options: &str) -> Result<(Lab, Writers)> {
     if let Some(budget) = budget {
         hardware.fencing.insert("budget".to_owned(), budget.into());
         hardware.fencing.insert("quarantine_after".to_owned(), 0.into());
     }
     let mut lab = Lab::build(&hardware)?;
-    let begun = set_up(&mut lab);
+    let begun = set_up(&mut lab, initdb_options);
     let writers = begun.map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
     Ok((lab, writers))
 }
 
-fn set_up(lab: &mut Lab) -> Result<Writers> {
-    let script = shell::read(&folder().join(SET_UP))?;
+fn set_up(lab: &mut Lab, initdb_options: &str) -> Result<Writers> {
+    let script = format!("INITDB_OPTIONS={initdb_options}\n{}", shell::read(&folder().join(SET_UP))?);
     let hosts = lab.hardware.workload.first().map(|database| database.hosts.clone()).unwrap_or_default();
     hosts.iter().rev().try_for_each(|host| lab.shell(host, &script))?;
     lab.wait_until(WELL, "the first start", |lab| roles(lab).map(drop))?;

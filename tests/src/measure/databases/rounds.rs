@@ -10,6 +10,8 @@ use crate::lab::writers::Writers;
 use crate::lab::{Lab, clock_ms, wait};
 use crate::scenario::check;
 
+/// The WAL of more rounds would fill the hosts' disks, if its segments had the usual 16 MiB.
+const USUAL_SEGMENTS_ROUNDS: usize = 15;
 /// One of so many rounds has faults. Such a round takes three times as long as another one.
 const FAULTY: u64 = 3;
 /// The longest time from the administrator's work to the takeover or the faults.
@@ -56,7 +58,8 @@ struct Round {
 /// # Errors
 /// An acknowledged row is missing, a takeover was late, the database ran twice, or it did not come back.
 pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration, only_faults: bool) -> Result<()> {
-    let (mut lab, writers) = begin(budget)?;
+    let (mut lab, writers) =
+        if count > USUAL_SEGMENTS_ROUNDS { super::begin_with_small_segments(budget) } else { begin(budget) }?;
     administrator::prepare(&lab, &roles(&lab)?.0)?;
     let (mut random, mut takeovers) = (Random::new(seed), Vec::new());
     for number in 1..=count {
