@@ -78,7 +78,7 @@ pub(crate) fn named(name: &str) -> Result<(Cluster, Plan), Failure> {
 }
 
 /// One line about a step of a run.
-pub(crate) fn step(at: usize, StepRun { words, state, result }: &StepRun) -> String {
+pub(crate) fn step(at: usize, StepRun { words, state, result, .. }: &StepRun) -> String {
     format!("{:>3}. {words}: {state}{}{result}\n", at + 1, if result.is_empty() { "" } else { ", " })
 }
 

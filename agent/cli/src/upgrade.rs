@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use palisade_agent::identity;
 use palisade_client::SOCKET;
 use palisade_client::copies::keeper_socket;
+use palisade_client::format::UPGRADE;
 use palisade_copies::upgrade::{is_usable, mark_empty, mark_outdated, may_have_writes};
 use palisade_jobs::backup::BackupHere;
 use palisade_postgres::{Cluster, OWNER};
@@ -101,7 +102,7 @@ pub(crate) fn carry_out(task: Task, upgrade: Upgrade) -> Result<String, String> 
         }
         Task::AwaitOldEnd => await_end(&upgrade.old)?,
         Task::AwaitNewEnd => await_end(&upgrade.new)?,
-        Task::Convert if is_usable(&record()?.places.data, me) => {}
+        Task::Convert if is_usable(&record()?.places.data, me)? => {}
         Task::Convert => return data::convert(record()?, me),
         Task::Analyze => data::analyze(&upgrade.new)?,
         Task::FindWrites => {
@@ -109,7 +110,7 @@ pub(crate) fn carry_out(task: Task, upgrade: Upgrade) -> Result<String, String> 
             let old = old.ok_or_else(|| {
                 format!("PostgreSQL {} no longer exists, so there is no way back", upgrade.old)
             })?;
-            if record()?.is_reserved && may_have_writes(&old, &record()?.places.data, me) {
+            if record()?.is_reserved && may_have_writes(&old, &record()?.places.data, me)? {
                 return Ok(format!("PostgreSQL {} has been started", upgrade.new));
             }
         }
@@ -134,12 +135,7 @@ impl Record {
     }
 
     pub(crate) fn read(workload: &str) -> Result<Option<Self>, String> {
-        let path = Self::path(workload);
-        match fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display())),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(&path)(error)),
-        }
+        UPGRADE.read(&Self::path(workload)).map_err(|error| error.to_string())
     }
 
     fn write(&self) -> Result<(), String> {
@@ -148,7 +144,7 @@ impl Record {
             let new = path.with_added_extension("new");
             fs::create_dir_all(RECORDS)?;
             let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
+            file.write_all(&UPGRADE.encode(self)?)?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
             File::open(RECORDS)?.sync_all()

@@ -16,6 +16,8 @@ pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::format::{self, JOB};
+
 /// The results of the jobs, which outlive a reboot.
 const RESULTS: &str = "/var/lib/palisade/jobs";
 /// Locks and progress, which do not.
@@ -180,7 +182,7 @@ impl JobFiles<'_> {
     /// # Errors
     /// The file cannot be read, or is not one of `palisade-jobs`.
     pub fn record(&self) -> io::Result<JobRecord> {
-        let own: JobRecord = read(&self.file(RESULTS, "json"))?.unwrap_or_default();
+        let own: JobRecord = JOB.read(&self.file(RESULTS, "json"))?.unwrap_or_default();
         Ok(self.shared().filter(|shared| shared.serial > own.serial).unwrap_or(own))
     }
 
@@ -196,12 +198,13 @@ impl JobFiles<'_> {
         // Several processes may do this at once.
         let (own, path) =
             (self.file(RUNS, &format!("shared.{}", std::process::id())), self.file(RUNS, "shared"));
-        replace(&own, &serde_json::to_vec(record)?, false)?;
+        JOB.check_file(&path)?;
+        replace(&own, &JOB.encode(record)?, false)?;
         fs::rename(own, &path).map_err(|error| at(&path, error))
     }
 
     fn shared(&self) -> Option<JobRecord> {
-        read(&self.file(RUNS, "shared")).ok()?
+        JOB.read(&self.file(RUNS, "shared")).ok()?
     }
 
     /// Whether this host has to run the job. `None`: the scheduler has not looked since the boot.
@@ -209,7 +212,7 @@ impl JobFiles<'_> {
     /// # Errors
     /// As [`Self::record`].
     pub fn plan(&self) -> io::Result<Option<JobPlan>> {
-        read(&self.file(RUNS, "plan"))
+        JOB.read(&self.file(RUNS, "plan"))
     }
 
     /// Replaces the plan.
@@ -218,7 +221,8 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn keep_plan(&self, plan: &JobPlan) -> io::Result<()> {
         make_dir(RUNS)?;
-        replace(&self.file(RUNS, "plan"), &serde_json::to_vec(plan)?, false)
+        JOB.check_file(&self.file(RUNS, "plan"))?;
+        replace(&self.file(RUNS, "plan"), &JOB.encode(plan)?, false)
     }
 
     /// Replaces the record. After a crash, the file has the old content or the new one.
@@ -227,7 +231,8 @@ impl JobFiles<'_> {
     /// The disk does not take it.
     pub fn keep(&self, record: &JobRecord) -> io::Result<()> {
         make_dir(RESULTS)?;
-        replace(&self.file(RESULTS, "json"), &serde_json::to_vec(record)?, true)
+        JOB.check_file(&self.file(RESULTS, "json"))?;
+        replace(&self.file(RESULTS, "json"), &JOB.encode(record)?, true)
     }
 
     /// The job as people and its probe see it.
@@ -259,7 +264,7 @@ impl JobFiles<'_> {
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
         self.runs().then(|| {
-            let Ok(Some(ProgressFile { progress, changed })) = read(&self.file(RUNS, "progress")) else {
+            let Ok(Some(ProgressFile { progress, changed })) = JOB.read(&self.file(RUNS, "progress")) else {
                 return Progress::default();
             };
             Progress {
@@ -275,7 +280,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn tell(&self, progress: &Progress, counts: bool) -> io::Result<()> {
         let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
-        replace(&self.file(RUNS, "progress"), &serde_json::to_vec(&file)?, false)
+        replace(&self.file(RUNS, "progress"), &JOB.encode(&file)?, false)
     }
 
     /// Notes that an operator wants the next run, so it does its work even if that is not due.
@@ -304,7 +309,7 @@ impl JobFiles<'_> {
     /// # Errors
     /// As [`Self::record`].
     pub fn leftovers<T: DeserializeOwned>(&self) -> io::Result<Vec<T>> {
-        read(&self.file(RESULTS, LEFTOVERS)).map(Option::unwrap_or_default)
+        format::LEFTOVERS.read(&self.file(RESULTS, LEFTOVERS)).map(Option::unwrap_or_default)
     }
 
     /// Replaces that list. It is on the disk when this returns.
@@ -313,6 +318,7 @@ impl JobFiles<'_> {
     /// The disk does not take it.
     pub fn keep_leftovers<T: Serialize>(&self, leftovers: &[T]) -> io::Result<()> {
         let path = self.file(RESULTS, LEFTOVERS);
+        format::LEFTOVERS.check_file(&path)?;
         make_dir(RESULTS)?;
         match leftovers {
             [] if !path.exists() => return Ok(()),
@@ -350,6 +356,20 @@ pub fn interrupted() -> Vec<String> {
         .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
         .filter(|job| !JobFiles(job).runs())
         .collect()
+}
+
+/// The jobs of the plans that have run on this host since its boot.
+///
+/// # Errors
+/// /run/palisade cannot be read.
+pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
+    let files = match fs::read_dir(RUNS) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        files => files?,
+    };
+    let jobs =
+        files.flatten().filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".lock")?.to_owned()));
+    Ok(jobs.filter(|job| job.starts_with(crate::notes::NoteHead::PLAN)).collect())
 }
 
 /// Becomes the process that starts the jobs of this host, until the file is closed. `None`: another one is.
@@ -395,14 +415,6 @@ fn whole_file() -> libc::flock {
     // The constants are small numbers, whose type differs between C libraries.
     #[allow(clippy::cast_possible_truncation, reason = "see above")]
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: libc::SEEK_SET as _, l_start: 0, l_len: 0, l_pid: 0 }
-}
-
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    match fs::read(path) {
-        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| at(path, error.into())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(at(path, error)),
-    }
 }
 
 fn make_dir(dir: &str) -> io::Result<()> {

@@ -37,6 +37,31 @@ pub struct NoteWrite<T> {
     pub record: Option<record::Job>,
 }
 
+/// What an agent does with a version of a note.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stored {
+    /// It replaces the agent's version.
+    Taken,
+    /// The agent has the same version already.
+    Known,
+    /// Another version stays.
+    Outdated,
+}
+
+impl Stored {
+    /// The decision of an agent that has `old`. `is_exclusive` is that of the [`NoteWrite`].
+    #[must_use]
+    pub fn of(new: &NoteHead, old: Option<&NoteHead>, is_exclusive: bool) -> Self {
+        match old {
+            Some(old) if old == new && !is_exclusive => Self::Known,
+            Some(old) if !new.is_newer_than(old) || (is_exclusive && old.version == new.version) => {
+                Self::Outdated
+            }
+            Some(_) | None => Self::Taken,
+        }
+    }
+}
+
 /// A request of the agent to `palisade-jobs` on the same host: one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -100,13 +100,16 @@ pub enum StepState {
 
 impl fmt::Display for StepState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_lowercase())
+        self.serialize(f)
     }
 }
 
 /// One step in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRun {
+    /// [`Step::key`]. A host of release 0.3 drops it when it changes the run.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key: String,
     /// What it does.
     pub words: String,
     /// Its state.
@@ -114,6 +117,14 @@ pub struct StepRun {
     /// What came of it, and on which host.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub result: String,
+}
+
+impl StepRun {
+    /// Whether it stands for this step. Without a key, only its words can tell.
+    #[must_use]
+    pub fn is(&self, step: &Step) -> bool {
+        if self.key.is_empty() { self.words == step.to_string() } else { self.key == step.key() }
+    }
 }
 
 /// One run of a plan.
@@ -143,6 +154,9 @@ pub struct PlanRun {
     pub ran_on: BTreeMap<String, String>,
     /// The life of each member when the hosts were told to shut down.
     pub lives: BTreeMap<String, String>,
+    /// The life of each member when a host last worked on the run. A host of release 0.3 drops it when it changes the run.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<String, String>,
     /// The data that an operator has chosen for the restore. A host of release 0.3 drops it when it changes the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<RestorePoint>,

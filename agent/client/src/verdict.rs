@@ -61,6 +61,8 @@ pub enum Topic {
     Missing(String),
     /// This probe of the reporting host fails.
     Probe(String),
+    /// A state without an alarm, by a name that never changes.
+    Named(String),
     /// Anything else.
     #[default]
     Other,
@@ -70,6 +72,10 @@ impl Problem {
     fn alarm(what: impl Into<String>) -> Self {
         let (condition, what) = (Condition::Alarm, what.into());
         Self { condition, what, for_ms: None, why: None, now: None, remedy: None, topic: Topic::Other }
+    }
+
+    fn named(name: impl Into<String>, what: impl Into<String>) -> Self {
+        Self { topic: Topic::Named(name.into()), ..Self::alarm(what) }
     }
 
     /// Whether an operator has wanted it.

@@ -13,7 +13,7 @@ use crate::canonical::Canonical;
 use crate::cluster::{Cluster, OnQuorumLoss};
 use crate::device::Device;
 use crate::health::{Health, Policy};
-use crate::probe::Probe;
+use crate::probe::{Probe, digest};
 use crate::workload::Workload;
 
 /// The version of the encoding below; a change of it makes every digest differ.
@@ -90,7 +90,8 @@ impl Canonical {
         self.list(probes.iter().copied(), |canonical, probe| {
             canonical.text(&probe.name);
             // The kind of probe, with every setting: its own words are unambiguous.
-            canonical.text(&format!("{} {:?}", probe.kind.digest(), probe.slow));
+            let slow = digest::optional(probe.slow.map(digest::duration));
+            canonical.text(&format!("{} {slow}", probe.kind.digest()));
             canonical.number(u64::from(policy(probe) == Policy::Fence));
             for number in [probe.every.0, probe.timeout.0, u64::from(probe.after), u64::from(probe.back)] {
                 canonical.number(number);

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use crate::error::ConfigError;
+use crate::probe::digest;
 use crate::setting::{Setting, Table};
 use crate::source::{Source, Text, duration, shown};
 
@@ -60,6 +61,31 @@ pub struct DrillSchedule {
     pub kinds: Vec<DrillKind>,
     /// How long before people are told. `None`: they are not.
     pub announce: Option<Duration>,
+}
+
+impl DrillSchedule {
+    /// The settings as the note of the schedule stores them. The text never changes, or each upgrade would move the next drill.
+    #[must_use]
+    pub fn key(&self, hours: &DrillHours) -> String {
+        let Self { every, kinds, announce } = self;
+        let DrillHours { from, until, days } = hours;
+        let until = if *until == 0 { DAY_MIN } else { *until };
+        let days: Vec<&str> =
+            DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
+        let days = if days.is_empty() { String::new() } else { format!(" on {}", days.join(", ")) };
+        let kinds = kinds.iter().map(|kind| match kind {
+            DrillKind::Host => "Host",
+            DrillKind::Link => "Link",
+            DrillKind::Workload => "Workload",
+        });
+        let fields = [
+            ("every", digest::duration(*every)),
+            ("kinds", digest::list(kinds.map(str::to_owned))),
+            ("announce", digest::optional(announce.map(digest::duration))),
+        ];
+        let settings = digest::fields("DrillSchedule", &fields);
+        format!("{:02}:{:02} to {:02}:{:02}{days} {settings}", from / 60, from % 60, until / 60, until % 60)
+    }
 }
 
 /// The faults that a drill can cause.

@@ -9,6 +9,7 @@ mod check;
 mod clock;
 mod cluster;
 mod command;
+pub(crate) mod digest;
 mod gateway;
 mod http;
 mod job;
@@ -20,8 +21,6 @@ mod storage;
 mod tcp;
 mod unit;
 mod upsc;
-
-use core::fmt;
 
 use palisade_proto::{Duration, HostId};
 use serde::{Deserialize, Serialize};
@@ -38,7 +37,7 @@ pub(crate) use check::CHECK;
 pub(crate) use read::{Has, RawProbe, SETTINGS, TABLE};
 
 /// A kind: its settings, how they are read and checked, and what a sample means.
-pub(crate) trait Kind: Sized + fmt::Debug {
+pub(crate) trait Kind: Sized {
     /// As `kind` says it.
     const NAME: &'static str;
     /// The same, where one file holds several.
@@ -73,10 +72,8 @@ pub(crate) trait Kind: Sized + fmt::Debug {
         false
     }
 
-    /// The settings that all hosts of the cluster must have alike, as the first release wrote them.
-    fn digest(&self) -> String {
-        format!("{self:?}")
-    }
+    /// The settings that all hosts of the cluster must have alike, in a text that never changes. A new setting may appear only if it is used.
+    fn digest(&self) -> String;
 
     /// The meaning of a sample, apart from the time that it took.
     fn grade(&self, sample: &Sample) -> Finding {

@@ -5,6 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
 use palisade_client::copies::COPY_FILE as FILE;
+use palisade_client::format::COPY_FILE;
 use palisade_core::action::CopyReport;
 use palisade_proto::copies::{CopyRegister, CopyState};
 use palisade_proto::{HostId, Incarnation, LifeName};
@@ -37,19 +38,20 @@ impl CopyFile {
     }
 
     /// Data without a file of this host counts as partial: it may have nothing to do with the data of the other hosts.
-    pub(crate) fn read(folder: &Path, me: HostId, has_data: bool) -> Self {
+    /// A file of a later release is an error, because a copy that counted as partial would be made anew.
+    pub(crate) fn read(folder: &Path, me: HostId, has_data: bool) -> Result<Self, String> {
+        let read = COPY_FILE.read_if_intact::<Self>(&folder.join(FILE)).map_err(|error| error.to_string())?;
         let unknown = |state| Self::new(me, state, CopyRegister::default());
         if !has_data {
-            return unknown(CopyState::Absent);
+            return Ok(unknown(CopyState::Absent));
         }
-        let text = fs::read(folder.join(FILE)).ok();
-        let read = text.and_then(|text| serde_json::from_slice::<Self>(&text).ok());
-        read.filter(|read| read.host == me).unwrap_or_else(|| unknown(CopyState::Partial))
+        Ok(read.filter(|read| read.host == me).unwrap_or_else(|| unknown(CopyState::Partial)))
     }
 
     pub(crate) fn write(&self, folder: &Path) -> Result<(), String> {
-        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
+        let text = serde_json::to_string(&COPY_FILE.numbered(self)).map_err(|error| error.to_string())?;
         let path = folder.join(FILE);
+        COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
         write_if_changed(&path, &text, 0o600)?;
         // A command of root declares the origin, and the keeper reads the file as the owner of the data.
         let owner = fs::metadata(folder).map_err(at(folder))?;
@@ -58,6 +60,7 @@ impl CopyFile {
 
     pub(crate) fn remove(folder: &Path) -> Result<(), String> {
         let path = folder.join(FILE);
+        COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
         if path.exists() {
             fs::remove_file(&path).map_err(at(&path))?;
         }
@@ -78,13 +81,20 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let origin = CopyFile::origin(HostId::new(1).unwrap());
         origin.write(folder.path()).unwrap();
-        let with_successors = ORIGIN.replace("]}}", r#"],"successors":0}}"#);
+        let with_successors =
+            ORIGIN.replace("]}}", r#"],"successors":0}}"#).replacen('{', r#"{"format":1,"#, 1);
         assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), with_successors);
         fs::write(folder.path().join(FILE), ORIGIN).unwrap();
-        assert_eq!(CopyFile::read(folder.path(), HostId::new(1).unwrap(), true), origin);
+        assert_eq!(CopyFile::read(folder.path(), HostId::new(1).unwrap(), true), Ok(origin.clone()));
         // The copy of another host still has that host's file.
-        let copied = CopyFile::read(folder.path(), HostId::new(2).unwrap(), true);
+        let copied = CopyFile::read(folder.path(), HostId::new(2).unwrap(), true).unwrap();
         assert_eq!((copied.state, copied.is_made), (CopyState::Partial, false));
+
+        let newer = with_successors.replace(r#""format":1"#, r#""format":2"#);
+        fs::write(folder.path().join(FILE), &newer).unwrap();
+        assert!(CopyFile::read(folder.path(), origin.host, true).unwrap_err().contains("later release"));
+        assert!(origin.write(folder.path()).is_err() && CopyFile::remove(folder.path()).is_err());
+        assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), newer);
     }
 
     const ORIGIN: &str = r#"{"host":1,"state":"Usable","is_made":true,"register":{"losses":[],"term":1,"version":0,"by":null,"complete":[{"host":1,"life":[0,0,0,0,0,0,0,0]}]}}"#;

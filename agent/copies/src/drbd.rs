@@ -152,7 +152,7 @@ impl Drbd {
     fn file(&self) -> Result<CopyFile, String> {
         let me = self.settings()?.me;
         match &self.folder {
-            Some(folder) => Ok(CopyFile::read(folder, me, true)),
+            Some(folder) => CopyFile::read(folder, me, true),
             None => Ok(CopyFile::new(me, CopyState::Absent, CopyRegister::default())),
         }
     }

@@ -87,7 +87,7 @@ impl Own {
     }
 
     fn file(&self) -> Result<CopyFile, String> {
-        Ok(CopyFile::read(&self.folder(), self.settings()?.me, self.folder().is_dir()))
+        CopyFile::read(&self.folder(), self.settings()?.me, self.folder().is_dir())
     }
 
     fn write(&mut self, file: &CopyFile, agent: &Agent) -> Result<(), String> {

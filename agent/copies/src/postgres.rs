@@ -118,18 +118,20 @@ impl Postgres {
         })
     }
 
-    fn file(&self, me: HostId) -> CopyFile {
+    fn file(&self, me: HostId) -> Result<CopyFile, String> {
         CopyFile::read(&self.server.data, me, self.server.has_data())
     }
 
     /// Tells the agent what the copy is worth, if that has changed.
-    fn report(&mut self, me: HostId, agent: &Agent) -> CopyFile {
+    fn report(&mut self, me: HostId, agent: &Agent) -> Result<CopyFile, String> {
         let file = self.file(me);
+        self.problems.set(Problem::Format, file.as_ref().err().cloned());
+        let file = file?;
         if self.reported.as_ref() != Some(&file) {
             agent.report(file.report());
             self.reported = Some(file.clone());
         }
-        file
+        Ok(file)
     }
 
     fn settings(&self) -> Result<&CopySettings, String> {
@@ -318,9 +320,10 @@ impl Store for Postgres {
     fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
         self.monitor.get_or_insert_with(|| Monitor::begin(self.server.clone()));
         self.reported = None;
-        self.report(settings.me, agent);
+        let reported = self.report(settings.me, agent);
         let has_changed = self.settings.replace(settings.clone()).is_some_and(|old| old != settings);
         self.next_look = Instant::now();
+        reported?;
         match &mut self.primary {
             Some(primary) => primary.configure_anew(settings),
             None if has_changed && self.server.pid().is_some() && !self.server.is_primary() => {
@@ -334,7 +337,7 @@ impl Store for Postgres {
         let settings = self.settings()?.clone();
         match order {
             CopyOrder::Store(register) => {
-                let file = self.file(settings.me);
+                let file = self.file(settings.me)?;
                 CopyFile { register: register.clone(), ..file }.write(&self.server.data)?;
                 agent.report(CopyReport::Stored(register));
             }
@@ -361,7 +364,7 @@ impl Store for Postgres {
                     self.forget_crash();
                     self.standby.next_start = Instant::now();
                     let was_primary =
-                        self.file(settings.me).register.by.is_some_and(|by| by.host == settings.me);
+                        self.file(settings.me)?.register.by.is_some_and(|by| by.host == settings.me);
                     self.server.follow(&settings, host, was_primary)?;
                     self.next_look = Instant::now();
                 }

@@ -7,7 +7,7 @@ use palisade_proto::copies::CopyState;
 
 use crate::copy_file::CopyFile;
 
-fn read(data: &Path, host: HostId) -> CopyFile {
+fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
     CopyFile::read(data, host, data.join("PG_VERSION").exists())
 }
 
@@ -17,7 +17,7 @@ fn read(data: &Path, host: HostId) -> CopyFile {
 /// # Errors
 /// The file cannot be written.
 pub fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    CopyFile::new(host, CopyState::Partial, read(old, host).register).write(new)
+    CopyFile::new(host, CopyState::Partial, read(old, host)?.register).write(new)
 }
 
 /// Lets the upgraded data in `new` count as the data in `old` did.
@@ -25,7 +25,7 @@ pub fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
 /// # Errors
 /// The file cannot be written, or `old` is not the usable copy of a primary.
 pub fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    let file = read(old, host);
+    let file = read(old, host)?;
     if file.state != CopyState::Usable || file.register.by.is_none_or(|by| by.host != host) {
         return Err(format!("{} is not the data of the last primary", old.display()));
     }
@@ -41,13 +41,17 @@ pub fn mark_outdated(data: &Path, host: HostId) -> Result<(), String> {
 }
 
 /// Whether a host could start this data.
-#[must_use]
-pub fn is_usable(data: &Path, host: HostId) -> bool {
-    read(data, host).state == CopyState::Usable
+///
+/// # Errors
+/// A later release has written the file.
+pub fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
+    Ok(read(data, host)?.state == CopyState::Usable)
 }
 
 /// Whether the data in `new` may have writes that `old` lacks. A new register is on the disk before each start.
-#[must_use]
-pub fn may_have_writes(old: &Path, new: &Path, host: HostId) -> bool {
-    is_usable(new, host) && read(new, host).register != read(old, host).register
+///
+/// # Errors
+/// A later release has written one of the files.
+pub fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
+    Ok(is_usable(new, host)? && read(new, host)?.register != read(old, host)?.register)
 }

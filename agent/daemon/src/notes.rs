@@ -8,7 +8,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use palisade_client::notes::{Note, NoteHead};
+use palisade_client::format::{NOTE, Unreadable};
+use palisade_client::notes::{Note, NoteHead, Stored};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -27,23 +28,13 @@ pub(crate) struct Notes {
     is_read: bool,
 }
 
-/// What has become of a new version.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Stored {
-    /// It is on the disk.
-    Taken,
-    /// The same version was there already.
-    Known,
-    /// Another version stays.
-    Outdated,
-}
-
 impl Notes {
     pub(crate) fn new(dir: &Path, heads: watch::Sender<Vec<NoteHead>>) -> Self {
         Self { dir: dir.to_owned(), heads, is_read: false }
     }
 
-    /// A damaged note counts as missing, so that the next version of another host replaces it.
+    /// A damaged note counts as missing, so that the next version of another host replaces it. A note of a later release has no head
+    /// here, and can be neither read nor replaced.
     pub(crate) fn heads(&mut self) -> io::Result<Vec<NoteHead>> {
         if !self.is_read {
             let files = match fs::read_dir(&self.dir) {
@@ -56,9 +47,12 @@ impl Notes {
                 .map(fs::DirEntry::path)
                 .filter(|path| path.extension().is_some_and(|end| end == "json"))
             {
-                match serde_json::from_slice::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
+                match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
                     Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
-                    Ok(_) | Err(_) => tracing::warn!("{} is damaged, and is ignored", path.display()),
+                    Err(Unreadable::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),
+                    Ok(_) | Err(Unreadable::Damaged(_)) => {
+                        tracing::warn!("{} is damaged, and is ignored", path.display())
+                    }
                 }
             }
             self.publish(heads);
@@ -70,33 +64,32 @@ impl Notes {
     /// The note as JSON.
     pub(crate) fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let path = self.file(name);
-        self.heads()?
-            .iter()
-            .find(|head| head.name == name)
-            .map(|_| fs::read(&path).map_err(at(&path)))
-            .transpose()
+        if self.heads()?.iter().all(|head| head.name != name) {
+            return NOTE.check_file(&path).map(|()| None);
+        }
+        fs::read(&path).map(Some).map_err(at(&path))
     }
 
     /// Stores a newer version, and syncs it. `is_exclusive`: another host's version with the same number stays.
     pub(crate) fn store(&mut self, note: &Note<Value>, is_exclusive: bool) -> io::Result<Stored> {
         let (mut heads, new) = (self.heads()?, &note.head);
-        match heads.iter().find(|old| old.name == new.name) {
-            Some(old) if old == new && !is_exclusive => return Ok(Stored::Known),
-            Some(old) if !new.is_newer_than(old) || (is_exclusive && old.version == new.version) => {
-                return Ok(Stored::Outdated);
-            }
-            None if new.drill().is_none()
-                && heads.iter().filter(|head| head.drill().is_none()).count() >= OTHERS_MAX =>
+        let (path, old) = (self.file(&new.name), heads.iter().find(|old| old.name == new.name));
+        let stored = Stored::of(new, old, is_exclusive);
+        if stored != Stored::Taken {
+            return Ok(stored);
+        }
+        if old.is_none() {
+            NOTE.check_file(&path)?;
+            if new.drill().is_none()
+                && heads.iter().filter(|head| head.drill().is_none()).count() >= OTHERS_MAX
             {
                 let what = format!(
                     "there are more than {OTHERS_MAX} notes. Delete those of removed plans on every host"
                 );
                 return Err(at(&self.dir)(io::Error::other(what)));
             }
-            Some(_) | None => {}
         }
-        let path = self.file(&new.name);
-        self.write(&path, &serde_json::to_vec(note)?).map_err(at(&path))?;
+        self.write(&path, &NOTE.encode(note)?).map_err(at(&path))?;
         heads.retain(|old| old.name != new.name);
         heads.push(new.clone());
         let oldest = heads.iter().filter_map(NoteHead::drill).min();
@@ -168,5 +161,10 @@ mod tests {
         fs::write(dir.path().join("notes/plan-x.json"), "{").unwrap();
         assert_eq!(open().read("plan-x").unwrap(), None);
         assert_eq!(open().store(&note("plan-x", 1, "a"), false).unwrap(), Stored::Taken);
+
+        let (path, newer) = (dir.path().join("notes/plan-x.json"), r#"{"format":2}"#);
+        fs::write(&path, newer).unwrap();
+        assert!(open().read("plan-x").is_err() && open().store(&note("plan-x", 9, "a"), false).is_err());
+        assert_eq!(fs::read_to_string(path).unwrap(), newer);
     }
 }

@@ -11,6 +11,7 @@ mod feed;
 mod incidents;
 mod input;
 mod orders;
+mod plan_steps;
 mod reload;
 mod setup;
 mod since;
@@ -48,6 +49,7 @@ use accepted::Accepted;
 use clock::{Alarm, Clock};
 use input::{Input, Signals};
 use orders::Orders;
+use plan_steps::{Phase, PlanSteps};
 use setup::Setup;
 use since::SinceFile;
 use slow::{Commands, Control, Events};
@@ -61,6 +63,8 @@ const EXIT_AGAIN: u8 = 75;
 const EXIT_CONFIG: u8 = 2;
 /// For the journal's last records and the goodbyes to the brokers.
 const GOODBYE: Duration = Duration::from_secs(1);
+/// For the steps of plans to end, after the last turn of the loop. systemd kills an agent whose loop has stood still for 5 s.
+const STEPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// For the log's last lines.
 const LAST_LINES: Duration = Duration::from_millis(500);
 /// Heartbeats taken in a row before every other source has its turn (SAFE-12).
@@ -161,6 +165,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             signals: Signals::new().map_err(|error| failed(error.to_string()))?,
             own: VecDeque::new(),
             orders: Orders::default(),
+            plan_steps: PlanSteps::default(),
             quorum,
             addresses,
             streak: 0,
@@ -215,6 +220,7 @@ struct Agent {
     own: VecDeque<Input>,
     /// Power orders that the devices have been given.
     orders: Orders,
+    plan_steps: PlanSteps,
     /// Holds while this host has a quorum, and runs out by itself.
     quorum: Standing,
     /// The alarms of the addresses of this host's workloads, and the facts about other hosts for them.
@@ -287,16 +293,33 @@ impl Agent {
     }
 
     fn carry_out(&mut self) -> Option<Ended> {
+        self.plan_steps.enter(Phase::of(&self.engine));
+        self.release_held_actions();
         while let Some(action) = self.engine.poll_action() {
-            if let Some(ended) = self.act(action) {
+            if let Some(ended) = self.plan_steps.pass(action).and_then(|action| self.act(action)) {
                 return Some(ended);
             }
         }
         None
     }
 
+    fn release_held_actions(&mut self) {
+        for action in self.plan_steps.released() {
+            // None of these actions ends the loop.
+            self.act(action);
+        }
+    }
+
     /// Nothing is left to decide: the last records, the goodbyes, the exit status.
-    async fn end(self, ended: Ended, slow_ended: tokio::sync::oneshot::Receiver<()>) -> ExitCode {
+    async fn end(mut self, ended: Ended, slow_ended: tokio::sync::oneshot::Receiver<()>) -> ExitCode {
+        if self.plan_steps.is_holding() {
+            match tokio::time::timeout(STEPS_TIMEOUT, self.plan_steps.ended()).await {
+                Ok(()) => self.release_held_actions(),
+                Err(_) => tracing::error!(
+                    "the agent stops without telling the other hosts, because the step of a plan has not ended. They will fence this host"
+                ),
+            }
+        }
         let (code, words) = match &ended {
             Ended::By(ExitKind::Left) => (ExitCode::SUCCESS, "this host has left the cluster"),
             Ended::By(ExitKind::Restart) => (ExitCode::from(EXIT_AGAIN), "restarting"),

@@ -92,7 +92,10 @@ fn recorded(drill: Drill) -> Change<Drill> {
         format!("drill {}: {}", drill.number, drill.result())
     };
     let host = drill.fault.host().map(str::to_owned);
-    Change { record: Some(record::Job { text, host, report, ..record::Job::default() }), content: drill }
+    Change {
+        record: Some(record::Job { text, host, report, ..record::Job::default() }),
+        ..Change::silent(drill)
+    }
 }
 
 fn event(text: &str) -> DrillEvent {

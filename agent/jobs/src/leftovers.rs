@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use palisade_client::processes;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::guest;
@@ -15,17 +15,8 @@ use crate::backup::swap::Swap;
 use crate::layout::{Layout, exists, is_directory, resolved};
 use crate::{any_path, at, time};
 
-/// The variable that all processes of a run have.
-pub(crate) const MARK: &str = "PALISADE_JOB";
 /// A host waits so long for the file system of a stage. The workload may have taken it to another host.
 const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
-const STATE: &str = "/var/lib/palisade";
-
-/// The value of [`MARK`]. It also names this installation: a host sees the processes of its containers, which may have their own.
-pub(crate) fn mark(run: &str) -> String {
-    let (device, inode) = fs::metadata(STATE).map(|state| (state.dev(), state.ino())).unwrap_or_default();
-    format!("{run}@{device}:{inode}")
-}
 
 /// Something that must not outlast its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,14 +99,9 @@ pub(crate) fn remove(path: &Path) -> Result<(), String> {
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
 pub(crate) fn kill_marked(run: &str) {
-    let mark = format!("{MARK}={}", mark(run));
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else { continue };
-        let variables = fs::read(process.path().join("environ")).unwrap_or_default();
-        if variables.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {
-            // It may have ended by itself.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+    for pid in processes::marked(run).unwrap_or_default() {
+        // It may have ended by itself.
+        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
 
@@ -123,6 +109,8 @@ pub(crate) fn kill_marked(run: &str) {
 mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Command, Stdio};
+
+    use palisade_client::processes::{MARK, mark};
 
     use super::*;
 

@@ -1,12 +1,15 @@
 //! The notes that every member keeps: how one is read, changed and passed on.
 //!
-//! A change reads the note from all members, and offers the next version to the coordinator. Of two changes of one version, the coordinator
-//! takes one, and the other one begins anew. The other members then get the version. A host that was away fetches what it has missed.
+//! `protocol` has the rules. This module sends their requests to this host's agent, which passes on those for other hosts.
 
+pub(crate) mod protocol;
+
+use std::marker::PhantomData;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use palisade_client::format::NOTE;
 use palisade_client::notes::{NOTES, Note, NoteHead, NoteWrite};
-use palisade_client::status::HostState;
 use palisade_client::{Outcome, Status};
 use palisade_core::record;
 use serde::Serialize;
@@ -16,18 +19,15 @@ use serde_json::Value;
 use crate::agent::{self, status};
 use crate::job::RunsHere;
 use crate::time::now_ms;
+use protocol::{Hosts, members, newer};
+pub(crate) use protocol::{is_gone, lives};
 
-/// A change with a quorum raises the version by this much, and one without by 1. So after a split, the side that had the quorum wins.
-const WITH_QUORUM: u64 = 1000;
-/// How long a change is tried. The agent waits a little longer for the answer to an order.
-const PATIENCE: Duration = Duration::from_secs(6);
-const PAUSE: Duration = Duration::from_millis(100);
 /// The agent's answers: it has no such note, and it has a newer version.
 const MISSING: u16 = 410;
 const OUTDATED: u16 = 409;
 
 /// The content of a note.
-pub(crate) trait Content: Serialize + DeserializeOwned {
+pub(crate) trait Content: Clone + Serialize + DeserializeOwned {
     /// The state, the summary, the host that works on it, and the alarm.
     fn head(&self) -> NoteHead;
 }
@@ -47,22 +47,26 @@ pub(crate) enum Needs {
 pub(crate) struct Change<T> {
     pub(crate) content: T,
     pub(crate) record: Option<record::Job>,
+    /// With [`Needs::EveryDisk`]: an unreachable host has to get the change too, unless it is proven gone.
+    pub(crate) waits_for_suspects: bool,
+    /// The change has to replace the versions of absent hosts, however many changes they have made alone.
+    pub(crate) outranks_absent: bool,
 }
 
 impl<T> Change<T> {
     pub(crate) fn silent(content: T) -> Self {
-        Self { content, record: None }
+        Self { content, record: None, waits_for_suspects: false, outranks_absent: false }
     }
 
     pub(crate) fn told(content: T, text: String) -> Self {
-        Self { content, record: Some(record::Job { text, ..record::Job::default() }) }
+        Self { record: Some(record::Job { text, ..record::Job::default() }), ..Self::silent(content) }
     }
 }
 
-/// Why a note was not changed.
+/// Why a note was not changed, or not read.
 #[derive(Debug)]
 pub(crate) enum Unchanged {
-    /// The change itself has said no.
+    /// Another attempt would not help: the change itself has said no, another change has come first, or a later release has written the note.
     Refused(String),
     /// A host did not answer. A later attempt may succeed.
     Unreachable(String),
@@ -86,142 +90,36 @@ pub fn heads() -> Result<Vec<NoteHead>, String> {
 /// The content of this host's note.
 ///
 /// # Errors
-/// The agent does not answer.
+/// The agent does not answer, or a later release has written the note.
 pub fn read<T: DeserializeOwned>(name: &str) -> Result<Option<T>, String> {
-    Ok(fetch(&format!("{NOTES}/{name}"))?.map(|note| note.content))
+    Ok(fetch(name, None)?.map(|note| note.content))
 }
 
 /// The content of the newest version that a member has. Members that do not answer are left out.
-pub(crate) fn newest<T: DeserializeOwned>(name: &str) -> Result<Option<T>, String> {
-    let status = status()?;
-    let others = members(&status).filter(|host| **host != status.host);
-    let theirs = others.filter_map(|host| fetch::<T>(&format!("{NOTES}/{name}?at={host}")).ok().flatten());
-    let newer =
-        |known: Note<T>, other: Note<T>| if other.head.is_newer_than(&known.head) { other } else { known };
-    Ok(fetch(&format!("{NOTES}/{name}"))?.into_iter().chain(theirs).reduce(newer).map(|note| note.content))
-}
-
-fn fetch<T: DeserializeOwned>(route: &str) -> Result<Option<Note<T>>, String> {
-    let answer = agent::ask(route, None)?;
-    if answer.status == MISSING { Ok(None) } else { agent::parsed(&answer).map(Some) }
-}
-
-/// False: the host has a newer version.
-fn store<T: Serialize>(host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
-    let body = serde_json::to_vec(write).map_err(|error| error.to_string())?;
-    let answer = agent::ask(&format!("{NOTES}/{}?at={host}", write.note.head.name), Some(&body))?;
-    if answer.status == OUTDATED { Ok(false) } else { agent::parsed::<Outcome>(&answer).map(|_| true) }
-}
-
-/// The other members, and this host last.
-fn members(status: &Status) -> impl Iterator<Item = &String> {
-    status.view.iter().filter(|host| **host != status.host).chain([&status.host])
+pub(crate) fn newest<T: DeserializeOwned>(name: &str) -> Result<Option<T>, Unchanged> {
+    let (status, mut newest) = (status().map_err(Unchanged::Unreachable)?, fetch(name, None)?);
+    for host in members(&status).filter(|host| **host != status.host) {
+        match fetch(name, Some(host)) {
+            Ok(note) => newest = newer(newest, note),
+            Err(Unchanged::Unreachable(_)) => {}
+            Err(refused @ Unchanged::Refused(_)) => return Err(refused),
+        }
+    }
+    Ok(newest.map(|note| note.content))
 }
 
 /// Changes a note, and returns its new content. `change` gets the newest content, and is called again if another change came first.
 pub(crate) fn change<T: Content>(
     name: &str,
     needs: Needs,
-    mut change: impl FnMut(Option<T>, &Status) -> Result<Change<T>, String>,
+    change: impl FnMut(Option<T>, &Status) -> Result<Change<T>, String>,
 ) -> Result<T, Unchanged> {
-    let latest = Instant::now() + PATIENCE;
-    let write = loop {
-        match offer(name, needs, &mut change) {
-            Err(Unchanged::Unreachable(_)) if Instant::now() < latest => std::thread::park_timeout(PAUSE),
-            offered => break NoteWrite { is_exclusive: false, ..offered? },
-        }
-    };
-    let mut reached: Vec<String> = Vec::new();
-    // A member that does not answer is fenced or comes back, so this ends.
-    loop {
-        let status = status().ok().filter(|status| status.quorate || needs != Needs::EveryDisk);
-        let mut is_complete = status.is_some();
-        for host in status.iter().flat_map(members).filter(|host| !reached.contains(host)).collect::<Vec<_>>()
-        {
-            match store(host, &write) {
-                Ok(_) => reached.push(host.clone()),
-                Err(why) => {
-                    eprintln!("palisade-jobs: {host} has not taken the note {name}: {why}");
-                    is_complete = false;
-                }
-            }
-        }
-        if is_complete || needs != Needs::EveryDisk {
-            return Ok(write.note.content);
-        }
-        std::thread::park_timeout(PAUSE * 10);
-    }
-}
-
-/// One attempt, up to the host that decides between two changes.
-fn offer<T: Content>(
-    name: &str,
-    needs: Needs,
-    change: &mut impl FnMut(Option<T>, &Status) -> Result<Change<T>, String>,
-) -> Result<NoteWrite<T>, Unchanged> {
-    let status = status().map_err(Unchanged::Unreachable)?;
-    if needs != Needs::Nothing && !status.quorate {
-        return Err(Unchanged::Unreachable("this host has no quorum".to_owned()));
-    }
-    let (mut newest, mut judge) = (None::<Note<T>>, status.coordinator.as_ref().unwrap_or(&status.host));
-    for host in members(&status) {
-        match fetch::<T>(&format!("{NOTES}/{name}?at={host}")) {
-            Ok(Some(note)) if newest.as_ref().is_none_or(|known| note.head.is_newer_than(&known.head)) => {
-                newest = Some(note)
-            }
-            Ok(_) => {}
-            Err(why) if needs != Needs::Nothing || *host == status.host => {
-                return Err(Unchanged::Unreachable(format!("{host}: {why}")));
-            }
-            Err(_) if host == judge => judge = &status.host,
-            Err(_) => {}
-        }
-    }
-    let version = newest.as_ref().map_or(0, |note| note.head.version).saturating_add(if status.quorate {
-        WITH_QUORUM
-    } else {
-        1
-    });
-    let Change { content, record } =
-        change(newest.map(|note| note.content), &status).map_err(Unchanged::Refused)?;
-    let head = NoteHead {
-        name: name.to_owned(),
-        version,
-        by: status.host.clone(),
-        time_ms: now_ms(),
-        ..content.head()
-    };
-    let record = record.map(|record| record::Job { note: name.to_owned(), ..record });
-    let write = NoteWrite { note: Note { head, content }, is_exclusive: true, record };
-    // Without an answer, the judge may have taken the change. If it is made a second time, it must find that out by itself.
-    match store(judge, &write) {
-        Ok(true) => Ok(write),
-        Ok(false) => Err(Unchanged::Unreachable(format!("other hosts keep changing the note {name}"))),
-        Err(why) => Err(Unchanged::Unreachable(format!("{judge}: {why}"))),
-    }
+    complete(protocol::change(&Agents::new(), name, needs, change))
 }
 
 /// Fetches the notes of which another member has a newer version. False: a member has not answered.
 pub(crate) fn catch_up(status: &Status) -> bool {
-    let from = |host: &String| -> Result<(), String> {
-        let (own, theirs) = (heads()?, agent::get::<Vec<NoteHead>>(&format!("{NOTES}?at={host}"))?);
-        let is_news =
-            |head: &&NoteHead| own.iter().all(|known| known.name != head.name || head.is_newer_than(known));
-        for head in theirs.iter().filter(is_news) {
-            if let Some(note) = fetch::<Value>(&format!("{NOTES}/{}?at={host}", head.name))? {
-                store(&status.host, &NoteWrite { note, is_exclusive: false, record: None })?;
-            }
-        }
-        Ok(())
-    };
-    members(status).filter(|host| **host != status.host).filter(|host| from(host).is_err()).count() == 0
-}
-
-/// Whether no process of a host can work on a note any more: it is proven dead, or has left the cluster.
-pub(crate) fn is_gone(host: &str, status: &Status) -> bool {
-    status
-        .host_named(host)
-        .is_none_or(|host| host.is_out() || matches!(host.state, HostState::Unheard | HostState::Joining))
+    complete(protocol::catch_up(&Agents::<Value>::new(), status))
 }
 
 /// For the job that works on a note. If the note's host is gone, the coordinator goes on.
@@ -229,8 +127,82 @@ pub(crate) fn where_it_runs(head: Option<&NoteHead>, status: &Status) -> RunsHer
     let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
     match head.and_then(|head| head.runs_on.as_ref()) {
         None => RunsHere::No("it has ended, or waits for an operator".to_owned()),
+        Some(_) if is_gone(&status.host, status) => RunsHere::No("this host is not a member".to_owned()),
         Some(_) if !status.quorate => RunsHere::Unknown,
         Some(host) if *host == status.host || (is_coordinator && is_gone(host, status)) => RunsHere::Yes,
         Some(host) => RunsHere::No(format!("host {host} works on it")),
     }
+}
+
+/// The real agents, for notes with the content `T`. Each request blocks until it is answered.
+struct Agents<T> {
+    begun: Instant,
+    content: PhantomData<T>,
+}
+
+impl<T> Agents<T> {
+    fn new() -> Self {
+        Self { begun: Instant::now(), content: PhantomData }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
+    async fn status(&self) -> Result<Status, String> {
+        status()
+    }
+
+    async fn heads(&self, host: &str) -> Result<Vec<NoteHead>, String> {
+        agent::get(&format!("{NOTES}?at={host}"))
+    }
+
+    async fn fetch(&self, host: &str, name: &str) -> Result<Option<Note<T>>, Unchanged> {
+        fetch(name, Some(host))
+    }
+
+    async fn store(&self, host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
+        let name = &write.note.head.name;
+        store(host, write)
+            .inspect_err(|why| eprintln!("palisade-jobs: {host} has not taken the note {name}: {why}"))
+    }
+
+    async fn pause(&self, time: Duration) {
+        std::thread::park_timeout(time);
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        now_ms()
+    }
+}
+
+/// The result of work with [`Agents`], whose first poll returns it.
+fn complete<T>(work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        if let Poll::Ready(result) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return result;
+        }
+    }
+}
+
+/// Without a host: the note of this one.
+fn fetch<T: DeserializeOwned>(name: &str, host: Option<&str>) -> Result<Option<Note<T>>, Unchanged> {
+    let at = host.map(|host| format!("?at={host}")).unwrap_or_default();
+    let answer = agent::ask(&format!("{NOTES}/{name}{at}"), None).map_err(Unchanged::Unreachable)?;
+    NOTE.check(&answer.body).map_err(|newer| Unchanged::Refused(format!("the note {name}: {newer}")))?;
+    if answer.status == MISSING {
+        Ok(None)
+    } else {
+        agent::parsed(&answer).map(Some).map_err(Unchanged::Unreachable)
+    }
+}
+
+/// False: another version stays.
+fn store<T: Serialize>(host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
+    let body = NOTE.encode(write).map_err(|error| error.to_string())?;
+    let answer = agent::ask(&format!("{NOTES}/{}?at={host}", write.note.head.name), Some(&body))?;
+    if answer.status == OUTDATED { Ok(false) } else { agent::parsed::<Outcome>(&answer).map(|_| true) }
 }

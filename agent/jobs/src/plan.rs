@@ -2,26 +2,28 @@
 //!
 //! `begin` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
 //! runs: `answer` changes the note, and the job starts again. `check` looks whether a plan could run.
-//! `point` reads the time to which a plan restores.
+//! `rules` has the decisions by which no step runs twice. `point` reads the time to which a plan restores.
 
 pub(crate) mod answer;
 pub mod check;
+#[cfg(test)]
+mod histories;
 pub mod point;
 mod power_off;
+mod rules;
 mod runner;
 mod step;
 
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use palisade_client::notes::NoteHead;
-use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::plans::{PlanRun, RunState, StepState};
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, nearest};
 use palisade_core::record::AlarmCode;
 
 use crate::job::Job;
-use crate::notes::{self, Change, Content, Needs};
+use crate::notes::{self, Content, Needs};
 use crate::time::now_ms;
 use crate::{agent, one_line};
 
@@ -109,41 +111,8 @@ pub(crate) fn begin(
     if !lacks.is_empty() {
         return Err(format!("plan {name} could not go on after the loss of a host. {}", lacks.join(". ")));
     }
-    let began_ms = now_ms();
-    let run = notes::change(&note(name), Needs::Quorum, |last: Option<PlanRun>, status| {
-        if let Some(last) = last.as_ref().filter(|last| !last.is_over()) {
-            return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
-        }
-        let wanted = status.workloads.iter().filter(|workload| workload.is_wanted());
-        let run = PlanRun {
-            plan: name.to_owned(),
-            number: last.map_or(1, |last| last.number.saturating_add(1)),
-            by: one_line(by, 200),
-            reason: reason.to_owned(),
-            began_ms,
-            state: RunState::Running,
-            host: status.host.clone(),
-            at: 0,
-            undoes: false,
-            steps: plan
-                .steps
-                .iter()
-                .map(|step| StepRun {
-                    words: step.to_string(),
-                    state: StepState::Open,
-                    result: String::new(),
-                })
-                .collect(),
-            ran_on: wanted
-                .map(|workload| (workload.name.clone(), workload.runs_on().unwrap_or_default().to_owned()))
-                .collect(),
-            lives: BTreeMap::new(),
-            restores: point.cloned(),
-            takes_time: false,
-        };
-        let text = format!("plan {name}: {by} begins run {} ({reason})", run.number);
-        Ok(Change::told(run, text))
-    })?;
+    let order = rules::Order { plan: &plan, point, by, reason, time_ms: now_ms() };
+    let run = notes::change(&note(name), Needs::Quorum, |last, status| order.new_run(last, status))?;
     Ok(format!(
         "run {} of plan {name} has begun. `palisade plan show {name}` shows how far it is",
         run.number

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use palisade_client::format;
 use palisade_client::jobs::{Moment, RunEnd, ms};
 
 use crate::agent::status;
@@ -26,10 +27,14 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
     }
     let run = Run::begin(name)?.ok_or_else(|| format!("{name} is already running"))?;
     job.catch_up();
-    let before = run.files.record().unwrap_or_else(|error| {
-        eprintln!("palisade-jobs: starting a new record: {error}");
-        Default::default()
-    });
+    let before = match run.files.record() {
+        Ok(record) => record,
+        Err(error) if format::is_newer(&error) => return Err(error.to_string()),
+        Err(error) => {
+            eprintln!("palisade-jobs: starting a new record: {error}");
+            Default::default()
+        }
+    };
     let run = run.of(job.as_ref(), before.memory.clone());
     let (begun, begin) = (Moment::now(), Instant::now());
     let mut record = before.clone();

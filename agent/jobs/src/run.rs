@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{JobFiles, JobMemory, Progress};
-use palisade_client::span;
+use palisade_client::{processes, span};
 
 use crate::disks::Room;
 use crate::job::{Job, RunsHere, Stopped};
@@ -184,7 +184,7 @@ impl<'a> Run<'a> {
 
     /// By this mark, the processes of an interrupted run are found.
     pub(crate) fn marked<'c>(&self, command: &'c mut Command) -> &'c mut Command {
-        command.env(leftovers::MARK, leftovers::mark(self.files.0))
+        command.env(processes::MARK, processes::mark(self.files.0))
     }
 
     /// Waits for something that tells nobody when it happens.

@@ -2,14 +2,12 @@
 
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::Sender;
 
 use palisade_client::notes::NoteHead;
-
-/// Whether systemd runs this host (sd_booted(3)).
-const SYSTEMD: &str = "/run/systemd/system";
+pub use palisade_client::processes::unit;
+use palisade_client::processes::{MARK, has_units, mark};
 
 /// Starts a run, and sends the job's name to `ended` when the run has ended.
 ///
@@ -19,13 +17,17 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// # Errors
 /// The program is missing.
 pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
-    let mut command = if Path::new(SYSTEMD).exists() {
+    let mut command = if has_units() {
         let mut command = Command::new("systemctl");
         command.args(["start", "--wait", &unit(job)]);
         command
     } else {
         let mut command = Command::new(program()?);
         command.args(["run", job]).process_group(0);
+        if job.starts_with(NoteHead::PLAN) {
+            // By this mark, the agent finds the run when the host leaves.
+            command.env(MARK, mark(job));
+        }
         command
     };
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
@@ -41,14 +43,4 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
 /// The program of this crate, which lies beside the command line.
 pub(crate) fn program() -> io::Result<std::path::PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("palisade-jobs"))
-}
-
-/// The unit of a job's runs, whose log tells more.
-#[must_use]
-pub fn unit(job: &str) -> String {
-    match job.strip_prefix(NoteHead::PLAN) {
-        // The programs of a plan may do all that an operator may.
-        Some(plan) => format!("palisade-plan@{plan}.service"),
-        None => format!("palisade-job@{job}.service"),
-    }
 }

@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use palisade_client::format::{JOURNAL_LINE, Unreadable};
+
 use crate::line::MAX_LINE_BYTES;
 
 /// `journal-000000000001.jsonl`: named after its first line.
@@ -11,9 +13,22 @@ pub fn name(first_n: u64) -> String {
     format!("journal-{first_n:012}.jsonl")
 }
 
-/// The journal's files, oldest first.
+/// The journal's files, oldest first. Every reader and the writer begin here, so none of them uses a journal of a later release.
 pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    numbered(dir, "journal-", ".jsonl")
+    let files = numbered(dir, "journal-", ".jsonl")?;
+    // A new format begins with a new file, and the newest file may still be empty.
+    if let Some((path, line)) = files.iter().rev().find_map(|(_, path)| Some((path, first_line(path)?))) {
+        JOURNAL_LINE.check(&line).map_err(|newer| Unreadable::Newer(newer).at(path))?;
+    }
+    Ok(files)
+}
+
+/// `None`: the file is empty, or cannot be read. Its reader reports that.
+fn first_line(path: &Path) -> Option<Vec<u8>> {
+    let file = File::open(Some(path).filter(|path| path.is_file())?).ok()?;
+    let mut line = Vec::new();
+    BufReader::new(file.take(MAX_LINE_BYTES as u64)).read_until(b'\n', &mut line).ok()?;
+    Some(line).filter(|line| !line.is_empty())
 }
 
 /// Opens a listed file. `None`: the agent has deleted the file since, to make room for a new one.
@@ -82,5 +97,21 @@ impl<R: Read> Lines<R> {
         let terminated = self.buffer.last() == Some(&b'\n');
         let bytes = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
         Ok(Some(RawLine { bytes, terminated, end_at: self.at }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_journal_of_a_later_release_is_an_error() {
+        let dir = palisade_testing::TempDir::new();
+        for (first_n, text, is_known) in
+            [(1, "{\"n\":1}\n", true), (2, "{\"n\":2,\"format\":2}\n", false), (3, "", false)]
+        {
+            fs::write(dir.path().join(name(first_n)), text).unwrap();
+            assert_eq!(list(dir.path()).is_ok(), is_known, "{text}");
+        }
     }
 }

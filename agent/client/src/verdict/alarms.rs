@@ -30,8 +30,8 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
         }
         if problem.is_planned() { wanted.push(problem) } else { problems.push(problem) }
     }
-    problems.extend(without_alarm(status, &has).into_iter().map(Problem::alarm));
-    problems.extend(silent(status, &has).map(Problem::alarm));
+    problems.extend(without_alarm(status, &has).into_iter().map(|(name, what)| Problem::named(name, what)));
+    problems.extend(silent(status, &has));
     problems.extend(hosts(status, outages));
     // A single failed look at a probe does not count as a problem: the next one may succeed.
     let ills = status.ills.iter().filter(|ill| ill.verdict != Grade::Healthy);
@@ -44,50 +44,60 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
     if let Some(itself) = itself.filter(|_| problems.is_empty() && outages.is_empty()) {
         // Its own probes and alarms say why. Without any of them its agent was held up.
-        problems
-            .push(Problem::alarm(format!("{} is degraded: its agent got too little CPU time", itself.name)));
+        let what = format!("{} is degraded: its agent got too little CPU time", itself.name);
+        problems.push(Problem::named(format!("degraded {}", itself.name), what));
     }
     problems.append(&mut wanted);
     problems
 }
 
-/// States for which an agent has an alarm too, but not each release and not at once.
-fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<String> {
+/// States for which an agent has an alarm too, but not each release and not at once. Each has a name and a sentence.
+fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'static str, String)> {
     let mut wrong = Vec::new();
     if !status.journal.ok && !has(AlarmCode::JournalFailed) {
         let error = status.journal.error.as_deref().unwrap_or("no reason given");
-        wrong.push(format!("the journal cannot be written, so this host cannot fence others: {error}"));
+        wrong.push((
+            "journal",
+            format!("the journal cannot be written, so this host cannot fence others: {error}"),
+        ));
     }
     if let Some(left) = status.disarmed_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
         let left = span(left);
-        wrong.push(format!(
+        wrong.push(("disarmed", format!(
             "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm --reason TEXT`"
-        ));
+        )));
     }
     if !has(AlarmCode::HostNotArmed) {
         wrong.extend(
-            status.not_armed.iter().map(|reason| format!("this host takes over no workloads: {reason}")),
+            status
+                .not_armed
+                .iter()
+                .map(|reason| ("unfit", format!("this host takes over no workloads: {reason}"))),
         );
     }
     if status.fence_paths.is_empty() && status.hosts.len() > 1 {
-        wrong.push(
+        wrong.push(("devices",
             "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml"
                 .to_owned(),
-        );
+        ));
     }
     if status.witness.is_silent() && !has(AlarmCode::WitnessSilent) {
-        wrong.push("the witness does not answer: check the witness, its broker and the network".to_owned());
+        wrong.push((
+            "witness",
+            "the witness does not answer: check the witness, its broker and the network".to_owned(),
+        ));
     }
     wrong
 }
 
 /// Workloads on this host that did not answer their last check.
-fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = String> + 'a {
+fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = Problem> + 'a {
     let is_told = has(AlarmCode::CheckFailed);
     status.workloads.iter().filter_map(move |workload| {
         let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
         let why = check.why.as_ref().filter(|_| !is_told)?;
-        Some(format!("{} did not answer its last check: {why}", workload.name))
+        let name = &workload.name;
+        Some(Problem::named(format!("check {name}"), format!("{name} did not answer its last check: {why}")))
     })
 }
 
@@ -120,7 +130,7 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
         [one] => Some(format!("{one} reports a problem: run `palisade status` on {one}")),
         several => Some(format!("{} report problems: run `palisade status` on these hosts", all_of(several))),
     };
-    missing.chain(ailing.map(Problem::alarm)).collect()
+    missing.chain(ailing.map(|what| Problem::named("hosts", what))).collect()
 }
 
 fn policy(policy: Policy) -> &'static str {

@@ -75,6 +75,37 @@ pub struct Program {
 }
 
 impl Step {
+    /// Tells the step from other steps in a stored run. Unlike its words, this never changes.
+    #[must_use]
+    pub fn key(&self) -> String {
+        let parts: &[&str] = match self {
+            Self::Stop(name) => &["stop", name],
+            Self::Start(name) => &["start", name],
+            Self::Resume(name) => &["resume", name],
+            Self::Move(name, to) => &["move", name, to],
+            Self::Drain(name) => &["drain", name],
+            Self::Undrain(name) => &["undrain", name],
+            Self::Backup(name) => &["backup", name],
+            Self::Prove(name) => &["prove", name],
+            Self::Restore(name) => &["restore", name],
+            Self::AskTime(name) => &["ask-time", name],
+            Self::RestoreChosen(name) => &["restore-chosen", name],
+            Self::Run(Program { run, on, beside, .. }) => &[
+                "run",
+                run.first().map_or("", String::as_str),
+                on.as_deref().unwrap_or_default(),
+                beside.as_deref().unwrap_or_default(),
+            ],
+            Self::Ask(_) => &["ask"],
+            Self::Notify(_) => &["notify"],
+            Self::PowerOff => &["power-off"],
+            Self::RotateKeys => &["rotate-keys"],
+            Self::ReplaceHost(name) => &["replace-host", name],
+            Self::Upgrade(name, step) => &["upgrade", name, step.command()],
+        };
+        parts.join(":")
+    }
+
     /// The program that does the step, with its arguments. `reason` is for the journal. `None`: no program is needed.
     #[must_use]
     pub fn command(&self, reason: &str) -> Option<Vec<String>> {

@@ -1,6 +1,6 @@
 //! `bmc`: this host's own BMC answers, and calls none of its sensors critical.
 
-use super::{At, ConfigError, Finding, Has, Kind, Sample};
+use super::{At, ConfigError, Finding, Has, Kind, Sample, digest};
 use crate::sample::{BmcLog, Threshold};
 
 /// The bytes of an entry of an event log (IPMI 2.0, 32.1).
@@ -58,6 +58,11 @@ impl Kind for Bmc {
             }
         }
         Finding::worst(failed, degraded)
+    }
+
+    fn digest(&self) -> String {
+        let Self { expected } = self;
+        digest::fields("Bmc", &[("expected", expected.to_string())])
     }
 }
 

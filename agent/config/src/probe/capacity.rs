@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{At, ConfigError, Confusing, Finding, Has, Kind, Level, Sample, Setting};
+use super::{At, ConfigError, Confusing, Finding, Has, Kind, Level, Sample, Setting, digest};
 use crate::source::{Number, Text};
 
 /// From where on a host has too little left. In 1/1000.
@@ -70,8 +70,9 @@ impl Kind for Capacity {
 
     fn digest(&self) -> String {
         let Self { memory, pressure, disk, disk_full, disks } = self;
+        let disks = digest::list(disks.iter().map(|disk| digest::path(disk)));
         format!(
-            "Capacity(CapacityLimits {{ memory: {memory}, pressure: {pressure}, disk: {disk}, disk_full: {disk_full}, disks: {disks:?} }})"
+            "Capacity(CapacityLimits {{ memory: {memory}, pressure: {pressure}, disk: {disk}, disk_full: {disk_full}, disks: {disks} }})"
         )
     }
 

@@ -2,7 +2,7 @@
 
 use palisade_proto::Duration;
 
-use super::{At, ConfigError, Finding, Has, Kind, Level, Sample, Setting};
+use super::{At, ConfigError, Finding, Has, Kind, Level, Sample, Setting, digest};
 
 /// The kernel adds 500 µs a second to the error of its clock until the time service has asked again, which systemd-timesyncd does every
 /// 2048 s at most, and chrony and ntpd every 1024 s.
@@ -50,5 +50,10 @@ impl Kind for Clock {
             return Finding::degraded(format!("this host's clock may be off by {ms} ms, more than {within}"));
         }
         Finding::healthy()
+    }
+
+    fn digest(&self) -> String {
+        let Self { within } = self;
+        digest::fields("Clock", &[("within", digest::duration(*within))])
     }
 }

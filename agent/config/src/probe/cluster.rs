@@ -79,4 +79,15 @@ impl Kind for ClusterProbe {
     fn reports(&self) -> bool {
         true
     }
+
+    fn digest(&self) -> String {
+        match self {
+            Self::Fit => "Fit",
+            Self::Quorum => "Quorum",
+            Self::FencePaths => "FencePaths",
+            Self::Witness => "Witness",
+            Self::Configuration => "Configuration",
+        }
+        .to_owned()
+    }
 }

@@ -1,6 +1,6 @@
 //! `command`: a program says how the thing is, as monitoring plug-ins do.
 
-use super::{At, ConfigError, Kind, Setting};
+use super::{At, ConfigError, Kind, Setting, digest};
 
 /// A program ends with status 0; with 1 it calls the thing degraded (as monitoring plug-ins do), with 3 unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,5 +19,10 @@ impl Kind for Command {
 
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
         Ok(Self { command: at.words(&at.needed("command")?)? })
+    }
+
+    fn digest(&self) -> String {
+        let Self { command } = self;
+        digest::fields("Command", &[("command", digest::list(command.iter().map(|word| digest::text(word))))])
     }
 }

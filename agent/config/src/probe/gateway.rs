@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{At, ConfigError, Kind, Setting};
+use super::{At, ConfigError, Kind, Setting, digest};
 use crate::source::{Text, shown};
 
 /// A neighbour answers an echo (ICMP).
@@ -24,5 +24,10 @@ impl Kind for Gateway {
             at.error(address.span(), what, "write a numeric address, such as \"10.0.0.1\"")
         });
         Ok(Self { address: parsed? })
+    }
+
+    fn digest(&self) -> String {
+        let Self { address } = self;
+        digest::fields("Gateway", &[("address", address.to_string())])
     }
 }

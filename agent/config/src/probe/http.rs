@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::{At, ConfigError, Kind, Setting};
+use super::{At, ConfigError, Kind, Setting, digest};
 use crate::source::{Text, shown};
 
 /// The longest path of a URL.
@@ -44,7 +44,7 @@ impl Kind for Http {
 
     fn digest(&self) -> String {
         let Self { address, path } = self;
-        format!("Http(HttpProbe {{ address: {address:?}, path: {path:?} }})")
+        format!("Http(HttpProbe {{ address: {address}, path: {} }})", digest::text(path))
     }
 }
 

@@ -1,6 +1,6 @@
 //! `job`: the last run of a job of `palisade-jobs`.
 
-use super::{At, ConfigError, Finding, Has, Kind, Sample, Setting};
+use super::{At, ConfigError, Finding, Has, Kind, Sample, Setting, digest};
 use crate::sample::JobSample;
 use crate::source::{Text, shown};
 
@@ -78,6 +78,11 @@ impl Kind for Job {
             // Without any result, the first run is under way or about to begin.
             (Some(_) | None, None) => Finding::healthy(),
         }
+    }
+
+    fn digest(&self) -> String {
+        let Self { job } = self;
+        digest::fields("Job", &[("job", digest::text(job))])
     }
 }
 

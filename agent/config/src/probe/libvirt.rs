@@ -1,6 +1,6 @@
 //! `libvirt`: a hypervisor's API answers.
 
-use super::{At, ConfigError, Finding, Kind, Sample, Setting};
+use super::{At, ConfigError, Finding, Kind, Sample, Setting, digest};
 use crate::source::{Text, shown};
 
 /// A hypervisor's API answers: `virsh -c URI list`.
@@ -32,5 +32,10 @@ impl Kind for Libvirt {
             return Finding::failed(format!("the hypervisor does not answer: {said}"));
         }
         sample.grade()
+    }
+
+    fn digest(&self) -> String {
+        let Self { uri } = self;
+        digest::fields("Libvirt", &[("uri", digest::text(uri))])
     }
 }

@@ -1,6 +1,6 @@
 //! `postgres`: a PostgreSQL database accepts a new connection, and writes.
 
-use super::{At, ConfigError, Kind, Setting};
+use super::{At, ConfigError, Kind, Setting, digest};
 use crate::source::{Text, shown};
 
 /// A new connection can write something.
@@ -34,6 +34,11 @@ impl Kind for Postgres {
             at.doubt(at.error(connection.span(), what, help).without_excerpt());
         }
         Ok(Self { connection: written.clone() })
+    }
+
+    fn digest(&self) -> String {
+        let Self { connection } = self;
+        digest::fields("Postgres", &[("connection", digest::text(connection))])
     }
 }
 

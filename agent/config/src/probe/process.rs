@@ -1,6 +1,6 @@
 //! `process`: at least one process has a name.
 
-use super::{At, ConfigError, Kind, Level, Setting};
+use super::{At, ConfigError, Kind, Level, Setting, digest};
 use crate::source::{Text, shown};
 
 /// The longest name of a process that the kernel keeps (`TASK_COMM_LEN` less its end).
@@ -31,5 +31,10 @@ impl Kind for Process {
 
     fn level(&self) -> Level {
         Level::L1
+    }
+
+    fn digest(&self) -> String {
+        let Self { name } = self;
+        digest::fields("Process", &[("name", digest::text(name))])
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{At, ConfigError, Has, Kind, Setting};
+use super::{At, ConfigError, Has, Kind, Setting, digest};
 use crate::source::Text;
 
 /// A small file can be written and synced.
@@ -55,5 +55,16 @@ impl Kind for Storage {
 
     fn storage(&self) -> Option<&str> {
         self.storage.as_deref()
+    }
+
+    fn digest(&self) -> String {
+        let Self { storage, path } = self;
+        digest::fields(
+            "Storage",
+            &[
+                ("storage", digest::optional(storage.as_deref().map(digest::text))),
+                ("path", digest::path(path)),
+            ],
+        )
     }
 }

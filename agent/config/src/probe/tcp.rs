@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{At, ConfigError, Kind, Setting};
+use super::{At, ConfigError, Kind, Setting, digest};
 
 /// Something accepts connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,5 +20,10 @@ impl Kind for Tcp {
 
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
         Ok(Self { address: at.address(&at.needed("address")?, "address")? })
+    }
+
+    fn digest(&self) -> String {
+        let Self { address } = self;
+        digest::fields("Tcp", &[("address", address.to_string())])
     }
 }

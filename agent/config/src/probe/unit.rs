@@ -1,6 +1,6 @@
 //! `unit`: a systemd unit is active.
 
-use super::{At, ConfigError, Kind, Level, Setting};
+use super::{At, ConfigError, Kind, Level, Setting, digest};
 
 /// A systemd unit is active.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,5 +20,10 @@ impl Kind for Unit {
 
     fn level(&self) -> Level {
         Level::L1
+    }
+
+    fn digest(&self) -> String {
+        let Self { unit } = self;
+        digest::fields("Unit", &[("unit", digest::text(unit))])
     }
 }

@@ -2,7 +2,7 @@
 
 use palisade_proto::Duration;
 
-use super::{At, ConfigError, Finding, Kind, Sample, Setting};
+use super::{At, ConfigError, Finding, Kind, Sample, Setting, digest};
 use crate::source::{Text, shown};
 
 const ON_BATTERY: &str = "the UPS runs on battery";
@@ -112,6 +112,18 @@ impl Kind for Upsc {
             return Finding::unknown(format!("the status of the UPS is `{status}`"));
         }
         Finding::worst(failed, degraded)
+    }
+
+    fn digest(&self) -> String {
+        let Self { ups, charge, runtime } = self;
+        digest::fields(
+            "Upsc",
+            &[
+                ("ups", digest::text(ups)),
+                ("charge", digest::optional(charge.map(|charge| charge.to_string()))),
+                ("runtime", digest::optional(runtime.map(digest::duration))),
+            ],
+        )
     }
 }
 

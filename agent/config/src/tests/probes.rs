@@ -146,6 +146,10 @@ fn each_kind_is_read() {
         ("storage\"\npath = \"/srv\"", r#"Storage { storage: None, path: "/srv" }"#),
         ("gateway\"\naddress = \"fd00::1\"", "Gateway { address: fd00::1 }"),
         ("libvirt\"\nuri = \"qemu:///system\"", r#"Libvirt { uri: "qemu:///system" }"#),
+        (
+            "upsc\"\nups = \"ups@localhost\"\nruntime = \"5min\"",
+            r#"Upsc { ups: "ups@localhost", charge: None, runtime: Some(Duration(300000)) }"#,
+        ),
         ("quorum\"\nevery = \"1s\"", "Quorum"),
         ("bmc\"", "Bmc { expected: true }"),
         ("fence-paths\"", "FencePaths"),

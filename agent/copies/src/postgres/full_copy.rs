@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_client::copies::CopySettings;
+use palisade_client::format::COPY_MARKS;
 use palisade_postgres::is_used;
 
 use super::old_copy::{self, NEW, OldCopy, remove};
@@ -45,8 +46,15 @@ pub(super) fn is_needed(server: &Server) -> bool {
     [KEEP_FILE, MIXED_FILE].into_iter().any(|name| server.config.join(name).exists())
 }
 
+/// Fails if a later release has written one of the marks.
+pub(super) fn check_marks(server: &Server) -> Result<(), String> {
+    let check = |name| COPY_MARKS.check_file(&server.config.join(name));
+    [MIXED_FILE, KEEP_FILE, KEPT_FILE].into_iter().try_for_each(check).map_err(|error| error.to_string())
+}
+
 /// The new copy has all its files.
 pub(super) fn finish(server: &Server) -> Result<(), String> {
+    check_marks(server)?;
     [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| remove(&server.config.join(name)))
 }
 

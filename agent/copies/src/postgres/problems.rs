@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 /// The kinds, in the order in which people read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Problem {
+    Format,
     Start,
     NewCopy,
     PromotedByHand,

@@ -62,7 +62,8 @@ pub(super) fn remake(
 ) -> Result<(Done, Source), String> {
     let file = CopyFile::new(settings.me, CopyState::Partial, CopyRegister::default());
     let control = server.data.join("global/pg_control");
-    let before = CopyFile::read(&server.data, settings.me, control.exists());
+    let before = CopyFile::read(&server.data, settings.me, control.exists())?;
+    full_copy::check_marks(server)?;
     if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
         // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
         full_copy::begin_to_mix(server)?;

@@ -64,7 +64,7 @@ impl Standby {
 impl Postgres {
     pub(super) fn look_at_standby(&mut self, agent: &Agent) -> Result<(), String> {
         let settings = self.settings()?.clone();
-        let file = self.report(settings.me, agent);
+        let file = self.report(settings.me, agent)?;
         let session = self.session.take();
         if self.server.is_primary() {
             return self.find_primary(settings);
@@ -283,7 +283,7 @@ impl Postgres {
             // It answers, so it has all that it needs for a start.
             CopyFile::new(settings.me, CopyState::Usable, CopyRegister::default())
                 .write(&self.server.data)?;
-            self.report(settings.me, agent);
+            self.report(settings.me, agent)?;
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Alarms for programs: which alarm it is, and what it is about. Its sentence is for people, and may change.
 
+use std::fmt;
+
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Which alarm: `code` in the journal and in telemetry. A code keeps its name and its meaning.
@@ -209,6 +211,22 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 64] = [
 ];
 
 impl AlarmCode {
+    /// The code in stored keys, such as `LinkClosed`. It follows from the name in JSON, which never changes.
+    #[must_use]
+    pub fn key(self) -> String {
+        let name = fmt::from_fn(|f| self.serialize(f)).to_string();
+        let capitalised = |word: &str| {
+            let mut letters = word.chars();
+            letters
+                .next()
+                .map(|first| first.to_ascii_uppercase())
+                .into_iter()
+                .chain(letters)
+                .collect::<String>()
+        };
+        name.split('_').map(capitalised).collect()
+    }
+
     /// As snapshots write it.
     pub(crate) fn to_snapshot<S: Serializer>(code: &Self, serializer: S) -> Result<S::Ok, S::Error> {
         let name = IN_SNAPSHOTS.iter().find(|(known, _)| known == code).map_or("", |(_, name)| name);

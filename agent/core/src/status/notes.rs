@@ -35,10 +35,11 @@ impl NoteHead {
     /// The name of the note of a plan's last run is this, followed by the plan's name.
     pub const PLAN: &str = "plan-";
 
-    /// Whether this version replaces the other one. Hosts that could not reach each other may have made versions with one number.
+    /// Whether this version replaces the other one. Hosts that could not reach each other may have made versions with one number, and so
+    /// may two programs of one host.
     #[must_use]
     pub fn is_newer_than(&self, other: &Self) -> bool {
-        (self.version, &self.by) > (other.version, &other.by)
+        (self.version, &self.by, self.time_ms) > (other.version, &other.by, other.time_ms)
     }
 
     /// The number of the drill that the note is about.

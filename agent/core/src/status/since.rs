@@ -141,7 +141,7 @@ fn name_of(alarm: &AlarmStatus, what: Option<&String>) -> String {
     let words = what.filter(|_| is_one_of_several).map_or("", String::as_str);
     let about = [&about.host, &about.workload, &about.device, &about.probe, &about.storage];
     let about: Vec<&str> = about.into_iter().map(|name| name.as_deref().unwrap_or("-")).collect();
-    format!("{ALARM}{code:?} {} {words}", about.join(" "))
+    format!("{ALARM}{} {} {words}", code.key(), about.join(" "))
 }
 
 /// Alarms about orders of operators. A host hears of these orders when it joins.

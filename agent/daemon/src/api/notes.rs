@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::body::Bytes;
-use palisade_client::notes::NoteWrite;
+use palisade_client::format::NOTE;
+use palisade_client::notes::{NoteWrite, Stored};
 use serde_json::Value;
 
 use super::routes::{Disk, Refusal, Reply, Shared, json, reply};
 use super::{ApiRequest, Outcome, jobs};
-use crate::notes::{Notes, Stored};
+use crate::notes::Notes;
 
 /// A note is synced, which takes long on a busy disk. Another host waits for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,20 +24,20 @@ pub(super) async fn list(shared: &Shared) -> Result<Reply, Refusal> {
 }
 
 pub(super) async fn read(name: &str, shared: &Shared) -> Result<Reply, Refusal> {
+    if !is_valid(name) {
+        return Err(missing());
+    }
     let wanted = name.to_owned();
     let note = with_notes(shared, move |notes| notes.read(&wanted)).await?;
-    let note =
-        note.ok_or_else(|| Refusal(StatusCode::GONE, "this host has no note of this name".to_owned()))?;
+    let note = note.ok_or_else(missing)?;
     Ok(reply(StatusCode::OK, "application/json", note))
 }
 
 pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Reply, Refusal> {
     let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
     let NoteWrite::<Value> { note, is_exclusive, record } =
-        serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
-    // The name becomes that of a file.
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if note.head.name != name || !(1..=NAME_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
+        NOTE.decode(&body).map_err(|error| bad(error.to_string()))?;
+    if note.head.name != name || !is_valid(name) {
         return Err(bad(format!(
             "its name must be that of its path, with at most {NAME_MAX} letters, digits, dots, underscores and hyphens"
         )));
@@ -65,6 +66,16 @@ pub(crate) async fn load(shared: Arc<Shared>) {
     if let Err(Refusal(_, why)) = with_notes(&shared, Notes::heads).await {
         tracing::warn!("{why}");
     }
+}
+
+/// The name becomes that of a file.
+fn is_valid(name: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(allowed)
+}
+
+fn missing() -> Refusal {
+    Refusal(StatusCode::GONE, "this host has no note of this name".to_owned())
 }
 
 async fn with_notes<T: Send + 'static>(

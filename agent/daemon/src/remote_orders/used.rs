@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use palisade_client::format::ACCEPTED_ORDERS;
 use palisade_client::order::signed::Written;
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +113,7 @@ fn read(path: &Path) -> Result<Content, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Content::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
+    ACCEPTED_ORDERS.check(&bytes).map_err(|newer| format!("{}: {newer}", path.display()))?;
     serde_json::from_slice(&bytes).map_err(|error| {
         let path = path.display();
         format!("{path} is damaged ({error}). Wait until ten minutes have passed since the last signed order, then delete the file")

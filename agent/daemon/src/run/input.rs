@@ -117,6 +117,8 @@ impl Agent {
                     Reply::Answer(order, result) => Engine::Device(order, result).into(),
                     Reply::Path(device, result) => Engine::FencePath(device, result).into(),
                 },
+                // The actions that have waited for this follow in the next turn.
+                () = self.plan_steps.ended() => Engine::Tick.into(),
                 Some(heard) = self.events.answers.recv() => heard.into(),
                 Some(report) = self.events.workloads.recv() => match report {
                     Report::Workload(id, report) => Engine::Workload(id, report).into(),

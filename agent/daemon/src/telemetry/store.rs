@@ -10,6 +10,7 @@ use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use palisade_client::format::SPOOL;
 use palisade_journal::files::{Lines, numbered};
 use ring::digest;
 
@@ -130,8 +131,7 @@ impl Store for Disk {
         (self.written, self.reading) = (None, None);
         // Only root may read the events of this host.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(at(&self.dir))?;
-        let position = fs::read(self.dir.join(POSITION)).ok();
-        let position = position.and_then(|text| serde_json::from_slice::<Position>(&text).ok());
+        let position = SPOOL.read_if_intact(&self.dir.join(POSITION))?;
         let (mut segments, mut end, mut torn) = (Vec::new(), 0, 0);
         let found = numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
         let newest = found.last().map(|(segment, _)| *segment);
@@ -214,7 +214,7 @@ impl Store for Disk {
 
     fn save(&mut self, position: &Position) -> io::Result<()> {
         let path = self.dir.join(POSITION);
-        files::replace(&path, &serde_json::to_vec(position)?).map_err(at(&path))
+        files::replace(&path, &SPOOL.encode(position)?).map_err(at(&path))
     }
 }
 

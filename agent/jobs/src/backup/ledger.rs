@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use palisade_client::format;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
 use palisade_client::status::NoteState;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::shrink::Sizes;
 use super::{BackupHere, Owner, Snapshot};
-use crate::notes::{self, Change, Content, Needs};
+use crate::notes::{self, Change, Content, Needs, Unchanged};
 
 /// Begins the name of the note, before the name of the backup.
 const NOTE: &str = "backup-";
@@ -34,6 +35,9 @@ pub(super) struct Ledger {
     series: BTreeMap<String, Series>,
     /// The last runs of the jobs that follow the workload, by their names.
     jobs: BTreeMap<String, JobRecord>,
+    /// Why the note cannot be read, if a later release has written it.
+    #[serde(skip)]
+    newer: Option<String>,
 }
 
 /// The backups of a workload, or of one host.
@@ -75,11 +79,21 @@ impl Ledger {
     /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work then, too.
     pub(super) fn read(backup: &BackupHere) -> Self {
         let name = note(&backup.settings);
-        let on_disk = |_| {
-            let text = std::fs::read(Path::new(NOTES_DIR).join(format!("{name}.json"))).ok()?;
-            serde_json::from_slice::<Note<Self>>(&text).ok().map(|note| note.content)
+        let on_disk =
+            || format::NOTE.read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")));
+        let read = match notes::newest(&name) {
+            Ok(ledger) => Ok(ledger),
+            Err(Unchanged::Refused(newer)) => Err(newer),
+            Err(Unchanged::Unreachable(_)) => {
+                on_disk().map(|note| note.map(|note| note.content)).map_err(|newer| newer.to_string())
+            }
         };
-        notes::newest(&name).unwrap_or_else(on_disk).unwrap_or_default()
+        read.map_or_else(|newer| Self { newer: Some(newer), ..Self::default() }, Option::unwrap_or_default)
+    }
+
+    /// Fails if a later release has written the ledger. Without its content, no backup may be made, chosen or deleted.
+    pub(super) fn check_format(&self) -> Result<(), String> {
+        self.newer.clone().map_or(Ok(()), Err)
     }
 
     /// Changes the newest version on all members, and returns it. Their journals get the `record`.

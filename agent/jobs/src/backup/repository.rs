@@ -31,6 +31,7 @@ pub(super) fn find(
     ledger: &Ledger,
     run: &Run<'_>,
 ) -> Result<Identity, Stopped> {
+    ledger.check_format()?;
     let (found, repository) = (tool.identity(run)?, tool.repository());
     let earlier =
         ledger.series(backup).repositories.remove(&repository.place).and_then(|stored| stored.mount);
@@ -114,6 +115,7 @@ pub(super) fn list(
     ledger: &Ledger,
     run: &Run<'_>,
 ) -> Result<Vec<Snapshot>, Stopped> {
+    ledger.check_format()?;
     let mut snapshots = ledger.marked(backup, tool.snapshots(run)?);
     // Version 0.3 has noted its proofs only in the record of their job.
     let proofs =
@@ -142,6 +144,7 @@ impl BackupHere {
     pub fn create_repositories(&self, anew: bool) -> Result<Vec<String>, Stopped> {
         let (run, tools) = (Run::for_questions(), tool::all(self));
         let ledger = if anew { Ledger::default() } else { Ledger::read(self) };
+        ledger.check_format()?;
         let mut missing = Vec::new();
         for tool in &tools {
             if tool.identity(&run)? == Identity::Missing {

@@ -6,16 +6,23 @@ use palisade_core::config::Cluster;
 
 use super::{BackupHere, Owner, Snapshot};
 
+/// A cluster of the host a, with further tables.
+pub(crate) fn cluster(tables: &str) -> Cluster {
+    let text = format!(
+        "[cluster]\nname = \"t\"\nkeys = [{{ id = 1, file = \"/k\" }}]\n\
+         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:1\"]\n{tables}"
+    );
+    Cluster::parse(&text, "t").unwrap()
+}
+
 /// A backup of /srv/shop with the repositories /first and /second, and further settings.
 pub(crate) fn backup(settings: &str) -> BackupHere {
     let text = format!(
-        "[cluster]\nname = \"t\"\nkeys = [{{ id = 1, file = \"/k\" }}]\n\
-         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:1\"]\n\
-         [[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n\
+        "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n\
          [[backup]]\nname = \"shop\"\nworkload = \"shop\"\nsecond = {{ repository = \"/second\" }}\n{settings}\n\
          restic = {{ repository = \"/first\", paths = [\"/srv/shop\"], password = {{ file = \"/p\" }} }}\n"
     );
-    let cluster = Cluster::parse(&text, "t").unwrap();
+    let cluster = cluster(&text);
     BackupHere::new(&cluster, &cluster.backups[0], "a")
 }
 

@@ -141,7 +141,7 @@ impl Facts<'_> {
             Topic::Probe(name) => {
                 is_ignored(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
             }
-            Topic::Down(_) | Topic::Missing(_) | Topic::Other => false,
+            Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
         };
         let mut problems: Vec<(&str, String)> = Vec::new();
         for member in self.members {

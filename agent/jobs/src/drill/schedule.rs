@@ -69,7 +69,7 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
         new.next_ms = next(&cluster.drills.hours, earliest_ms, settings.every.0, random, local);
         (new.is_open, new.is_announced) = (settings.announce.is_some(), false);
     };
-    let written = format!("{} {settings:?}", cluster.drills.hours);
+    let written = settings.key(&cluster.drills.hours);
     let Some(next_ms) = new.next_ms.filter(|_| new.settings == written) else {
         let earliest_ms = new.last_ms.map_or(0, |last_ms| last_ms + settings.every.0);
         plan(&mut new, earliest_ms);
@@ -140,6 +140,17 @@ fn next(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Golden: after an upgrade, the next drill keeps its time.
+    #[test]
+    fn the_schedule_of_release_0_3_belongs_to_the_same_settings() {
+        let note: palisade_client::notes::Note<Schedule> =
+            serde_json::from_str(include_str!("../golden/schedule-0.3.0.json")).unwrap();
+        let tables = "[drills]\nhours = \"01:00-02:00\"\nevery = \"7d\"\nkinds = [\"workload\", \"host\"]\nannounce = \"1h\"\n\
+                      [[notify]]\nname = \"own\"\ncommand = [\"/bin/true\"]\n";
+        let drills = crate::backup::testing::cluster(tables).drills;
+        assert_eq!(drills.schedule.unwrap().key(&drills.hours), note.content.settings);
+    }
 
     const HOUR_MS: u64 = 60 * MINUTE_MS;
     /// The day 0 is a Monday. On the first Sunday, the clock jumps from 02:00 to 03:00.

@@ -41,6 +41,16 @@ impl Seen {
     }
 }
 
+/// Gives a problem the key under which it is open already. Release 0.3 has made some keys from the words of the problem.
+pub(super) fn recognise(notices: &Notices, seen: &mut Seen) {
+    let mut open = notices.all.iter().flat_map(|notice| &notice.items).filter(|item| !item.is_over);
+    if open.clone().all(|item| item.key != seen.key)
+        && let Some(item) = open.find(|item| item.event == seen.event && item.what == seen.what)
+    {
+        seen.key.clone_from(&item.key);
+    }
+}
+
 /// Takes in a problem that has lasted long enough.
 pub(super) fn add(notices: &mut Notices, seen: &Seen, now_ms: u64) {
     let is_recent = |notice: &Notice| !notice.is_message && now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS;

@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_client::format::NOTIFICATION;
 use palisade_core::config::SentBy;
 
 use super::message::Message;
@@ -15,7 +16,7 @@ use crate::secrets::SecretFiles;
 const LIMIT: Duration = Duration::from_secs(45);
 
 pub(super) fn send(by: &SentBy, message: &Message, run: &Run<'_>) -> Result<String, Stopped> {
-    let json = serde_json::to_string(message).map_err(|error| error.to_string())?;
+    let json = serde_json::to_string(&NOTIFICATION.numbered(message)).map_err(|error| error.to_string())?;
     match by {
         SentBy::Mail { to, from } => {
             let missing = || {

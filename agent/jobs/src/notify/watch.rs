@@ -70,8 +70,9 @@ impl Watch {
             records.entries.iter().for_each(|line| self.take_record(line));
         }
         let sends = sends(status);
-        let problems = if sends { problems(status) } else { Vec::new() };
+        let mut problems = if sends { problems(status) } else { Vec::new() };
         let (now, before) = (Instant::now(), notes::read::<Notices>(NOTICES)?.unwrap_or_default());
+        problems.iter_mut().for_each(|(seen, _)| incidents::recognise(&before, seen));
         self.seen.retain(|key, _| problems.iter().any(|(seen, _)| seen.key == *key));
         let mut lasting = Vec::new();
         for (seen, hold) in &problems {
@@ -221,7 +222,8 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
     let one = |key: String, event, what: &str, hold| (Seen::new(&key, event, what, &more), hold);
     let of_host = || format!("{host}: {what}");
-    let without_numbers = || what.replace(|letter: char| letter.is_ascii_digit(), "");
+    // The alarm of a note is its summary.
+    let note = status.notes.iter().find(|head| head.summary == *what);
     vec![match &problem.topic {
         Topic::Down(names) => {
             let down = |name: &String| match status.workload_named(name).filter(|_| status.quorate) {
@@ -249,15 +251,22 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
             };
             return names.iter().map(down).collect();
         }
-        Topic::Alarm(AlarmCode::PlanWaits, _) => one(what.clone(), NotifyEvent::Plan, what, Duration::ZERO),
-        Topic::Alarm(AlarmCode::DrillFailed, _) => {
-            one(what.clone(), NotifyEvent::Drill, what, Duration::ZERO)
+        Topic::Alarm(AlarmCode::PlanWaits, _) => {
+            // Each question and each halt is a version of its own.
+            let key = note.map(|head| format!("{} {}", head.name, head.version));
+            one(format!("waits {}", key.unwrap_or_default()), NotifyEvent::Plan, what, Duration::ZERO)
         }
+        Topic::Alarm(AlarmCode::DrillFailed, _) => one(
+            format!("failed {}", note.map_or("", |head| &head.name)),
+            NotifyEvent::Drill,
+            what,
+            Duration::ZERO,
+        ),
         Topic::Alarm(code, about) => {
             let about =
                 [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
-            one(format!("{code:?} {}", about.join(" ")), NotifyEvent::Alarm, &of_host(), ALARM)
+            one(format!("{} {}", code.key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), ALARM)
         }
         // A server needs minutes to boot.
         Topic::Missing(name) => one(
@@ -272,6 +281,7 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
             &of_host(),
             if is_drill { UNDER_WAY * 3 } else { ALARM },
         ),
-        Topic::Other => one(without_numbers(), NotifyEvent::Alarm, &of_host(), ALARM),
+        Topic::Named(name) => one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM),
+        Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM),
     }]
 }

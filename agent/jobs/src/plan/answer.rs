@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use palisade_client::RestorePoint;
 use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::{RestorePoint, Status};
 
 use super::{go_on, mark, note, point};
 use crate::notes::{self, Change, Needs};
@@ -24,16 +24,24 @@ pub(crate) enum Answer<'a> {
 }
 
 pub(crate) fn give(name: &str, answer: Answer<'_>, by: &str) -> Result<String, String> {
-    let by = one_line(by, 200);
-    let run = notes::change(&note(name), Needs::Quorum, |run: Option<PlanRun>, status| {
-        let mut run = run.ok_or_else(|| format!("plan {name} has never run"))?;
-        let step = run.step();
-        let done = apply(&mut run, answer, &by)?;
-        run.takes_time = false;
-        run.host.clone_from(&status.host);
-        Ok(Change::told(run, format!("plan {name}: {by} {done} at {step}")))
-    })?;
+    let run = notes::change(&note(name), Needs::Quorum, |run, status| change(name, run, answer, by, status))?;
     Ok(run.summary())
+}
+
+/// The run after the answer. It goes on on the host that has taken the answer.
+pub(super) fn change(
+    name: &str,
+    run: Option<PlanRun>,
+    answer: Answer<'_>,
+    by: &str,
+    status: &Status,
+) -> Result<Change<PlanRun>, String> {
+    let mut run = run.ok_or_else(|| format!("plan {name} has never run"))?;
+    let (by, step) = (one_line(by, 200), run.step());
+    let done = apply(&mut run, answer, &by)?;
+    run.takes_time = false;
+    run.host.clone_from(&status.host);
+    Ok(Change::told(run, format!("plan {name}: {by} {done} at {step}")))
 }
 
 /// Returns what the operator has done, for the journal.

@@ -1,7 +1,4 @@
 //! The job `plan-NAME`: works through the steps of a plan.
-//!
-//! Every member has on its disk that a step may have begun before it does, and its result before the next one begins. So the host that goes on
-//! after an interruption knows which step is in doubt. It repeats that step only if it can see that the step is not done.
 
 use std::time::Duration;
 
@@ -9,12 +6,13 @@ use palisade_client::Status;
 use palisade_client::plans::{PlanRun, RunState, StepState};
 use palisade_core::config::{Cluster, Step};
 
+use super::rules::{self, Progress, Turn};
 use super::step::Steps;
 use super::{go_on, mark, named};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::notes::{self, Change, Needs, Unchanged};
 use crate::run::Run;
-use crate::{agent, one_line};
+use crate::{agent, leftovers, one_line};
 
 pub(super) struct Runner {
     pub(super) cluster: Cluster,
@@ -49,22 +47,12 @@ impl Job for Runner {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        // A version of its own, also on the same host: a lost host may have one that no other host has got.
+        // Without systemd, the children of an interrupted step may still be there.
+        leftovers::kill_marked(&self.note);
         let mut plan = notes::change(&self.note, Needs::EveryDisk, |plan: Option<PlanRun>, status| {
-            let mut plan =
-                plan.filter(|plan| plan.state == RunState::Running).ok_or("the plan is not running")?;
-            let before = std::mem::replace(&mut plan.host, status.host.clone());
-            let text = format!(
-                "plan {}: {} goes on at {}, because {before} is gone",
-                plan.plan,
-                status.host,
-                plan.step()
-            );
-            match before == status.host {
-                true => Ok(Change::silent(plan)),
-                false if notes::is_gone(&before, status) => Ok(Change::told(plan, text)),
-                false => Err(format!("host {before} works on the plan")),
-            }
+            let steps =
+                plan.as_ref().and_then(|plan| named(&self.cluster, &plan.plan).ok()).map(|its| its.steps);
+            rules::take_over(plan, &steps.unwrap_or_default(), status)
         })
         .map_err(|why| Stopped::NotHere(why.into()))?;
         let me = plan.host.clone();
@@ -83,7 +71,8 @@ impl Runner {
     /// One step, or one step back. A failure halts the plan.
     fn turn(&self, plan: &PlanRun, run: &Run<'_>) -> Result<PlanRun, Stopped> {
         let steps = named(&self.cluster, &plan.plan)?.steps;
-        let is_same = steps.iter().map(Step::to_string).eq(plan.steps.iter().map(|step| step.words.clone()));
+        let is_same = steps.len() == plan.steps.len()
+            && plan.steps.iter().zip(&steps).all(|(noted, step)| noted.is(step));
         let Some((step, state)) =
             steps.get(plan.at).zip(plan.steps.get(plan.at).map(|step| step.state)).filter(|_| is_same)
         else {
@@ -91,8 +80,7 @@ impl Runner {
             return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
         };
         let work = Steps { cluster: &self.cluster, plan, run };
-        let has_effect =
-            [StepState::Begun, StepState::Failed, StepState::Done, StepState::Undoing].contains(&state);
+        let has_effect = rules::has_effect(state);
         let back = Steps::inverse(step).filter(|_| has_effect);
         let step = match (plan.undoes, &back) {
             (false, _) => step,
@@ -128,11 +116,7 @@ impl Runner {
             Some(host) => return Err(format!("it has to run on {host}, which is not a member").into()),
             None => {}
         }
-        let (begun, done) = if plan.undoes {
-            (StepState::Undoing, StepState::Undone)
-        } else {
-            (StepState::Begun, StepState::Done)
-        };
+        let (_, done) = rules::states(plan);
         let end = |plan: &PlanRun, state, result: &str| {
             let finish = |plan: &mut PlanRun, _: &Status| {
                 mark(plan, state, result);
@@ -163,26 +147,16 @@ impl Runner {
             return work.wait_until_done(step).and_then(|()| end(plan, done, "the hosts have booted again"));
         }
         let begin_text = if plan.undoes { "is being undone" } else { "begins" };
-        match (work.is_done(step)?, state == begun) {
-            (Some(true), true) => return end(plan, done, "it was found done after an interruption"),
-            (Some(true), false) => {
-                return end(
-                    plan,
-                    if plan.undoes { done } else { StepState::Skipped },
-                    "there was nothing to do",
-                );
-            }
-            (None, true) if !Steps::may_be_repeated(step) => {
-                return Err("the step was interrupted, and may or may not be done. Check it, because it has no `done` that tells".to_owned().into());
-            }
-            (Some(false) | None, _) => {}
+        match rules::turn(plan, step, work.is_done(step)?) {
+            Turn::End(state, result) => return end(plan, state, result),
+            Turn::Halt(why) => return Err(why.to_owned().into()),
+            Turn::Begin => {}
         }
         let begin = |plan: &mut PlanRun, status: &Status| {
-            let on = format!("on {}", plan.host);
-            mark(plan, begun, &on);
+            rules::begin(plan);
             Steps::note_before(step, plan, status);
         };
-        let plan = self.write(plan, run, begin, Some(begin_text))?;
+        let plan = self.write_to(rules::runs_once(step), plan, run, begin, Some(begin_text))?;
         match (Steps { plan: &plan, ..work }.carry_out(step), step) {
             (Ok(said), _) => end(
                 &plan,
@@ -198,16 +172,13 @@ impl Runner {
     fn halt(&self, plan: &PlanRun, why: &str, run: &Run<'_>) -> Result<PlanRun, Stopped> {
         let why = one_line(why, super::RESULT_MAX);
         let is_restore = |step: &Step| {
-            matches!(step, Step::RestoreChosen(_))
-                && plan.steps.get(plan.at).is_some_and(|its| its.words == step.to_string())
+            matches!(step, Step::RestoreChosen(_)) && plan.steps.get(plan.at).is_some_and(|its| its.is(step))
         };
         let takes_time = !plan.undoes
             && named(&self.cluster, &plan.plan).is_ok_and(|its| its.steps.iter().any(is_restore));
         let halt = |plan: &mut PlanRun, _: &Status| {
-            // A step that has not begun has nothing to be undone.
-            let state = plan.steps.get(plan.at).map_or(StepState::Open, |step| step.state);
-            mark(plan, if state == StepState::Begun { StepState::Failed } else { state }, &why);
-            (plan.state, plan.takes_time) = (RunState::Halted(why.clone()), takes_time);
+            rules::halt(plan, &why);
+            plan.takes_time = takes_time;
         };
         self.write(plan, run, halt, Some(&format!("has halted: {why}")))
     }
@@ -229,38 +200,30 @@ impl Runner {
         }
     }
 
-    /// Changes the run on the disk of every member, unless an operator or another host has changed it. `told` follows the step in the journals.
+    /// Changes the run on the disk of every member, unless an operator or another host has changed it. `text` follows the step in the journals.
     fn write(
         &self,
         known: &PlanRun,
         run: &Run<'_>,
         apply: impl Fn(&mut PlanRun, &Status),
-        told: Option<&str>,
+        text: Option<&str>,
     ) -> Result<PlanRun, Stopped> {
-        // An attempt that got no answer may have been taken.
-        let mut offered = None;
+        self.write_to(false, known, run, apply, text)
+    }
+
+    /// The same. `waits_for_suspects` is that of the [`Change`].
+    fn write_to(
+        &self,
+        waits_for_suspects: bool,
+        known: &PlanRun,
+        run: &Run<'_>,
+        apply: impl Fn(&mut PlanRun, &Status),
+        text: Option<&str>,
+    ) -> Result<PlanRun, Stopped> {
+        let mut progress = Progress::after(known);
         loop {
-            let written = notes::change(&self.note, Needs::EveryDisk, |plan: Option<PlanRun>, status| {
-                let mut plan = match plan {
-                    Some(plan) if offered.as_ref() == Some(&plan) => return Ok(Change::silent(plan)),
-                    Some(plan) if plan == *known && plan.state == RunState::Running => plan,
-                    Some(_) | None => {
-                        return Err("an operator or another host has changed the run".to_owned());
-                    }
-                };
-                apply(&mut plan, status);
-                offered = Some(plan.clone());
-                let end = if plan.is_over() {
-                    format!(". The plan is {}", plan.state_word())
-                } else {
-                    String::new()
-                };
-                Ok(match told {
-                    Some(told) => {
-                        Change::told(plan, format!("plan {}: {} {told}{end}", known.plan, known.step()))
-                    }
-                    None => Change::silent(plan),
-                })
+            let written = notes::change(&self.note, Needs::EveryDisk, |newest, status| {
+                Ok(Change { waits_for_suspects, ..progress.change(newest, status, &apply, text)? })
             });
             match written {
                 Ok(plan) => return Ok(plan),

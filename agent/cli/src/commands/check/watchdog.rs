@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use palisade_agent::watchdog::{self, Watchdog};
 use palisade_agent::{files, identity};
+use palisade_client::format::WATCHDOG_TEST;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Ended, Failure, failed, print};
@@ -47,7 +48,9 @@ struct Test {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let boot = identity::boot_id().map_err(|error| Failure::failed(error.to_string()))?.to_string();
-    let last = std::fs::read(NOTE).ok().and_then(|note| serde_json::from_slice::<Test>(&note).ok());
+    let last = WATCHDOG_TEST
+        .read_if_intact::<Test>(Path::new(NOTE))
+        .map_err(|error| Failure::failed(error.to_string()))?;
     if let Some(last) = last.filter(|last| last.boot != boot) {
         std::fs::remove_file(NOTE).map_err(|error| failed(NOTE, &error))?;
         return last.result().map(|result| {
@@ -121,7 +124,7 @@ fn bite(test: &mut Test) -> Ended {
 /// Writes the test to the disk itself: the host is about to be reset.
 fn note(test: &Test) -> Result<(), Failure> {
     let path = Path::new(NOTE);
-    let written = serde_json::to_vec(test).map_err(std::io::Error::other).and_then(|text| {
+    let written = WATCHDOG_TEST.encode(test).map_err(std::io::Error::other).and_then(|text| {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         files::replace(path, &text)?;
         std::fs::File::open(path)?.sync_all()

@@ -95,7 +95,7 @@ impl Follower {
         let mut pass = Pass {
             site,
             primary,
-            ledger: Ledger::read(site),
+            ledger: Ledger::read(site)?,
             findings: Findings::default(),
             has_changed: false,
         };

@@ -1,9 +1,9 @@
 //! What this host has had in common with the other copies. Only such a file is replaced without a copy, and only such a slot is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::PathBuf;
 
+use palisade_client::format::COPY_MARKS;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -25,13 +25,14 @@ pub(in crate::postgres) struct Ledger {
 
 impl Ledger {
     /// Without a readable file, nothing counts as shared.
-    pub(in crate::postgres) fn read(site: &Site) -> Self {
-        let text = fs::read(site.cluster.config_folder().join(NAME)).unwrap_or_default();
-        serde_json::from_slice(&text).unwrap_or_default()
+    pub(in crate::postgres) fn read(site: &Site) -> Result<Self, String> {
+        let read = COPY_MARKS.read_if_intact(&site.cluster.config_folder().join(NAME));
+        read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
     pub(in crate::postgres) fn write(&self, site: &Site) -> Result<(), String> {
-        let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
+        let text =
+            serde_json::to_string_pretty(&COPY_MARKS.numbered(self)).map_err(|error| error.to_string())?;
         write_if_changed(&site.cluster.config_folder().join(NAME), &(text + "\n"), 0o600)
     }
 }

@@ -52,7 +52,7 @@ impl Publisher {
                 let (file, _permit) =
                     (sealed::seal(&self.offer, &settings.password, &start)?, shared.permit()?);
                 replace::write(&path, &file, 0o600).map_err(at(&path))?;
-                let mut ledger = Ledger::read(site);
+                let mut ledger = Ledger::read(site)?;
                 ledger.slots.clone_from(&self.offer.slots);
                 ledger.write(site)?;
                 self.written = Some((self.offer.clone(), start, sealed::version(&file)));
@@ -66,7 +66,7 @@ impl Publisher {
             standbys.iter().filter(|name| name.strip_prefix(CONFIRMS) == Some(&version)).count();
         if confirmations > 0 && !self.is_confirmed {
             // A change that has reached no standby is kept aside when this host follows another one.
-            let (_permit, mut ledger) = (shared.permit()?, Ledger::read(site));
+            let (_permit, mut ledger) = (shared.permit()?, Ledger::read(site)?);
             let files = self.offer.groups().flat_map(|group| &group.files);
             ledger.files = files.map(|(path, file)| (path.clone(), digest_of(&file.content))).collect();
             ledger.write(site)?;

@@ -167,7 +167,7 @@ fn drop_leftovers(
     findings: &mut Findings,
     shared: &Shared,
 ) -> Result<(), String> {
-    let known = Ledger::read(site);
+    let known = Ledger::read(site)?;
     for slot in slots.iter().filter(|slot| !slot.active && !slot.temporary) {
         let name = &slot.slot_name;
         let kept_bytes = slot.restart().map_or(0, |restart| replayed.since(restart));

@@ -1,5 +1,6 @@
 //! Whether this host has a quorum, and what it does when it loses it.
 
+use palisade_proto::message::Presence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Needed, Time, mutant};
 
@@ -8,6 +9,18 @@ use crate::engine::Engine;
 use crate::record;
 
 impl Engine {
+    /// Whether this host has given up its workloads, because it has had no quorum for `grace`, or because this life is over.
+    #[must_use]
+    pub fn has_fenced_itself(&self) -> bool {
+        self.quorum.self_fenced || self.is_ending()
+    }
+
+    /// Whether this life has left, or has not joined yet. Its heartbeats then tell the other hosts that nothing runs on this host.
+    #[must_use]
+    pub fn is_outside(&self) -> bool {
+        matches!(self.membership.presence(), Presence::Left | Presence::Joining)
+    }
+
     /// How many votes are a quorum now.
     pub(in crate::engine) fn needed(&self) -> Needed {
         self.cluster.needed(self.electorate.counted().iter().map(|who| who.host))

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use palisade_client::format::ADDRESS;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -23,7 +24,7 @@ impl Mark {
     pub(super) fn read(run_dir: &Path, ip: IpAddr) -> Option<Self> {
         let text = std::fs::read(path(run_dir, ip)).ok()?;
         // Without its times it says still that an agent has added the address.
-        Some(serde_json::from_slice(&text).unwrap_or_default())
+        Some(ADDRESS.decode(&text).unwrap_or_default())
     }
 
     /// The address is about to be added.
@@ -39,7 +40,8 @@ impl Mark {
     }
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {
-        files::replace(&path(run_dir, ip), &serde_json::to_vec(&self)?)
+        ADDRESS.check_file(&path(run_dir, ip))?;
+        files::replace(&path(run_dir, ip), &ADDRESS.encode(&self)?)
     }
 }
 

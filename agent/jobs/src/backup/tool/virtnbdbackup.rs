@@ -198,6 +198,9 @@ impl Tool for VirtNbdBackup<'_> {
         let (chains, mut snapshots) = (self.chains(), Vec::new());
         for chain in chains.all()? {
             let maker = chains.maker(&chain);
+            if maker.is_none() {
+                chains.check_formats(&chain)?;
+            }
             for number in chains.numbers(&chain) {
                 let new = |time, paths| Snapshot {
                     chain: Some(chain.clone()),
@@ -210,9 +213,12 @@ impl Tool for VirtNbdBackup<'_> {
                         ..new(time, point.disks.values().cloned().collect())
                     }),
                     // The other backups of the chain do not need this note. The job `verify` reports it.
-                    Err(_) => chains
-                        .without_note(&chain, number)
-                        .map(|(time, paths)| Snapshot { complete: false, ..new(time, paths) }),
+                    Err(_) => {
+                        chains.check_formats(&chain)?;
+                        chains
+                            .without_note(&chain, number)
+                            .map(|(time, paths)| Snapshot { complete: false, ..new(time, paths) })
+                    }
                 });
             }
         }

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use palisade_client::format::STANZA_OWNER;
 use serde::{Deserialize, Serialize};
 
 use super::PgBackRest;
@@ -56,6 +57,9 @@ impl PgBackRest<'_> {
             return Ok(None);
         }
         ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
+        STANZA_OWNER.check(text.as_bytes()).map_err(|newer| {
+            format!("the file {file} in the repository {}: {newer}", self.repository.place)
+        })?;
         let owner: Owner = serde_json::from_str(&text).map_err(|error| {
             format!(
                 "the file {file} in the repository {} is damaged: {error}. Delete it, and run `palisade backup adopt {}`",
@@ -147,7 +151,8 @@ impl PgBackRest<'_> {
         let id = id.map_or_else(|| fs::read_to_string(random).map_err(at(random)), Ok)?.trim().to_owned();
         let owner =
             Owner { id, cluster: self.backup.maker.cluster.clone(), machines: self.backup.machines.clone() };
-        let text = serde_json::to_string(&owner).map_err(|error| error.to_string())? + "\n";
+        let text =
+            serde_json::to_string(&STANZA_OWNER.numbered(&owner)).map_err(|error| error.to_string())? + "\n";
         let mut put = self.command(&["repo-put", "--raw", &self.owner_file()])?;
         let (ended, _) = run.within(ANSWER, &mut put, text.as_bytes())?;
         ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;

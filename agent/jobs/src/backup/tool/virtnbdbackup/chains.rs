@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use palisade_client::format::GUEST_REPOSITORY;
 use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
@@ -49,6 +50,7 @@ struct Stamp {
 impl Chains<'_> {
     pub(super) fn identity(&self) -> Result<Identity, String> {
         let path = self.root.join(IDENTITY);
+        check_format(&path)?;
         let id = match fs::read_to_string(&path) {
             Ok(text) => text.trim().to_owned(),
             Err(error) if [ErrorKind::NotFound, ErrorKind::InvalidData].contains(&error.kind()) => {
@@ -91,8 +93,15 @@ impl Chains<'_> {
     }
 
     pub(super) fn maker(&self, chain: &str) -> Option<Maker> {
-        let stamp: Stamp = serde_json::from_slice(&fs::read(self.folder(chain).join(MAKER)).ok()?).ok()?;
+        let stamp: Stamp = GUEST_REPOSITORY.read(&self.folder(chain).join(MAKER)).ok()??;
         (stamp.chain == chain).then_some(stamp.maker)
+    }
+
+    /// Fails if a later release has written to the chain.
+    pub(super) fn check_formats(&self, chain: &str) -> Result<(), String> {
+        let names =
+            self.numbers(chain).into_iter().map(note).chain([MAKER, super::blocks::FILE].map(str::to_owned));
+        names.map(|name| self.folder(chain).join(name)).try_for_each(|path| check_format(&path))
     }
 
     /// Whether a present host of this cluster has begun the chain. A copy of the cluster with the same name may be writing to another one.
@@ -102,7 +111,11 @@ impl Chains<'_> {
 
     pub(super) fn stamp(&self, chain: &str) -> Result<(), String> {
         let stamp = Stamp { maker: self.own.clone(), chain: chain.to_owned() };
-        write(&self.folder(chain), MAKER, serde_json::json!(stamp).to_string().as_bytes())
+        write(
+            &self.folder(chain),
+            MAKER,
+            serde_json::json!(GUEST_REPOSITORY.numbered(&stamp)).to_string().as_bytes(),
+        )
     }
 
     /// A name for a chain that no other chain has, whatever the clocks say.
@@ -151,7 +164,7 @@ impl Chains<'_> {
         for path in point.files.iter().map(|name| folder.join(name)) {
             File::open(&path).and_then(|file| file.sync_all()).map_err(at(&path))?;
         }
-        write(&folder, &note(number), &serde_json::to_vec(point).map_err(|error| error.to_string())?)?;
+        write(&folder, &note(number), &GUEST_REPOSITORY.encode(point).map_err(|error| error.to_string())?)?;
         File::open(&self.root).and_then(|root| root.sync_all()).map_err(at(&self.root))
     }
 
@@ -159,6 +172,7 @@ impl Chains<'_> {
     /// backups are still whole, or the rest counts as unfinished.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
+        self.check_formats(chain)?;
         if self.maker(chain).is_none_or(|maker| maker.cluster != self.own.cluster) {
             return Err(format!("{} does not name this cluster, so it was not deleted", folder.display()));
         }
@@ -230,8 +244,13 @@ fn remove_file(path: &Path) -> Result<(), String> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(at(path)(error)) })
 }
 
+fn check_format(path: &Path) -> Result<(), String> {
+    GUEST_REPOSITORY.check_file(path).map_err(|error| error.to_string())
+}
+
 /// Writes a whole file or none, also if the host fails.
 fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
+    check_format(&folder.join(name))?;
     let (new, path) = (folder.join(NEW), folder.join(name));
     let write = || {
         let mut file = File::create(&new)?;

@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palisade_client::format::GUEST_REPOSITORY;
+
 use super::chains::Chains;
 use super::point::Point;
 use super::stream::{Layer, Reader, Sum};
@@ -69,15 +71,17 @@ impl Intact {
 
     pub(super) fn store(&self) {
         // Without this file, the next backup reads the chain.
-        drop(fs::write(&self.file, serde_json::json!(self.now).to_string()));
+        let list = serde_json::json!(self.now).to_string();
+        drop(GUEST_REPOSITORY.check_file(&self.file).and_then(|()| fs::write(&self.file, list)));
     }
 }
 
 /// No program can set the time of a file's last change of status.
 fn state(path: &Path, sum: &Sum) -> Option<String> {
     let file = fs::metadata(path).ok()?;
-    let times = [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()];
-    Some(format!("{} {} {} {times:?}", sum.sha256, file.len(), file.ino()))
+    let times =
+        [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()].map(|time| time.to_string());
+    Some(format!("{} {} {} [{}]", sum.sha256, file.len(), file.ino(), times.join(", ")))
 }
 
 /// To be called for each piece of a file. It shows that the run does not hang, and says whether the run may go on.

@@ -21,7 +21,7 @@ fn at(timelines: &Timelines, second: u64) -> u32 {
 
 #[test]
 fn a_restore_divides_the_time_by_its_own_note_however_old_the_files_are() {
-    let mut timelines = restored(&format!("{NO_TARGET}{RESTORED_AT}1970-01-01T00:01:40Z"));
+    let mut timelines = restored(&format!("{NO_TARGET}; restored by Palisade at 1970-01-01T00:01:40Z"));
     timelines.stored = [(2, 900), (3, 900), (4, 900)].into();
     assert_eq!([1, 99, 100, 500].map(|second| at(&timelines, second)), [2, 2, 4, 4]);
     let now = timelines.at(None, SIZE);

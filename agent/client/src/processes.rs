@@ -1,0 +1,117 @@
+//! Finds the processes of a job's run on this host. It never names a process of another installation: a host also sees the processes of its
+//! containers, which may have their own.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use crate::notes::NoteHead;
+
+/// The variable that all programs of a run have.
+pub const MARK: &str = "PALISADE_JOB";
+const STATE: &str = "/var/lib/palisade";
+/// Exists if systemd runs this host (sd_booted(3)).
+const SYSTEMD: &str = "/run/systemd/system";
+
+/// The value of [`MARK`], which names the run and this installation.
+#[must_use]
+pub fn mark(run: &str) -> String {
+    let (device, inode) = fs::metadata(STATE).map(|state| (state.dev(), state.ino())).unwrap_or_default();
+    format!("{run}@{device}:{inode}")
+}
+
+/// Whether each run is a unit of systemd.
+#[must_use]
+pub fn has_units() -> bool {
+    Path::new(SYSTEMD).exists()
+}
+
+/// The unit of a job's runs, whose log tells more.
+#[must_use]
+pub fn unit(job: &str) -> String {
+    match job.strip_prefix(NoteHead::PLAN) {
+        // The programs of a plan may do all that an operator may.
+        Some(plan) => format!("palisade-plan@{plan}.service"),
+        None => format!("palisade-job@{job}.service"),
+    }
+}
+
+/// The living processes with the mark of this run, except the caller.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn marked(run: &str) -> io::Result<Vec<i32>> {
+    let mark = format!("{MARK}={}", mark(run));
+    others(|process| {
+        let variables = fs::read(process.join("environ")).unwrap_or_default();
+        variables.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
+    })
+}
+
+/// The living processes of a run that the scheduler has started, except the caller. Under systemd, the unit tells them apart, because the
+/// agent may not read the variables of a process that has more rights.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn of_job(job: &str) -> io::Result<Vec<i32>> {
+    if !has_units() {
+        return marked(job);
+    }
+    let unit = unit(job);
+    others(|process| {
+        let read =
+            |name| String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned();
+        is_in_unit(&read("cgroup"), &unit) && is_alive_here(&read("status"))
+    })
+}
+
+fn others(is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
+    let mut found = Vec::new();
+    for process in fs::read_dir("/proc")?.flatten() {
+        let pid = process.file_name().to_str().and_then(|pid| pid.parse::<i32>().ok());
+        found.extend(
+            pid.filter(|pid| pid.cast_unsigned() != std::process::id() && is_wanted(&process.path())),
+        );
+    }
+    Ok(found)
+}
+
+/// By /proc/PID/cgroup.
+fn is_in_unit(cgroups: &str, unit: &str) -> bool {
+    cgroups.split(['/', '\n']).any(|name| name == unit)
+}
+
+/// By /proc/PID/status: the process has a thread that has not ended, and is not in a container of this host.
+fn is_alive_here(status: &str) -> bool {
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
+    let has_ended = field("State:").starts_with(['Z', 'X']) && matches!(field("Threads:"), "0" | "1");
+    !status.is_empty() && !has_ended && field("NSpid:").split_whitespace().count() <= 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_living_processes_of_the_unit_on_this_host_count() {
+        let slice = "/system.slice/system-palisade\\x2dplan.slice";
+        for (cgroups, expected) in [
+            (format!("0::{slice}/palisade-plan@move.service\n"), true),
+            (format!("1:name=systemd:{slice}/palisade-plan@move.service/own\n0::/\n"), true),
+            (format!("0::{slice}/palisade-plan@move-back.service\n"), false),
+            ("0::/system.slice/palisade.service\n".to_owned(), false),
+        ] {
+            assert_eq!(is_in_unit(&cgroups, &unit("plan-move")), expected, "{cgroups}");
+        }
+        for (status, expected) in [
+            ("State:\tD (disk sleep)\nNSpid:\t70\nThreads:\t1\n", true),
+            ("State:\tZ (zombie)\nNSpid:\t70\nThreads:\t2\n", true),
+            ("State:\tZ (zombie)\nNSpid:\t70\nThreads:\t1\n", false),
+            ("State:\tS (sleeping)\nNSpid:\t70\t5\nThreads:\t1\n", false),
+            ("", false),
+        ] {
+            assert_eq!(is_alive_here(status), expected, "{status}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Seeded histories of one plan on two to five hosts, with the real rules of notes, plans and agents.
+//!
+//! `world` has the hosts, their disks and the network. `programs` has what runs on them, and the properties. `PALISADE_HISTORIES=0..100000`
+//! chooses the seeds, and the events of a failed history are printed.
+
+mod programs;
+mod world;
+
+use std::pin::Pin;
+use std::task::{Context, Waker};
+
+use palisade_client::plans::RunState;
+use palisade_core::config::Plan;
+
+use super::answer::Answer;
+use crate::job::RunsHere;
+use crate::notes;
+use world::{Life, Link, World};
+
+const SEEDS: std::ops::Range<u64> = 0..300;
+/// The turns of a history with faults, and the most turns in which the plan has to end afterwards.
+const STORMY_TURNS: usize = 2500;
+const CALM_TURNS: usize = 20_000;
+/// The most programs that run at once.
+const PROGRAMS_MAX: usize = 10;
+
+const PLAN: &str = r#"
+[[plan]]
+name = "test"
+steps = [
+  { run = ["/once"], undo = ["/back"] },
+  { run = ["/checked"], done = ["/done"] },
+  { run = ["/once"], undo = ["/back"] },
+  { ask = "One?" },
+  { ask = "Two?" },
+  { run = ["/once"] },
+]
+"#;
+
+struct Program<'a> {
+    host: usize,
+    is_runner: bool,
+    /// The turn until which it hangs.
+    hangs_until: usize,
+    work: Pin<Box<dyn Future<Output = ()> + 'a>>,
+}
+
+struct History<'a> {
+    world: &'a World,
+    plan: &'a Plan,
+    programs: Vec<Program<'a>>,
+    turn: usize,
+}
+
+#[test]
+fn safe_1_no_history_runs_a_step_twice() {
+    let seeds = std::env::var("PALISADE_HISTORIES").map_or(SEEDS, |seeds| {
+        let (first, end) = seeds.split_once("..").expect("PALISADE_HISTORIES is a range, such as 0..100000");
+        first.parse().unwrap()..end.parse().unwrap()
+    });
+    let (plan, mut steps) = (crate::backup::testing::cluster(PLAN).plans.remove(0), 0);
+    for seed in seeds.clone() {
+        let world = World::new(seed);
+        History { world: &world, plan: &plan, programs: Vec::new(), turn: 0 }.play();
+        steps += world.steps.borrow().begun();
+    }
+    println!("seeds {seeds:?}: {steps} steps have begun");
+    assert!(steps >= 2 * seeds.count(), "the histories do too little");
+}
+
+impl<'a> History<'a> {
+    fn play(&mut self) {
+        let fault_every = 15 + self.world.below(120);
+        for _ in 0..STORMY_TURNS {
+            if self.world.one_in(fault_every) {
+                self.fault();
+            }
+            if self.world.one_in(25) {
+                self.operate();
+            }
+            self.next_turn();
+        }
+        self.world.calm_down();
+        for _ in 0..CALM_TURNS {
+            if self.programs.is_empty() {
+                match self.world.agreed() {
+                    Some(None) => return,
+                    Some(Some(run)) if run.is_over() => return,
+                    Some(Some(run)) if run.waits() => self.answer(0, Answer::Next),
+                    Some(Some(_)) | None => {}
+                }
+            }
+            self.next_turn();
+        }
+        self.world.fail("the hosts do not agree, or the plan does not end");
+    }
+
+    fn next_turn(&mut self) {
+        self.turn += 1;
+        self.world.tick();
+        let (host, link) = self.any_host();
+        if self.world.life(host) == Life::Member && self.programs.len() < PROGRAMS_MAX {
+            let has_runner = self.programs.iter().any(|program| program.host == host && program.is_runner);
+            if self.world.one_in(150) {
+                self.start(host, false, programs::catch_up(link));
+            } else if !has_runner && self.world.one_in(4) && self.is_due(host) {
+                self.start(host, true, programs::runner(link, self.plan));
+            }
+        }
+        let at = self.world.below(self.programs.len().max(1));
+        if let Some(program) = self.programs.get_mut(at).filter(|program| program.hangs_until <= self.turn)
+            && program.work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        {
+            self.programs.swap_remove(at);
+        }
+    }
+
+    fn is_due(&self, host: usize) -> bool {
+        let head = self.world.head(host).filter(|head| head.runs_on.is_some());
+        head.is_some() && notes::where_it_runs(head.as_ref(), &self.world.status(host)) == RunsHere::Yes
+    }
+
+    fn fault(&mut self) {
+        let (world, (host, _)) = (self.world, self.any_host());
+        match (world.below(12), world.life(host)) {
+            (0, Life::Member) => self.end_life(host, Life::Silent),
+            // The agent says `left` only after the steps have ended.
+            (1, Life::Member) => self.end_life(host, Life::Gone),
+            (2, _) => self.programs.retain(|program| program.host != host),
+            (3..=5, Life::Member) => {
+                let (at, turns) = (world.below(self.programs.len().max(1)), world.below(600));
+                self.programs
+                    .get_mut(at)
+                    .into_iter()
+                    .for_each(|program| program.hangs_until = self.turn + turns);
+            }
+            (6, _) => world.split(),
+            (7 | 8, _) => world.heal(),
+            (_, Life::Member) if !world.status(host).quorate => self.end_life(host, Life::Gone),
+            (_, Life::Member) => world.change_losses(),
+            (_, Life::Silent) => world.set_life(host, Life::Suspect),
+            (_, Life::Suspect) => world.set_life(host, Life::Gone),
+            (_, Life::Gone) => world.join(host),
+        }
+    }
+
+    fn end_life(&mut self, host: usize, life: Life) {
+        self.programs.retain(|program| program.host != host);
+        self.world.set_life(host, life);
+    }
+
+    /// An operator gives the order that fits the note of any host.
+    fn operate(&mut self) {
+        let (host, link) = self.any_host();
+        if self.world.life(host) != Life::Member || self.programs.len() >= PROGRAMS_MAX {
+            return;
+        }
+        match self.world.run(host).map(|run| run.state) {
+            None | Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) => {
+                self.start(host, false, programs::begin(link, self.plan, self.turn));
+            }
+            Some(_) if self.world.one_in(40) => self.answer(host, Answer::Stop),
+            Some(RunState::Running) => {}
+            Some(RunState::Asks(_) | RunState::Halted(_)) => {
+                let answers =
+                    [Answer::Next, Answer::Next, Answer::Next, Answer::Again, Answer::Again, Answer::Undo];
+                self.answer(host, answers[self.world.below(answers.len())]);
+            }
+        }
+    }
+
+    fn answer(&mut self, host: usize, answer: Answer<'static>) {
+        self.start(host, false, programs::answer(Link { world: self.world, host }, answer, self.turn));
+    }
+
+    fn start(&mut self, host: usize, is_runner: bool, work: impl Future<Output = ()> + 'a) {
+        self.programs.push(Program { host, is_runner, hangs_until: 0, work: Box::pin(work) });
+    }
+
+    fn any_host(&self) -> (usize, Link<'a>) {
+        let host = self.world.below(self.world.size());
+        (host, Link { world: self.world, host })
+    }
+}

@@ -1,0 +1,218 @@
+//! Decides which host works on a run, and whether it may begin a step. Nothing here reads a clock, asks a host or runs a program.
+//!
+//! Every member has on its disk that a step may have begun before it does, and its result before the next one begins. So the host that goes on
+//! after an interruption knows which step is in doubt. It repeats that step only if it can see that the step is not done.
+
+use std::collections::BTreeMap;
+
+use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::{RestorePoint, Status};
+use palisade_core::config::{Plan, Step};
+
+use super::step::Steps;
+use super::{RESULT_MAX, mark};
+use crate::notes::{Change, is_gone, lives};
+use crate::one_line;
+
+/// An operator's order to run a plan.
+pub(super) struct Order<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) point: Option<&'a RestorePoint>,
+    pub(super) by: &'a str,
+    pub(super) reason: &'a str,
+    pub(super) time_ms: u64,
+}
+
+impl Order<'_> {
+    /// The run that follows the `last` one.
+    pub(super) fn new_run(&self, last: Option<PlanRun>, status: &Status) -> Result<Change<PlanRun>, String> {
+        let Self { plan, point, by, reason, time_ms } = *self;
+        if let Some(last) = last.as_ref().filter(|last| !last.is_over()) {
+            return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
+        }
+        let open = |step: &Step| StepRun {
+            key: step.key(),
+            words: step.to_string(),
+            state: StepState::Open,
+            result: String::new(),
+        };
+        let wanted = status.workloads.iter().filter(|workload| workload.is_wanted());
+        let run = PlanRun {
+            plan: plan.name.clone(),
+            number: last.map_or(1, |last| last.number.saturating_add(1)),
+            by: one_line(by, 200),
+            reason: reason.to_owned(),
+            began_ms: time_ms,
+            state: RunState::Running,
+            host: status.host.clone(),
+            at: 0,
+            undoes: false,
+            steps: plan.steps.iter().map(open).collect(),
+            ran_on: wanted
+                .map(|workload| (workload.name.clone(), workload.runs_on().unwrap_or_default().to_owned()))
+                .collect(),
+            lives: BTreeMap::new(),
+            members: members(status),
+            restores: point.cloned(),
+            takes_time: false,
+        };
+        let text = format!("plan {}: {by} begins run {} ({reason})", plan.name, run.number);
+        Ok(Change::told(run, text))
+    }
+}
+
+/// The first change of each process that works on a run. It makes a version of its own also on the same host, because a lost host may have
+/// one that no other host has got. `steps` are those of this host's configuration.
+pub(super) fn take_over(
+    run: Option<PlanRun>,
+    steps: &[Step],
+    status: &Status,
+) -> Result<Change<PlanRun>, String> {
+    let mut run = run.filter(|run| run.state == RunState::Running).ok_or("the plan is not running")?;
+    let before = std::mem::replace(&mut run.host, status.host.clone());
+    if before != status.host && !is_gone(&before, status) {
+        return Err(format!("host {before} works on the plan"));
+    }
+    let has_rebooted = !run.members.is_empty() && !stayed(&run, status).any(|host| *host == status.host);
+    // A host that is only suspect may have taken the run over already.
+    let waits_for_suspects = before != status.host || has_rebooted;
+    match may_be_ahead(&run, status) {
+        // The previous members stay in the run until the next change has outranked the absent host.
+        Some(absent) => doubt(&mut run, steps, absent),
+        None => run.members = members(status),
+    }
+    let text =
+        format!("plan {}: {} goes on at {}, because {before} is gone", run.plan, status.host, run.step());
+    let change = if before == status.host { Change::silent(run) } else { Change::told(run, text) };
+    Ok(Change { waits_for_suspects, ..change })
+}
+
+/// The members that have been members ever since a host last worked on the run.
+fn stayed<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a String> {
+    lives(status).filter(|(host, life)| run.members.get(*host) == Some(*life)).map(|(host, _)| host)
+}
+
+/// An absent host that may have gone on with the run alone, because every member has been away since this version.
+fn may_be_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
+    let absent = status.hosts.iter().map(|host| &host.name).find(|host| !status.view.contains(host));
+    absent.filter(|_| !run.members.is_empty() && stayed(run, status).next().is_none())
+}
+
+/// Lets each remaining step that must not run twice count as interrupted.
+fn doubt(run: &mut PlanRun, steps: &[Step], absent: &str) {
+    let (begun, _) = states(run);
+    for (at, (noted, step)) in run.steps.iter_mut().zip(steps).enumerate() {
+        let is_in_doubt = match run.undoes {
+            true => {
+                at <= run.at
+                    && has_effect(noted.state)
+                    && Steps::inverse(step).is_some_and(|back| runs_once(&back))
+            }
+            false => at >= run.at && noted.state == StepState::Open && runs_once(step),
+        };
+        if is_in_doubt {
+            (noted.state, noted.result) = (begun, format!("it may have run on {absent}"));
+        }
+    }
+}
+
+/// What a host does at a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// It notes that the step begins, and then carries it out.
+    Begin,
+    /// The step needs no work. It gets this state and this result.
+    End(StepState, &'static str),
+    /// An operator has to decide.
+    Halt(&'static str),
+}
+
+/// `step` is the present step, or its inverse while the run is undone. `is_done` is a reading. `None`: the step has none.
+pub(super) fn turn(run: &PlanRun, step: &Step, is_done: Option<bool>) -> Turn {
+    let (begun, done) = states(run);
+    match (is_done, run.steps.get(run.at).is_some_and(|noted| noted.state == begun)) {
+        (Some(true), true) => Turn::End(done, "it was found done after an interruption"),
+        (Some(true), false) => {
+            Turn::End(if run.undoes { done } else { StepState::Skipped }, "there was nothing to do")
+        }
+        (None, true) if !Steps::may_be_repeated(step) => Turn::Halt(
+            "the step was interrupted, and may or may not be done. Check it, because it has no `done` that tells",
+        ),
+        (Some(false) | None, _) => Turn::Begin,
+    }
+}
+
+/// Whether only the note keeps the step from running twice, because no reading tells whether it is done.
+pub(super) fn runs_once(step: &Step) -> bool {
+    matches!(step, Step::Restore(_) | Step::RestoreChosen(_) | Step::RotateKeys)
+        || matches!(step, Step::Run(program) if program.done.is_none())
+}
+
+/// Whether a step in this state has to be undone.
+pub(super) fn has_effect(state: StepState) -> bool {
+    [StepState::Begun, StepState::Failed, StepState::Done, StepState::Undoing].contains(&state)
+}
+
+/// The states of a step that has begun and of one that has ended, in the direction of the run.
+pub(super) fn states(run: &PlanRun) -> (StepState, StepState) {
+    if run.undoes { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
+}
+
+/// Notes that the present step begins on the host of the run.
+pub(super) fn begin(run: &mut PlanRun) {
+    let (on, (begun, _)) = (format!("on {}", run.host), states(run));
+    mark(run, begun, &on);
+}
+
+/// Leaves the present step to an operator.
+pub(super) fn halt(run: &mut PlanRun, why: &str) {
+    // A step that has not begun has nothing to be undone.
+    let state = run.steps.get(run.at).map_or(StepState::Open, |step| step.state);
+    mark(run, if state == StepState::Begun { StepState::Failed } else { state }, why);
+    run.state = RunState::Halted(one_line(why, RESULT_MAX));
+}
+
+/// One change by the host that works on a run, over all attempts to write it.
+pub(super) struct Progress<'a> {
+    known: &'a PlanRun,
+    /// An attempt that got no answer may have been taken.
+    offered: Option<PlanRun>,
+}
+
+impl<'a> Progress<'a> {
+    /// `known` is the version that this process has written last.
+    pub(super) fn after(known: &'a PlanRun) -> Self {
+        Self { known, offered: None }
+    }
+
+    /// Applies the change, unless an operator or another host has changed the run. `text` follows the step in the journals.
+    pub(super) fn change(
+        &mut self,
+        newest: Option<PlanRun>,
+        status: &Status,
+        apply: &impl Fn(&mut PlanRun, &Status),
+        text: Option<&str>,
+    ) -> Result<Change<PlanRun>, String> {
+        let mut run = match newest {
+            Some(run) if self.offered.as_ref() == Some(&run) => return Ok(Change::silent(run)),
+            Some(run) if run == *self.known && run.state == RunState::Running => run,
+            Some(_) | None => return Err("an operator or another host has changed the run".to_owned()),
+        };
+        let outranks_absent = may_be_ahead(&run, status).is_some();
+        apply(&mut run, status);
+        run.members = members(status);
+        self.offered = Some(run.clone());
+        let end = if run.is_over() { format!(". The plan is {}", run.state_word()) } else { String::new() };
+        let change = match text {
+            Some(text) => {
+                Change::told(run, format!("plan {}: {} {text}{end}", self.known.plan, self.known.step()))
+            }
+            None => Change::silent(run),
+        };
+        Ok(Change { outranks_absent, ..change })
+    }
+}
+
+fn members(status: &Status) -> BTreeMap<String, String> {
+    lives(status).map(|(host, life)| (host.clone(), life.clone())).collect()
+}
