@@ -7,6 +7,7 @@ pub mod copies;
 pub mod copy_words;
 pub mod drills;
 pub mod effect;
+pub mod forecast;
 pub mod format;
 pub mod jobs;
 pub mod notes;
@@ -35,8 +36,10 @@ pub use words::{all_of, command_line, plain, seconds, span};
 pub const SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
 pub const LOSSES: &str = "/losses";
-/// With `?host=NAME`: what the loss of that host would lead to, as a [`status::Prediction`].
+/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::Departure`]: what happens if these hosts go, as a [`status::Prediction`].
 pub const PREDICTION: &str = "/v1/prediction";
+/// What the crash of each member would lead to, as a list of [`status::Prediction`].
+pub const OUTLOOK: &str = "/v1/outlook";
 /// With `?plan=NAME`: what this host lacks for that plan, as [`Losses`]. Without a plan: what it lacks for the fault of a drill.
 pub const LACKS: &str = "/v1/lacks";
 /// The HTTP status of an order whose token is valid, but which needs the token of a second operator.

@@ -8,9 +8,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use crate::forecast::Going;
 use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
 use crate::plans::{PLANS, PlanText};
-use crate::{ClientError, LACKS, LOSSES, Losses, NEEDS_OPERATOR, OrderBody, Outcome, Response, Status};
+use crate::status::{Departure, Prediction};
+use crate::{
+    ClientError, LACKS, LOSSES, Losses, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome, PREDICTION, Response,
+    Status,
+};
 
 /// The path of [`status`].
 pub const STATUS: &str = "/v1/status";
@@ -50,6 +55,21 @@ pub fn order(verb: Verb, body: &OrderBody) -> Request<Outcome> {
 /// The protection that an order would take away. The order is not given.
 pub fn losses(verb: Verb, body: &OrderBody) -> Request<Losses> {
     Request::post(format!("{}{LOSSES}", verb.path), body)
+}
+
+/// What happens if these hosts go now.
+pub fn prediction(going: Going<'_>, departure: Departure) -> Request<Prediction> {
+    let (key, name) = match going {
+        Going::Host(name) => ("host", name),
+        Going::Site(name) => ("site", name),
+    };
+    // An agent of version 0.3 rejects `how`. Its answer would lack the facts of the other hosts.
+    Request::get(format!("{PREDICTION}?{key}={name}&how={}", departure.name()))
+}
+
+/// What the crash of each member would lead to.
+pub fn outlook() -> Request<Vec<Prediction>> {
+    Request::get(OUTLOOK.to_owned())
 }
 
 /// Has the agent read its configuration again. The reason is for its journal.

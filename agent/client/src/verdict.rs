@@ -8,11 +8,10 @@ mod reboot;
 use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::{Status, WorkloadStatus};
-use crate::words::all_of;
+use crate::status::{Prediction, Status};
 pub use alarms::ill_in_words;
 pub use outages::could_start_on;
-pub use reboot::{Reboot, before_reboot};
+pub use reboot::Reboot;
 
 /// How a cluster is, as far as one host sees it. The worst comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -143,9 +142,9 @@ impl Verdict {
     }
 }
 
-/// What a cluster that is well could lose.
+/// What a cluster that is well could lose. `predictions` has the crash of each member, and is empty where no agent can be asked.
 #[must_use]
-pub fn outlook(status: &Status) -> String {
+pub fn outlook(status: &Status, predictions: &[Prediction]) -> String {
     let runs = status.workloads.iter().filter(|workload| workload.is_wanted());
     let (running, members) = (runs.clone().count(), status.view.len());
     let counted = |count: usize, what: &str| match count {
@@ -154,24 +153,10 @@ pub fn outlook(status: &Status) -> String {
     };
     let hosts = if members == 1 { "1 host" } else { &format!("{members} hosts") };
     let first = format!("{} on {hosts}.", counted(running, "workload"));
-    if status.quorum_margin() < 1 {
-        return format!(
-            "{first} If one more host is lost, the cluster loses its quorum, and all workloads stop."
-        );
+    match crate::status::outlook(predictions) {
+        Some(forecast) => format!("{first} {forecast}"),
+        None => first,
     }
-    let would_fail = |workload: &WorkloadStatus, host: &str| {
-        let copy = workload.copies.as_ref().and_then(|copies| copies.of(host));
-        copy.is_some_and(|copy| copy.cannot_take_over.is_some())
-    };
-    let bound = runs.filter(|workload| {
-        workload.can_run_on.as_ref().is_some_and(|hosts| hosts.iter().all(|host| would_fail(workload, host)))
-    });
-    let bound: Vec<&str> = bound.map(|workload| workload.name.as_str()).collect();
-    let except = match bound.as_slice() {
-        [] => String::new(),
-        names => format!(", except {}, which no other host can run now", all_of(names)),
-    };
-    format!("{first} If a host is lost now, its workloads start elsewhere{except}.")
 }
 
 #[cfg(test)]

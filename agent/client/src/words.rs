@@ -1,5 +1,8 @@
 //! Words that commands and pages share.
 
+pub use palisade_core::status::all_of;
+pub(crate) use palisade_core::status::one_of;
+
 /// A time span for people: `340 ms`, `12.3 s`, `5 min`, `3 h`, `4 days`.
 #[must_use]
 pub fn span(ms: u64) -> String {
@@ -16,28 +19,6 @@ pub fn span(ms: u64) -> String {
 #[must_use]
 pub fn plain(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
-}
-
-/// Names in a sentence: `a`, `a and b`, `a, b and c`.
-#[must_use]
-pub fn all_of<T: AsRef<str>>(names: &[T]) -> String {
-    joined(names, "and")
-}
-
-/// The same with `or`.
-pub(crate) fn one_of<T: AsRef<str>>(names: &[T]) -> String {
-    joined(names, "or")
-}
-
-fn joined<T: AsRef<str>>(names: &[T], last_word: &str) -> String {
-    match names {
-        [] => "none".to_owned(),
-        [one] => one.as_ref().to_owned(),
-        [first @ .., last] => {
-            let first: Vec<&str> = first.iter().map(AsRef::as_ref).collect();
-            format!("{} {last_word} {}", first.join(", "), last.as_ref())
-        }
-    }
 }
 
 /// A measured time, such as `1.42 s`.

@@ -82,16 +82,9 @@ pub(crate) fn harms(
         harms.extend(found.0.pop().map(|contradiction| (contradiction, harm)));
     };
     let suspect = ("timing.suspect", timing.suspect);
-    // A vote that a lost or restarted host gave has run out, and each host has spoken twice.
-    let join = (
-        "timing.lease*(1+drift) + 2*timing.heartbeat",
-        Duration(timing.voter_lease().0.saturating_add(timing.heartbeat.times(2).0)),
-    );
+    let join = ("timing.lease*(1+drift) + 2*timing.heartbeat", timing.vote_renewal());
     if kills && with_witness && hosts > 1 {
-        // A lost host's vote may answer a request that is one heartbeat old. The half that ranks lower asks the witness late.
-        let hesitation = timing.hesitation(has_sites && !mutant::on(Mutant::SiteSuspectTooLong));
-        let late = [timing.heartbeat.0, hesitation.0, timing.broker_round_trip.0];
-        let late = late.into_iter().fold(0, u64::saturating_add);
+        let late = timing.witness_delay(has_sites && !mutant::on(Mutant::SiteSuspectTooLong)).0;
         let (by_grace, by_watchdog) = match has_sites {
             true => (
                 "timing.lease + timing.grace - 3*timing.heartbeat - 2*timing.broker_round_trip",

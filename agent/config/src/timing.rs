@@ -134,6 +134,20 @@ impl Timing {
         }))
     }
 
+    /// How much longer than `suspect` it may take until the witness votes for the hosts that are left. A lost host's vote may answer a
+    /// request that is one heartbeat old, and the half that ranks lower asks the witness late.
+    #[must_use]
+    pub fn witness_delay(&self, has_sites: bool) -> Duration {
+        let delays = [self.heartbeat, self.hesitation(has_sites), self.broker_round_trip];
+        Duration(delays.into_iter().fold(0, |sum, delay| sum.saturating_add(delay.0)))
+    }
+
+    /// After this time, a vote that a lost or restarted host gave has run out, and each host has spoken twice.
+    #[must_use]
+    pub fn vote_renewal(&self) -> Duration {
+        Duration(self.voter_lease().0.saturating_add(self.heartbeat.times(2).0))
+    }
+
     pub(crate) fn digest(&self, canonical: &mut Canonical) {
         // Destructured in full: a new time-out cannot be forgotten here.
         let Self {

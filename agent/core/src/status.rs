@@ -4,6 +4,7 @@ mod alarms;
 mod copies;
 mod drills;
 mod notes;
+mod prediction;
 mod restore;
 mod since;
 mod sites;
@@ -11,7 +12,7 @@ mod state;
 
 use std::net::IpAddr;
 
-use palisade_proto::Needed;
+use palisade_proto::{Duration, Needed};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Level, Policy};
@@ -19,8 +20,12 @@ use crate::health::Verdict;
 
 pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, ServerStatus, Takeover};
-pub use drills::{Exempt, PredictedWorkload, Prediction};
+pub use drills::Exempt;
 pub use notes::NoteHead;
+pub use prediction::{
+    Concern, Departure, Fate, FenceObstacle, Finding, Obstacle, PredictedFence, PredictedQuorum,
+    PredictedWorkload, Prediction, StartRefusal, Topic, Votes, all_of, one_of, outlook,
+};
 pub use restore::RestoredData;
 pub use since::Since;
 pub use sites::{SiteState, SiteStatus};
@@ -28,6 +33,9 @@ pub use state::{CheckState, CopyRole, DesiredState, HostHealth, HostState, Local
 
 /// A witness that has answered within this is there. It is asked more often than once a second.
 const WITNESS_FRESH_MS: u64 = 30_000;
+
+/// A fence path counts as proven for so long: three rounds of those that are tried most seldom.
+pub(crate) const PATH_FRESH_MS: u64 = 15 * 60 * 1000;
 
 /// The whole status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,13 +114,6 @@ impl Status {
         let margin =
             quorum_margin(self.needed(self.electorate.iter()), self.view.len(), self.witness_answers());
         if self.quorate { margin } else { margin.min(-1) }
-    }
-
-    /// The same after this host has left the cluster, as it does before a reboot.
-    #[must_use]
-    pub fn quorum_margin_without(&self, host: &str) -> i64 {
-        let needed = self.needed(self.electorate.iter().filter(|name| *name != host));
-        quorum_margin(needed, self.view.iter().filter(|name| *name != host).count(), self.witness_answers())
     }
 
     /// How many votes are a quorum if these hosts are the voters.
@@ -244,6 +245,9 @@ pub struct WorkloadStatus {
     /// The other members that could run it now, the preferred one first; absent while this host has no quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub can_run_on: Option<Vec<String>>,
+    /// Why this host would not start it now. Empty if it would, and absent in the status of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusals: Option<Vec<StartRefusal>>,
     /// For how long it has been down; absent if it is not, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_for_ms: Option<u64>,
@@ -328,9 +332,19 @@ pub struct WitnessStatus {
     /// For how long it has owed an answer; absent while nothing is asked of it.
     #[serde(default)]
     pub awaited_ms: Option<u64>,
+    /// Whether its last answer was that it cannot serve this cluster: it has another `lease` or `drift`, or no room.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rejects: bool,
 }
 
 impl WitnessStatus {
+    /// Whether it would answer a request for its vote within a lease, by its last answers.
+    pub(crate) fn can_vote(&self, lease: Duration) -> bool {
+        self.proven_ms.is_some_and(|age| age <= WITNESS_FRESH_MS)
+            && self.awaited_ms.is_none_or(|waited| waited <= lease.0)
+            && !self.rejects
+    }
+
     /// Whether it has been asked for so long that it should have answered.
     #[must_use]
     pub fn is_silent(&self) -> bool {
@@ -352,6 +366,13 @@ pub struct FencePathStatus {
     pub tested_ms: Option<u64>,
     /// The problem with it.
     pub error: Option<String>,
+}
+
+impl FencePathStatus {
+    /// Whether the device has passed its last test, and that test is recent.
+    pub(crate) fn is_sound(&self) -> bool {
+        self.error.is_none() && self.proven_ms.is_some_and(|age| age <= PATH_FRESH_MS)
+    }
 }
 
 /// A probe of this host that is not healthy.

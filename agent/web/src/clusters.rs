@@ -7,6 +7,7 @@ use palisade_client::Status;
 use palisade_client::drills::Drill;
 use palisade_client::notices::Notices;
 use palisade_client::plans::{PlanRun, PlanText};
+use palisade_client::status::Prediction;
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 
 use crate::records::Records;
@@ -91,6 +92,8 @@ pub(crate) struct Cluster {
     pub(crate) reports: BTreeMap<String, Report>,
     pub(crate) records: Records,
     pub(crate) notes: Notes,
+    /// What the crash of each member would lead to. Only the agent's socket tells it.
+    pub(crate) predictions: Vec<Prediction>,
 }
 
 /// The drills, plans and notifications of a cluster. Only the agent's socket tells them. The broker has just the heads in the reports.

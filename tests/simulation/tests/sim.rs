@@ -85,6 +85,15 @@ fn seeds_with_sites_pass() {
     passes(sim::Plot::SiteStories, 0..36);
 }
 
+/// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.
+#[test]
+fn seeds_keep_the_forecast() {
+    let tally = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), usize::MAX, &mut std::io::sink());
+    assert!(tally.failed.is_empty(), "{:?}", tally.failed);
+    let counts = tally.forecasts;
+    assert!(counts.kept >= 100 && counts.hosts_compared >= 40 && counts.disputed <= 3, "{counts:?}");
+}
+
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
     let run = |seed| sim::run(sim::History { seed, plot: Some(plot) }, false).failure;
     let failed = seeds.filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));

@@ -36,6 +36,7 @@ pub fn status() -> Status {
             desired: "running".into(),
             on: vec!["a".into()],
             can_run_on: Some(vec!["c".into()]),
+            refusals: None,
             here: "running".into(),
             addresses: vec![AddressStatus {
                 site: None,
@@ -69,7 +70,13 @@ pub fn status() -> Status {
             }),
             ..WorkloadStatus::default()
         }],
-        witness: WitnessStatus { configured: true, proven_ms: Some(350), granting: true, awaited_ms: None },
+        witness: WitnessStatus {
+            configured: true,
+            proven_ms: Some(350),
+            granting: true,
+            awaited_ms: None,
+            rejects: false,
+        },
         journal: JournalStatus { ok: true, error: None },
         jobs: vec![
             JobStatus {

@@ -7,10 +7,11 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use palisade_client::status::{CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus};
-use palisade_client::verdict::{
-    Condition, Problem, Reboot, Verdict, before_reboot, could_start_on, ill_in_words, outlook,
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::{
+    CheckState, Departure, FencePathStatus, HostState, HostStatus, Prediction, Status, WorkloadStatus,
 };
+use palisade_client::verdict::{Condition, Problem, Reboot, Verdict, could_start_on, ill_in_words, outlook};
 use palisade_client::{SOCKET, routes};
 use palisade_core::health::Verdict as Grade;
 
@@ -81,19 +82,19 @@ fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
         print(&text);
     } else {
         copy::ask_others(socket, &mut status);
-        print(&render(&status, SystemTime::now()));
+        let is_well = Verdict::of(&status).condition == Condition::Well;
+        let predictions =
+            if is_well { routes::outlook().send(socket).unwrap_or_default() } else { Vec::new() };
+        print(&render(&status, &predictions, SystemTime::now()));
     }
     Ok(Verdict::of(&status))
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
-    let mut status = socket::status(socket)?;
-    copy::ask_others(socket, &mut status);
+    let status = socket::status(socket)?;
     let host = if host.is_empty() { &status.host } else { host };
-    let answer = before_reboot(&status, host).ok_or_else(|| {
-        let known: Vec<&str> = status.hosts.iter().map(|host| host.name.as_str()).collect();
-        Failure::usage(format!("there is no host `{host}`. Configured: {}", known.join(", ")))
-    })?;
+    crate::orders::known(&status, host)?;
+    let answer = Reboot::of(host, predict(socket, Going::Host(host), Departure::Leave));
     let text = match json {
         true => serde_json::to_string(&answer).map_err(Failure::unreadable)? + "\n",
         false => reboot_in_words(&answer),
@@ -113,12 +114,12 @@ fn reboot_in_words(answer: &Reboot) -> String {
     first + &against.chain(notes).collect::<String>()
 }
 
-fn render(status: &Status, now: SystemTime) -> String {
+fn render(status: &Status, predictions: &[Prediction], now: SystemTime) -> String {
     let yes_no =
         |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
         "{}\n\ncluster `{}`, seen by host `{}` ({})\n{}, {}; coordinator {}\n",
-        verdict(status, now, usize::MAX).join("\n"),
+        verdict(status, predictions, now, usize::MAX).join("\n"),
         status.cluster,
         status.host,
         status.incarnation,
@@ -145,10 +146,10 @@ fn render(status: &Status, now: SystemTime) -> String {
 }
 
 /// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
-fn verdict(status: &Status, now: SystemTime, most: usize) -> Vec<String> {
+fn verdict(status: &Status, predictions: &[Prediction], now: SystemTime, most: usize) -> Vec<String> {
     let Verdict { condition, title, problems } = Verdict::of(status);
     let about = match condition {
-        Condition::Well => vec![outlook(status)],
+        Condition::Well => vec![outlook(status, predictions)],
         Condition::Alarm | Condition::Down => {
             let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
             let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
@@ -356,7 +357,7 @@ mod tests {
         }));
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
         assert_eq!(
-            render(&status, now),
+            render(&status, &[], now),
             "\
 DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
@@ -461,7 +462,12 @@ witness: NO ANSWER for 1 min
         ] {
             let mut spoilt = well.clone();
             *spoilt.pointer_mut(at).unwrap() = value;
-            assert_eq!(condition(&spoilt), expected, "{at}: {}", render(&read(spoilt), SystemTime::now()));
+            assert_eq!(
+                condition(&spoilt),
+                expected,
+                "{at}: {}",
+                render(&read(spoilt), &[], SystemTime::now())
+            );
         }
     }
 }

@@ -67,18 +67,15 @@ fn lost() -> Status {
 }
 
 #[test]
-fn a_cluster_that_is_well_says_what_it_could_lose() {
-    let mut status = well();
+fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
+    let status = well();
     assert_eq!(
         Verdict::of(&status),
         Verdict { condition: Condition::Well, title: "All is well".to_owned(), problems: vec![] }
     );
-    assert_eq!(
-        outlook(&status),
-        "2 workloads run on 3 hosts. If a host is lost now, its workloads start elsewhere, except log, which no other host can run now."
-    );
-    status.view.truncate(2);
-    assert!(outlook(&status).contains("If one more host is lost, the cluster loses its quorum"));
+    // Without a forecast, nothing is promised.
+    assert_eq!(outlook(&status, &[]), "2 workloads run on 3 hosts.");
+    assert_eq!(Reboot::of("b", Err("no forecast".to_owned())).against, ["no forecast"]);
 }
 
 /// What is down comes first, with its reason, the next step and the command that helps, in the state in which it is told.
@@ -160,69 +157,6 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
 }
 
 #[test]
-fn a_host_is_taken_away_only_while_the_others_can_do_without_it() {
-    type Spoil = fn(&mut Status);
-    let cases: [(&str, Spoil, &str); 12] = [
-        ("b", |_| {}, ""),
-        ("c", |_| {}, "log stops until c is back, because no other host can run it now"),
-        ("c", |status| status.workloads[1].desired = "stopped".into(), ""),
-        ("b", |status| status.workloads[0].can_run_on = Some(vec![]), "db stops until b is back"),
-        ("b", |status| status.workloads[0].can_run_on = None, "of an earlier release"),
-        ("b", |status| status.quorate = false, "a has no quorum, so it does not know"),
-        ("b", |status| status.hosts[1].state = "joining".into(), "the state of b is `joining`"),
-        ("b", |status| status.hosts[1].state = "dead".into(), ""),
-        (
-            "b",
-            |status| {
-                status.hosts[2].state = "dead".into();
-                (status.view, status.electorate) = (names(&["a", "b"]), names(&["a", "b"]));
-            },
-            "until b is back, a is the only host. If it fails too, every workload stops. First bring back c",
-        ),
-        (
-            "b",
-            |status| {
-                status.hosts[2].state = "fencing".into();
-                status.view = names(&["a", "b"]);
-            },
-            "c is lost and not confirmed off",
-        ),
-        (
-            "b",
-            |status| status.hosts[1].same_configuration = Some(false),
-            "b has another configuration than a",
-        ),
-        (
-            "a",
-            |status| {
-                let about = Subject { host: Some("a".to_owned()), ..Subject::default() };
-                alarm(
-                    status,
-                    AlarmCode::ConfigurationRefused,
-                    about,
-                    "still using the previous configuration",
-                );
-            },
-            "still using the previous configuration",
-        ),
-    ];
-    for (host, spoil, expected) in cases {
-        let mut status = well();
-        spoil(&mut status);
-        let answer = before_reboot(&status, host).unwrap();
-        match expected {
-            "" => assert_eq!(answer.against, [""; 0], "{host}"),
-            _ => assert!(answer.against.iter().any(|why| why.contains(expected)), "{expected}: {answer:?}"),
-        }
-    }
-    assert_eq!(
-        before_reboot(&well(), "b").unwrap().notes,
-        ["until b is back, no other host may fail, because the rest would have no quorum"]
-    );
-    assert_eq!(before_reboot(&well(), "q"), None);
-}
-
-#[test]
 fn a_failing_look_is_never_called_healthy() {
     let words = |verdict, last, why: &str| {
         let (probe, why) = ("gate".to_owned(), why.to_owned());
@@ -248,26 +182,4 @@ fn a_failing_look_is_never_called_healthy() {
         let told = words(verdict, last, why);
         assert_eq!(told, format!("probe gate (l2, on failure: drain): {expected}"));
     }
-}
-
-#[test]
-fn a_host_is_not_safe_to_take_away_if_the_other_copy_cannot_take_over() {
-    use crate::status::{CopiesStatus, CopyStatus};
-
-    let with = |answered, why: Option<&str>| {
-        let mut status = well();
-        status.workloads.truncate(1);
-        let workload = &mut status.workloads[0];
-        let (primary, other) = (workload.on[0].clone(), workload.can_run_on.clone().unwrap().remove(0));
-        workload.can_run_on = Some(vec![other.clone()]);
-        let cannot_take_over = why.map(str::to_owned);
-        let copy =
-            CopyStatus { host: other, complete: true, answered, cannot_take_over, ..CopyStatus::default() };
-        workload.copies = Some(CopiesStatus { hosts: vec![copy], ..CopiesStatus::default() });
-        (before_reboot(&status, &primary).unwrap().against.concat(), outlook(&status).contains("except"))
-    };
-    assert_eq!(with(true, None), (String::new(), false));
-    assert!(with(false, None).0.ends_with("has not reported whether it can take over"));
-    let (against, is_named) = with(true, Some("its replay is paused"));
-    assert!(against.ends_with("cannot take over: its replay is paused") && is_named, "{against}");
 }

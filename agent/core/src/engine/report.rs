@@ -237,12 +237,7 @@ impl Engine {
                 .iter()
                 .map(|workload| self.workload_status(workload, now))
                 .collect(),
-            witness: WitnessStatus {
-                configured: self.cluster.witness.is_some(),
-                proven_ms: self.witness.answered().map(|at| now.since(at).0),
-                granting: self.quorum.has_witness(),
-                awaited_ms: self.witness.awaited().map(|since| now.since(since).0),
-            },
+            witness: self.witness_status(now),
             stranded: self
                 .stranded_without_me()
                 .into_iter()
@@ -274,6 +269,16 @@ impl Engine {
         }
     }
 
+    pub(super) fn witness_status(&self, now: Time) -> WitnessStatus {
+        WitnessStatus {
+            configured: self.cluster.witness.is_some(),
+            proven_ms: self.witness.answered().map(|at| now.since(at).0),
+            granting: self.quorum.has_witness(),
+            awaited_ms: self.witness.awaited().map(|since| now.since(since).0),
+            rejects: self.witness.rejects(),
+        }
+    }
+
     /// The last life of each host of which none is left, and all others that are known to be over.
     fn dead_and_former(&self) -> (Vec<Incarnation>, Vec<Incarnation>) {
         // A host that was removed from the configuration has no name any more.
@@ -298,7 +303,7 @@ impl Engine {
             && self.electorate.deaths().iter().any(|death| death.who.host == host)
     }
 
-    fn host_status(&self, host: &crate::config::Host, now: Time) -> HostStatus {
+    pub(super) fn host_status(&self, host: &crate::config::Host, now: Time) -> HostStatus {
         let id = host.id;
         let accepted = self.accepted(id);
         let counted = self.electorate.of_host(id).next();
@@ -416,6 +421,7 @@ impl Engine {
             claimed_on: those(&|busy| busy == Busy::Starts),
             waits_for: names(if is_stopped || runs { Vec::new() } else { self.awaits_proof_of(id) }),
             can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
+            refusals: Some(self.refusals_of(workload).collect()),
             // Since when is not the engine's to say.
             down_for_ms: None,
             running_for_ms: None,

@@ -6,6 +6,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 
 use super::alarms::About;
+use crate::admin::bit;
 use crate::config::{Site, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
@@ -14,7 +15,13 @@ use crate::status::{SiteState, SiteStatus};
 impl Engine {
     /// Whether an operator has drained all hosts of a site.
     pub(super) fn is_away(&self, site: &Site) -> bool {
-        self.admin.wished().drained & site.hosts == site.hosts
+        self.is_away_with(site, &[])
+    }
+
+    /// The same after these hosts are drained too.
+    pub(super) fn is_away_with(&self, site: &Site, hosts: &[HostId]) -> bool {
+        hosts.iter().fold(self.admin.wished().drained, |drained, host| drained | bit(*host)) & site.hosts
+            == site.hosts
     }
 
     /// Whether a host is at the site at which the workload should run: at its home, unless that site is away.
@@ -34,30 +41,6 @@ impl Engine {
         Some(format!(
             "{name} takes it only after `palisade site away {home} --reason TEXT`, because of `other_site`"
         ))
-    }
-
-    /// The workloads that would stay at a site that is ordered away, a sentence each.
-    pub(super) fn kept_at(&self, name: &str) -> Vec<String> {
-        let Some(site) = self.cluster.site_named(name) else { return Vec::new() };
-        let members = || self.quorum.view().iter().copied();
-        let stays = |workload: &&Workload| {
-            // An asynchronous copy catches up only after the order.
-            let can_take = |who: Incarnation| {
-                !site.has(who.host)
-                    && workload.hosts.contains(&who.host)
-                    && !self.is_drained(who.host)
-                    && (workload.is_async || !self.refuses(who, workload.id))
-            };
-            members().any(|who| site.has(who.host) && self.is_busy(who, workload.id))
-                && !members().any(can_take)
-        };
-        let told = |workload: &Workload| {
-            format!(
-                "workload {} stays at site {name}, because no host of the other site can run it. `palisade site check {name}` shows why",
-                workload.name
-            )
-        };
-        self.cluster.workloads.iter().filter(stays).map(told).collect()
     }
 
     /// Whether a host stands at the other site, of which no host is in the view.

@@ -4,9 +4,6 @@ use super::Finding;
 use crate::config::ClusterProbe;
 use crate::status::{FencePathStatus, Status};
 
-/// A fence path counts as proven for so long: three rounds of those that are tried most seldom.
-const PATH_FRESH_MS: u64 = 15 * 60 * 1000;
-
 impl Status {
     /// The answer to a probe's question about the cluster.
     #[must_use]
@@ -58,15 +55,12 @@ fn of_electorate(status: &Status) -> String {
 
 /// A host that no sound path leads to cannot be fenced; one of several is a reserve that is gone.
 fn fence_paths(status: &Status) -> Finding {
-    let sound = |path: &FencePathStatus| {
-        path.error.is_none() && path.proven_ms.is_some_and(|age| age <= PATH_FRESH_MS)
-    };
-    let unsound: Vec<&FencePathStatus> = status.paths_to_others().filter(|path| !sound(path)).collect();
+    let unsound: Vec<&FencePathStatus> = status.paths_to_others().filter(|path| !path.is_sound()).collect();
     if unsound.is_empty() {
         return Finding::healthy();
     }
     let bare = |path: &&&FencePathStatus| {
-        !status.paths_to_others().any(|other| other.fences == path.fences && sound(other))
+        !status.paths_to_others().any(|other| other.fences == path.fences && other.is_sound())
     };
     let mut beyond: Vec<&str> = unsound.iter().filter(bare).map(|path| path.fences.as_str()).collect();
     beyond.dedup();
@@ -134,7 +128,13 @@ mod tests {
             view: names(),
             electorate: names(),
             hosts: names().into_iter().zip(0..).map(host).collect(),
-            witness: WitnessStatus { configured: true, proven_ms: Some(5), granting: true, awaited_ms: None },
+            witness: WitnessStatus {
+                configured: true,
+                proven_ms: Some(5),
+                granting: true,
+                awaited_ms: None,
+                rejects: false,
+            },
             fence_paths: vec![path("bmc-a", "a"), path("bmc-b", "b"), path("pdu-b", "b"), path("bmc-c", "c")],
             journal: JournalStatus { ok: true, error: None },
             ..Status::default()
@@ -181,7 +181,7 @@ mod tests {
                 ClusterProbe::FencePaths,
                 Verdict::Failed,
                 "fence devices without a successful test within 15 min: bmc-c; no way to fence c is left",
-                |status| status.fence_paths[3].proven_ms = Some(PATH_FRESH_MS + 1),
+                |status| status.fence_paths[3].proven_ms = Some(crate::status::PATH_FRESH_MS + 1),
             ),
             (
                 ClusterProbe::FencePaths,

@@ -270,6 +270,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
     assert_eq!(
         shop.0.engine.losses(
             &Request::RebuildCopy { workload: SHOP, on: None, reason: String::new(), by: String::new() },
+            None,
             Time(shop.0.now)
         ),
         [

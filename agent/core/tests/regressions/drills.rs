@@ -2,6 +2,7 @@
 
 use palisade_core::action::{Request, RequestRefused, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
+use palisade_core::status::Departure;
 use palisade_ladder::{Reading, Response};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
@@ -82,7 +83,7 @@ fn only_a_workload_that_runs_here_is_killed_and_a_prediction_changes_nothing() {
     assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
 
     let (before, actions) = (bench.engine.status(Time(bench.now)), bench.done.len());
-    assert!(bench.engine.predict_loss(&[b.host], Time(bench.now)).is_some());
+    assert!(bench.engine.predict(&[b.host], Departure::Crash, &[], Time(bench.now)).quorum.holds());
     bench.drain();
     assert_eq!((bench.engine.status(Time(bench.now)), bench.done.len()), (before, actions));
 }

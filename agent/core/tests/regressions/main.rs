@@ -20,6 +20,7 @@ mod copies_told;
 mod counterexamples;
 mod drills;
 mod fences;
+mod forecast;
 mod growth;
 mod health;
 mod isolation;

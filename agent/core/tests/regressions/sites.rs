@@ -7,7 +7,7 @@ use palisade_core::status::SiteState;
 use crate::cluster::{World, config};
 
 /// Hosts a and b stand at the site north, c and d at the site south.
-fn two_sites() -> String {
+pub(crate) fn two_sites() -> String {
     let mut text = config(4, 1);
     for (host, site) in [("a", "north"), ("b", "north"), ("c", "south"), ("d", "south")] {
         text =

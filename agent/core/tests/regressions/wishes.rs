@@ -425,7 +425,8 @@ fn an_order_tells_beforehand_what_it_takes_away() {
         |id| Request::Maintain { host: host(id), length: Some(HOUR), reason: reason.clone(), by: by.clone() };
     let disarm = |disarmed| Request::Arm { disarmed, reason: reason.clone(), by: by.clone() };
     let mut bench = runs(|_| ());
-    let losses = |bench: &Bench, request: &Request| bench.engine.losses(request, Time(bench.now)).join("\n");
+    let losses =
+        |bench: &Bench, request: &Request| bench.engine.losses(request, None, Time(bench.now)).join("\n");
     assert_eq!(losses(&bench, &drain(0)), "");
     // Of three hosts without a witness, one may fail.
     let last = losses(&bench, &maintain(1));
@@ -435,7 +436,6 @@ fn an_order_tells_beforehand_what_it_takes_away() {
         ),
         "{last}"
     );
-    assert!(last.ends_with("run `palisade maintenance off b`"), "{last}");
     let fence = Request::Fence { host: host(2), reason: reason.clone(), by: by.clone() };
     assert!(losses(&bench, &fence).starts_with("until c is back, no other host may fail"));
     assert!(bench.engine.losses_of_stop()[0].starts_with("until a is back, no other host may fail"));

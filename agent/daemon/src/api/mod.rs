@@ -3,6 +3,7 @@
 //! It decides nothing: who may ask is checked here, and what is asked goes to the run loop over a bounded channel with a
 //! place for the answer. Anyone who can open the socket may read; only root may order, or operators by their tokens.
 
+mod forecast;
 mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -36,7 +37,7 @@ use std::sync::Arc;
 
 use palisade_client::order::Wanted;
 use palisade_core::record::Event;
-use palisade_core::status::{Prediction, Status};
+use palisade_core::status::{Departure, Prediction, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
@@ -46,6 +47,15 @@ pub(crate) use server::{bind, serve, serve_monitoring};
 
 /// Requests that may wait for the run loop (SAFE-12); one more is answered "busy".
 pub(crate) const REQUESTS: usize = 16;
+
+/// A question for the forecast.
+#[derive(Debug)]
+pub(crate) enum Question {
+    /// The host of this name goes, or all hosts of the site of this name.
+    These { host: Option<String>, site: Option<String>, departure: Departure },
+    /// Each member in turn crashes.
+    EachMember,
+}
 
 /// A request to the run loop. If its answer is dropped, the caller is told that the agent stops.
 #[derive(Debug)]
@@ -61,6 +71,8 @@ pub(crate) enum ApiRequest {
     Losses {
         /// The order.
         wanted: Wanted,
+        /// The status of each member that has answered, if the order takes hosts away.
+        reports: Vec<Status>,
         /// Where the answer goes, a sentence for each loss.
         reply: oneshot::Sender<Vec<String>>,
     },
@@ -73,14 +85,14 @@ pub(crate) enum ApiRequest {
     },
     /// The same from afar, or something that is not taken.
     FromAfar(FromAfar),
-    /// What the loss of a host, or of a site, would lead to.
+    /// What happens if hosts go.
     Prediction {
-        /// The name of the host.
-        host: Option<String>,
-        /// The name of the site.
-        site: Option<String>,
-        /// Where the answer goes.
-        reply: oneshot::Sender<Option<Prediction>>,
+        /// Which hosts, and how.
+        question: Question,
+        /// The status of each member that has answered.
+        reports: Vec<Status>,
+        /// Where the answers go. There is none about a name that is not configured.
+        reply: oneshot::Sender<Vec<Prediction>>,
     },
     /// A record of `palisade-jobs`, or of an order that it has taken, for the journal.
     Record(Box<Event>),

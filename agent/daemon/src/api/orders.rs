@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tokio::sync::oneshot;
 
 use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
-use super::{ApiRequest, Caller, Order, Outcome, Stated, forward, jobs, operators};
+use super::{ApiRequest, Caller, Order, Outcome, Stated, forecast, forward, jobs, operators};
 use crate::identity::boottime_ms;
 
 /// The longest body of an order (SAFE-12).
@@ -81,8 +81,10 @@ pub(super) async fn order(
         }
     }
     if asks_losses {
+        let takes_hosts = [Verb::Drain, Verb::SiteAway, Verb::MaintenanceOn, Verb::Fence].contains(&verb);
+        let reports = if takes_hosts { forecast::reports(shared).await? } else { Vec::new() };
         let (reply, answer) = oneshot::channel();
-        let losses = ask(shared, ApiRequest::Losses { wanted, reply }, answer).await?;
+        let losses = ask(shared, ApiRequest::Losses { wanted, reports, reply }, answer).await?;
         return Ok(json(StatusCode::OK, &Losses { losses }));
     }
     let (reply, answer) = oneshot::channel();

@@ -14,16 +14,16 @@ use palisade_client::order::is_name;
 use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::routes::{MARKS, RECORDS, RELOAD, STATUS, WHY};
 use palisade_client::verdict::Verdict;
-use palisade_client::{LACKS, LOSSES, PREDICTION};
+use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION};
 use palisade_core::config::Verb;
-use palisade_core::status::{CheckState, LocalState, Status};
+use palisade_core::status::{CheckState, Departure, LocalState, Status};
 use palisade_journal::NAMES_MAX;
 use palisade_journal::incident::story::Story;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, forward, jobs, metrics, notes, orders, why};
+use super::{ApiRequest, Caller, forecast, forward, jobs, metrics, notes, orders, why};
 use crate::counters::Counters;
 use crate::health::Health;
 use crate::notes::Notes;
@@ -45,7 +45,7 @@ const WORKLOAD: &str = "/workload/";
 /// The routes that another host may read. Beside these, it may pass on orders, and read and store notes.
 const BETWEEN_HOSTS: [&str; 7] = [STATUS, WHY, MARKS, RECORDS, NOTES, PREDICTION, LACKS];
 /// No user's number.
-const NOBODY: u32 = u32::MAX;
+pub(super) const NOBODY: u32 = u32::MAX;
 
 /// The data that every connection uses.
 pub(crate) struct Shared {
@@ -163,7 +163,9 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
         _ if note.is_some() && request.method() == Method::POST => Method::POST,
-        path if is_between_hosts || path == PLANS || is_for_monitoring(path) => Method::GET,
+        path if is_between_hosts || path == PLANS || path == OUTLOOK || is_for_monitoring(path) => {
+            Method::GET
+        }
         RELOAD => Method::POST,
         _ if verb.is_some() => Method::POST,
         _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
@@ -208,7 +210,11 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
         LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
-        PREDICTION => predict(query?, shared).await,
+        PREDICTION => {
+            let Query { host, site, how, .. } = query?;
+            forecast::predict(host, site, how, shared).await
+        }
+        OUTLOOK => forecast::outlook(shared).await,
         RELOAD => orders::reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
@@ -260,7 +266,7 @@ fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
     Ok(reply(code, "text/plain", format!("{state}\n").into_bytes()))
 }
 
-async fn status(shared: &Shared) -> Result<Status, Refusal> {
+pub(super) async fn status(shared: &Shared) -> Result<Status, Refusal> {
     let (reply, answer) = oneshot::channel();
     ask(shared, ApiRequest::Status { reply }, answer).await
 }
@@ -268,19 +274,6 @@ async fn status(shared: &Shared) -> Result<Status, Refusal> {
 fn plans(shared: &Shared) -> Vec<PlanText> {
     let plans = shared.peers.membership().map(|here| here.cluster.all_plans());
     plans.iter().flatten().map(PlanText::from).collect()
-}
-
-async fn predict(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
-    let (reply, answer) = oneshot::channel();
-    let prediction =
-        ask(shared, ApiRequest::Prediction { host: query.host, site: query.site, reply }, answer).await?;
-    let none = || {
-        Refusal(
-            StatusCode::CONFLICT,
-            "only another host that has a quorum can tell what the loss of a host leads to".to_owned(),
-        )
-    };
-    Ok(json(StatusCode::OK, &prediction.ok_or_else(none)?))
 }
 
 /// Ready is who may act and is counted; the reasons against it are the body.
@@ -314,6 +307,8 @@ struct Query {
     site: Option<String>,
     /// The hosts, sites or workloads that are searched for.
     names: Vec<String>,
+    /// How that host or site goes.
+    how: Option<Departure>,
     /// The number of the record before which the records end.
     before: Option<u64>,
     /// The number of the record with which the records begin.
@@ -331,6 +326,11 @@ impl Query {
                 Some(("at", name)) if is_name(name) => parsed.at = Some(name.to_owned()),
                 Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
                 Some(("site", name)) if is_name(name) => parsed.site = Some(name.to_owned()),
+                Some(("how", name))
+                    if let Some(how) = Departure::ALL.into_iter().find(|how| how.name() == name) =>
+                {
+                    parsed.how = Some(how);
+                }
                 Some(("plan", name)) if is_name(name) => name.clone_into(&mut parsed.plan),
                 Some(("names", names))
                     if names.split(',').all(is_name) && names.split(',').count() <= NAMES_MAX =>
@@ -340,7 +340,7 @@ impl Query {
                 Some(("before", number)) if let Ok(number) = number.parse() => parsed.before = Some(number),
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
-                    let what = "a query may have only the parts host=NAME, site=NAME, at=HOST, plan=NAME, names=NAME,NAME, before=NUMBER and from=NUMBER";
+                    let what = "a query may have only the parts host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, before=NUMBER and from=NUMBER";
                     return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }

@@ -13,7 +13,7 @@ use palisade_proto::Time;
 use super::input::{Asked, Input};
 use super::slow::Control;
 use super::{Agent, copies};
-use crate::api::{ApiRequest, FromAfar, Order, Outcome, Stated};
+use crate::api::{ApiRequest, FromAfar, Order, Outcome, Question, Stated};
 use crate::fences;
 use crate::identity::boottime_ms;
 use crate::journal::JournalHealth;
@@ -99,14 +99,14 @@ impl Agent {
                 // Whoever asked may have gone.
                 drop(order.reply.send(outcome));
             }
-            ApiRequest::Losses { wanted, reply } => {
+            ApiRequest::Losses { wanted, reports, reply } => {
                 // The order itself is told that there is nothing of that name.
                 let request = wanted.request(&self.cluster, String::new()).ok();
                 let losses = request.map(|request| {
                     if let Request::AcceptLoss { workload, .. } = request {
                         return copies::lost_writes(&self.status(now), workload, SystemTime::now());
                     }
-                    self.engine.losses(&request, now)
+                    self.engine.losses(&request, Some(&reports), now)
                 });
                 drop(reply.send(losses.unwrap_or_default()));
             }
@@ -116,11 +116,20 @@ impl Agent {
                 let name = taker.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
                 drop(reply.send(name));
             }
-            ApiRequest::Prediction { host, site, reply } => {
+            ApiRequest::Prediction { question: Question::EachMember, reports, reply } => {
+                drop(reply.send(self.engine.predict_each(&reports, now)));
+            }
+            ApiRequest::Prediction {
+                question: Question::These { host, site, departure },
+                reports,
+                reply,
+            } => {
                 let is_lost =
                     |one: &&Host| Some(&one.name) == host.as_ref() || (site.is_some() && one.site == site);
                 let lost: Vec<_> = self.cluster.hosts.iter().filter(is_lost).map(|one| one.id).collect();
-                drop(reply.send(self.engine.predict_loss(&lost, now).filter(|_| !lost.is_empty())));
+                let prediction =
+                    (!lost.is_empty()).then(|| self.engine.predict(&lost, departure, &reports, now));
+                drop(reply.send(prediction.into_iter().collect()));
             }
             ApiRequest::Record(event) => self.record(None, event),
             ApiRequest::Reload { reason, reply } => match self.begin_reload() {

@@ -91,7 +91,7 @@ fn explanation(view: &View<'_>, running: Option<&Incident>) -> Markup {
     let alone = |finding: &Finding<'_>| finding.problem.what == headline(view);
     html! {
         @match view.state {
-            State::Well | State::Planned => { p { @if let Some(report) = view.report { (outlook(&view.with_copies(&report.status))) } } }
+            State::Well | State::Planned => { p { @if let Some(report) = view.report { (outlook(&report.status, &view.cluster.predictions)) } } }
             State::Alarm => { p { "No workload is down, but the next incident may end badly." } }
             State::Unknown => { p { "No host of " (view.name) " reports. " (prose(&view.last_word())) } }
             State::Down => {

@@ -28,6 +28,8 @@ const OWN_INTERVAL: Duration = Duration::from_secs(1);
 const OTHER_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the plans are read, which change with the configuration.
 const PLANS_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the forecast is asked while nothing happens. The agent asks every member for it.
+const FORECAST_INTERVAL: Duration = Duration::from_secs(15);
 /// For so long after a record, more records are expected on all hosts.
 const AFTER_RECORD: Duration = Duration::from_secs(10);
 /// A host that was not heard for longer is not asked: the question would hold a connection of the agent in vain.
@@ -73,6 +75,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
     tokio::spawn(Arc::clone(&asker).follow_journal(None));
     tokio::spawn(Arc::clone(&asker).follow_notes());
+    tokio::spawn(Arc::clone(&asker).follow_forecast());
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
     loop {
         let asked = Instant::now();
@@ -142,6 +145,24 @@ impl Asker {
                 && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&status.cluster)
             {
                 cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
+            }
+        }
+    }
+
+    /// Asks what the crash of each member would lead to: soon after each record, and now and then.
+    async fn follow_forecast(self: Arc<Self>) {
+        let mut last = None::<Instant>;
+        loop {
+            self.pause(None, None).await;
+            let is_busy = locked(&self.own).last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
+            let interval = if is_busy { OTHER_INTERVAL } else { FORECAST_INTERVAL };
+            if last.is_some_and(|last| last.elapsed() < interval) {
+                continue;
+            }
+            last = Some(Instant::now());
+            let predictions = self.get_at(None, routes::outlook()).await.unwrap_or_default();
+            if let Some(cluster) = locked(&self.app.clusters).all.values_mut().next() {
+                cluster.predictions = predictions;
             }
         }
     }

@@ -101,6 +101,7 @@ fn many(from: u64, to: u64, plot: Option<Plot>, most_hosts: usize) -> bool {
         tally.histories - tally.failed.len() as u64,
         began.elapsed().as_secs_f64()
     );
+    println!("{:?}", tally.forecasts);
     if plot == Some(Plot::Copies) {
         println!("{:?}", tally.copies);
     }

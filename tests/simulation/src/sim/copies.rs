@@ -162,7 +162,8 @@ impl Database {
             rate: rng.pick(&[1, 2, 1000, 1000]),
             accepted: BTreeSet::new(),
             primary_at: 0,
-            power_losses: rng.pick(&[0, 30, 100, 300]),
+            // The plot `forecast` has no loss but its own.
+            power_losses: rng.pick(&[0, 30, 100, 300]) * u64::from(setup.constraints.is_empty()),
             has_lost_a_disk: !rng.chance(100),
             has_own_network: rng.chance(400),
             written: BTreeMap::new(),

@@ -114,6 +114,8 @@ pub(super) enum Event {
     BrokerBack,
     Fault(usize),
     Judge,
+    /// An open forecast is compared with the world.
+    Compare,
 }
 
 impl Event {
@@ -143,6 +145,7 @@ impl Event {
             | Self::Fault(_)
             | Self::Replication
             | Self::PowerLossAmidOrders { .. }
+            | Self::Compare
             | Self::Judge => None,
         }
     }

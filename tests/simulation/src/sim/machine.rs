@@ -131,6 +131,8 @@ pub(super) struct Machine {
     pub(super) runs: BTreeMap<WorkloadId, Run>,
     pub(super) dog: Option<Dog>,
     pub(super) bmc: Bmc,
+    /// The hosts whose BMCs it cannot reach.
+    pub(super) unreached_bmcs: BTreeSet<usize>,
     /// The device that cuts its network or its storage, where there is one.
     pub(super) path: Bmc,
     pub(super) path_open: bool,
@@ -173,6 +175,7 @@ impl Machine {
             dog: None,
             bmc: Bmc { mode: BmcMode::Fine(ms(10)), says_already: false },
             path: Bmc { mode: BmcMode::Fine(ms(10)), says_already: false },
+            unreached_bmcs: BTreeSet::new(),
             path_open: true,
             walls: BTreeSet::new(),
         }

@@ -19,6 +19,7 @@ mod clock;
 mod copies;
 mod event;
 mod faults;
+mod forecast;
 mod hosts;
 pub mod hunt;
 mod lemmas;
@@ -39,9 +40,10 @@ mod world;
 pub use clock::{Clock, Micros, ms};
 pub use copies::CopyEvents;
 pub use faults::{BmcMode, Fault, Timeline, Weather};
+pub use forecast::Forecasts;
 pub use plots::Plot;
 pub use rng::Rng;
-pub use setup::{IsolatedFrom, NAMES, Setup};
+pub use setup::{Constraints, IsolatedFrom, NAMES, Setup};
 pub use world::{Report, World};
 
 /// Which history: a seed, and a plot that is not the seed's own.
@@ -105,12 +107,14 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
     let setup = match history.plot {
         Some(Plot::Copies) => setup.with_copies(&rng),
         Some(Plot::Sites) => setup.with_sites(&rng),
+        Some(Plot::Forecast) => setup.with_constraints(&rng),
         _ => setup,
     };
     let (boots, timeline) = timeline::draw(&mut rng, &setup, history.plot);
     let faults = timeline.into_iter().enumerate();
-    // The end of all faults is none.
-    let kept = faults.filter(|(at, (_, fault))| happens(*at) || matches!(fault, Fault::Heal { .. }));
+    // A history needs its end.
+    let kept = faults
+        .filter(|(at, (_, fault))| happens(*at) || matches!(fault, Fault::Heal { .. } | Fault::Loss { .. }));
     let timeline = kept.map(|(_, fault)| fault).collect();
     let mut world = World::new(setup, &boots, timeline, rng, tracing);
     if history.plot == Some(Plot::Harmless) {

@@ -43,6 +43,15 @@ pub enum IsolatedFrom {
     Storage,
 }
 
+/// The rules for the placement of one workload.
+#[derive(Clone, Debug)]
+pub struct Constraints {
+    /// On how many hosts it may run.
+    pub hosts: usize,
+    /// Its further settings, as the configuration has them.
+    pub settings: String,
+}
+
 /// The parameters of one cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
@@ -109,6 +118,8 @@ pub struct Setup {
     pub removed: Option<usize>,
     /// The hosts stand at two sites.
     pub sites: Option<Sites>,
+    /// One for each workload in the plot `forecast`, whose hosts have 8 GiB of memory. Empty in the other plots.
+    pub constraints: Vec<Constraints>,
 }
 
 impl Setup {
@@ -148,6 +159,7 @@ impl Setup {
             copied_every: None,
             removed: None,
             sites: None,
+            constraints: Vec::new(),
         }
     }
 
@@ -217,6 +229,7 @@ impl Setup {
             copied_every: None,
             removed: None,
             sites: None,
+            constraints: Vec::new(),
             hosts,
         }
     }
@@ -310,6 +323,7 @@ impl Setup {
                 id + 1
             );
             text.extend(self.sites.map(|sites| sites.host_text(id)));
+            text.extend(self.constraints.first().map(|_| "memory = \"8GiB\"\n"));
             let _ = writeln!(
                 text,
                 "[[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"10.0.1.{}:623\"\nuser = \"u\"\n\
@@ -362,7 +376,9 @@ impl Setup {
             // Each prefers another host, so that load is spread and every host has something to lose.
             let copies_data = id == 0 && self.copies > 0;
             let hosts = if copies_data { self.copies } else { self.hosts };
-            let order = (0..hosts).map(|n| (id + n) % hosts);
+            let constraints = self.constraints.get(id);
+            let listed = constraints.filter(|_| !copies_data).map_or(hosts, |constraints| constraints.hosts);
+            let order = (0..listed).map(|n| (id + n) % hosts);
             let order = order.filter(|host| !copies_data || self.removed != Some(*host));
             let order: Vec<String> = order.map(|host| format!("\"{}\"", NAMES[host])).collect();
             let proofs = match (self.by_path(id), self.has_disk()) {
@@ -390,6 +406,7 @@ impl Setup {
                 let _ = writeln!(text, "max_loss = {}", ms(self.max_loss));
             }
             text.extend(self.sites.map(|sites| sites.workload_text(id, copies_data)));
+            text.extend(constraints.map(|constraints| constraints.settings.as_str()));
         }
         text
     }

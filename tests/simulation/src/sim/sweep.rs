@@ -5,7 +5,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{CopyEvents, History, Plot, draw_cluster, run};
+use super::{CopyEvents, Forecasts, History, Plot, draw_cluster, run};
 
 /// How often a long sweep says how far it is.
 const TELL_EVERY: u64 = 50_000;
@@ -21,6 +21,8 @@ pub struct Tally {
     pub cuts: u64,
     /// What happened to copies in all of them.
     pub copies: CopyEvents,
+    /// What became of the forecasts in all of them.
+    pub forecasts: Forecasts,
     /// The seeds that failed, and how.
     pub failed: BTreeMap<u64, String>,
 }
@@ -47,6 +49,7 @@ pub fn sweep(
             all.events += one.events;
             all.cuts += one.cuts;
             all.copies.add(&one.copies);
+            all.forecasts.add(&one.forecasts);
             all.failed.extend(one.failed);
             all
         })
@@ -75,6 +78,7 @@ fn work(
         tally.events += report.events;
         tally.cuts += report.cuts;
         tally.copies.add(&report.copies);
+        tally.forecasts.add(&report.forecasts);
         let mut words = String::new();
         if let Some(failure) = report.failure {
             words = format!("failing seed {seed}: {failure}\n");

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use palisade_client::Status;
-use palisade_client::status::{PredictedWorkload, Prediction};
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::{Departure, FenceObstacle, PredictedWorkload, Prediction, Topic, Votes};
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
-use palisade_jobs::drill::outlook::predict;
 use palisade_ladder::Effect;
 
 use crate::command::{Ended, Failure, ago, print, table};
@@ -24,7 +24,7 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
             config.display()
         ))
     })?;
-    print(&report(&cluster, &status, host, predict(&status, name)));
+    print(&report(&cluster, &status, host, predict(socket, Going::Host(name), Departure::Crash)));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -46,14 +46,16 @@ fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Pr
     if devices.is_empty() {
         out = format!("Host {} is `{state}`. No fence device is configured for it.\n", host.name);
     } else {
-        out += &ladder(cluster, status, host, &devices);
+        let mut fences = prediction.iter().flat_map(|prediction| &prediction.fences);
+        let is_out_of_reach = fences.any(|fence| fence.obstacle == Some(FenceObstacle::OutOfReach));
+        out += &ladder(status, host, &devices, is_out_of_reach);
     }
-    out += &format!("\n{}", workloads(cluster, prediction));
+    out += &format!("\n{}", outcome(cluster, prediction));
     out += "\nNothing was sent.\n";
     out
 }
 
-fn ladder(cluster: &Cluster, status: &Status, host: &Host, devices: &[&Device]) -> String {
+fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bool) -> String {
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
         let takes = match device.effect {
@@ -63,11 +65,10 @@ fn ladder(cluster: &Cluster, status: &Status, host: &Host, devices: &[&Device]) 
         };
         let begins = begins(devices, device);
         let path = status.fence_paths.iter().find(|path| path.device == device.name);
-        let mut members = status.view.iter().filter_map(|name| cluster.host_named(name));
-        let is_reached = cluster.hosts.iter().all(|other| cluster.reaches(other.id, device))
-            || members.any(|member| member.id != host.id && cluster.reaches(member.id, device));
         let path = match path.map(|path| (path.proven_ms, path.error.as_deref())) {
-            _ if !is_reached => "NOT working: no other member is at its site".to_owned(),
+            _ if is_out_of_reach && device.effect == Effect::Power => {
+                "NOT working: no other member is at its site".to_owned()
+            }
             None if status.site_of(&status.host) != status.site_of(&host.name) => {
                 "checked at its own site".to_owned()
             }
@@ -94,18 +95,31 @@ fn begins(devices: &[&Device], device: &Device) -> &'static str {
     }
 }
 
-/// The engine's own answer, or why there is none.
-fn workloads(cluster: &Cluster, prediction: Result<Prediction, String>) -> String {
-    let there = match prediction {
-        Ok(prediction) if prediction.workloads.is_empty() => {
-            return "No workload is known to be running on the host.\n".to_owned();
-        }
-        Ok(prediction) => prediction.workloads,
+/// The forecast, or why there is none.
+fn outcome(cluster: &Cluster, prediction: Result<Prediction, String>) -> String {
+    let prediction = match prediction {
+        Ok(prediction) => prediction,
         Err(why) => return format!("Where the workloads of the host would start is unknown: {why}\n"),
     };
+    let findings =
+        prediction.findings().into_iter().filter(|finding| !matches!(finding.about, Topic::Workload(_)));
+    let rows = findings.map(|finding| {
+        vec![finding.about.to_string(), if finding.holds { "yes" } else { "NO" }.to_owned(), finding.detail]
+    });
+    let conditions = format!("If the host were lost now:\n{}", table(&rows.collect::<Vec<_>>()));
+    if matches!(prediction.quorum.votes, Votes::UnknownOn(_)) {
+        return conditions;
+    }
+    format!("{conditions}\n{}", workloads(cluster, prediction.workloads))
+}
+
+fn workloads(cluster: &Cluster, there: Vec<PredictedWorkload>) -> String {
+    if there.is_empty() {
+        return "No workload is known to be running on the host.\n".to_owned();
+    }
     let mut rows =
         vec![["WORKLOAD", "STARTS ON", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
-    for PredictedWorkload { name, starts_on, trouble } in there {
+    for PredictedWorkload { name, starts_on, trouble, .. } in there {
         let on = starts_on.unwrap_or_else(|| "no host".to_owned())
             + &trouble.map(|why| format!(" ({why})")).unwrap_or_default();
         let isolation = cluster
@@ -194,23 +208,31 @@ unit = "log.service"
     fn it_tells_the_ladder_path_by_path_and_what_would_stop() {
         let cluster = Cluster::parse(CLUSTER, "test").unwrap();
         let host = |name: &str| cluster.host_named(name).unwrap();
-        let workloads = vec![
-            PredictedWorkload { name: "db".into(), starts_on: Some("a".into()), trouble: None },
-            PredictedWorkload { name: "log".into(), starts_on: None, trouble: Some("a is drained".into()) },
-        ];
-        let told = report(&cluster, &status(), host("b"), Ok(Prediction { workloads }));
+        let prediction = |workloads| -> Prediction {
+            serde_json::from_value(serde_json::json!({
+                "hosts": ["b"], "departure": "crash", "fences": [], "workloads": workloads, "concerns": [],
+                "quorum": { "survivors": ["a"], "votes": { "too_few": 2 }, "margin": -1, "margin_before": 0 },
+            }))
+            .unwrap()
+        };
+        let workloads = serde_json::json!([
+            { "name": "db", "starts_on": "a", "trouble": null, "fate": "starts" },
+            { "name": "log", "starts_on": null, "trouble": "a is drained", "fate": { "stranded": [["a", "drained"]] } },
+        ]);
+        let told = report(&cluster, &status(), host("b"), Ok(prediction(workloads)));
         for line in [
             "Host b is `suspect`. A fence would use these devices:",
             "1      power           bmc-b   at once                          NOT working: no answer within 4000 ms (last worked 5 min ago)",
             "2      storage images  san-b   if the power devices fail  worked 12.0 s ago",
             "db     a                             death, storage_revoked",
             "log    no host (a is drained)  death",
+            "quorum  NO  1 of the 2 hosts that a quorum needs are connected",
             "Nothing was sent.",
         ] {
             let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
             assert!(told.lines().any(|said| words(said) == words(line)), "{line}\n---\n{told}");
         }
-        let told = report(&cluster, &status(), host("a"), Ok(Prediction::default()));
+        let told = report(&cluster, &status(), host("a"), Ok(prediction(serde_json::json!([]))));
         assert!(told.contains("No fence device") && told.contains("No workload is known"), "{told}");
     }
 }

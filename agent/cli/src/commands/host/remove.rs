@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use palisade_client::status::{HostState, WorkloadStatus};
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::{Concern, Departure, HostStatus, Prediction, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::{Cluster, Host as ConfiguredHost, Verb};
 
@@ -63,7 +64,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Err(Failure::failed(format!("{name}: {why}")));
     }
     let changed = edited(&before, |edit| edit.remove_host(name))?;
-    let effects = status.as_ref().map(|status| leaving(status, name)).transpose()?.unwrap_or_default();
+    let effects = if state == State::Member { leaving(name)? } else { Vec::new() };
     let reason = format!("host {name} was removed");
     let text = changed.written.text().as_bytes();
     push_with(&hosts, changed.written.cluster(), text, &[], Some(&reason), &|reports| {
@@ -110,44 +111,32 @@ enum State {
 
 /// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
 fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
-    let Some(host) = status.hosts.iter().find(|host| host.name == name && !host.is_out()) else {
+    if status.host_named(name).is_none_or(HostStatus::is_out) {
         return Ok(State::Out);
-    };
-    let state = &host.state;
-    if *state != HostState::Member {
-        return Err(Failure::failed(format!(
-            "the state of {name} is `{state}`, so it may still run workloads. `palisade why {name}` shows what happened to it. Remove the host when its state is \
-                 `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`"
-        )));
     }
-    let mut without = status.clone();
-    without.view.retain(|host| host != name);
-    without.electorate.retain(|host| host != name);
-    if status.quorate && without.quorum_margin() >= 0 {
-        return Ok(State::Member);
-    }
-    let missing = without.electorate.iter().filter(|host| !without.view.contains(host));
-    let missing: Vec<&str> = missing.map(String::as_str).collect();
-    let why = if missing.is_empty() {
-        "the hosts have no quorum now".to_owned()
-    } else {
-        format!("{} cannot be reached", missing.join(", "))
-    };
-    Err(Failure::failed(format!(
-        "without {name}, the other hosts would have no quorum, and stop all workloads: {why}. Bring the missing hosts back first. `palisade status` shows them"
-    )))
+    let prediction = forecast(name, Departure::Leave)?;
+    let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
+    let unseen = prediction.concerns_in_words(|concern| matches!(concern, Concern::NotMember(_)));
+    told.extend(unseen.map(|why| {
+        format!("{why}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
+    }));
+    if told.is_empty() { Ok(State::Member) } else { Err(together(&told)) }
 }
 
-/// The workloads that a host gives away. Fails if no other host can take one of them now.
-fn leaving(status: &Status, name: &str) -> Result<Vec<String>, Failure> {
-    let staying = orders::losses(Path::new(SOCKET), Verb::Drain, &OrderBody::new(name, REASON));
+/// The workloads that a member gives away. Fails if no other host can take one of them now.
+fn leaving(name: &str) -> Result<Vec<String>, Failure> {
+    let prediction = forecast(name, Departure::Drain)?;
+    let staying = prediction.workload_objections();
     if !staying.is_empty() {
         return Err(together(&staying));
     }
-    let there = status.workloads.iter().filter(|workload| workload.on.iter().any(|host| host == name));
-    let there: Vec<&str> = there.map(|workload| workload.name.as_str()).collect();
+    let there: Vec<&str> = prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
     let moved = format!("These workloads move from {name} to other hosts: {}", there.join(", "));
     Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
+}
+
+fn forecast(name: &str, departure: Departure) -> Result<Prediction, Failure> {
+    predict(Path::new(SOCKET), Going::Host(name), departure).map_err(Failure::failed)
 }
 
 fn order(verb: Verb, name: &str) -> Result<String, Failure> {
@@ -219,35 +208,6 @@ fn left_to_do(name: &str, unreached: Option<String>, unused: &[String]) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_host_goes_only_if_the_others_keep_their_quorum() {
-        let status = |state: &str, view: &[&str], electorate: &[&str]| -> Status {
-            serde_json::from_value(serde_json::json!({
-                "cluster": "x", "host": "a", "incarnation": "", "admitted": true, "quorate": true, "found": null,
-                "coordinator": null, "view": view, "electorate": electorate, "dead": [],
-                "hosts": [{ "name": "b", "id": 1, "state": state, "incarnation": null, "heard_ms": 1, "health": null }],
-                "workloads": [], "witness": { "configured": false, "proven_ms": null, "granting": false }, "fence_paths": [],
-                "not_armed": [], "journal": { "ok": true, "error": null }, "alarms": [],
-            }))
-            .unwrap()
-        };
-        let all = ["a", "b", "c"];
-        for (state, view, electorate, answer) in [
-            ("member", &all[..], &all[..], "Member"),
-            // The last host has a quorum alone.
-            ("member", &["a", "b"], &["a", "b"], "Member"),
-            ("member", &["a", "b"], &all, "c cannot be reached"),
-            ("left", &["a", "c"], &["a", "c"], "Out"),
-            ("dead", &["a"], &["a", "c"], "Out"),
-            ("fencing", &["a", "c"], &all, "it may still run workloads"),
-            ("unheard", &["a", "c"], &all, "it may still run workloads"),
-        ] {
-            let may = may_go(&status(state, view, electorate), "b");
-            let told = may.map_or_else(|failure| failure.message, |state| format!("{state:?}"));
-            assert!(told.contains(answer), "{state} {view:?} {electorate:?}: {told}");
-        }
-    }
 
     #[test]
     fn no_workload_is_left_without_a_host() {

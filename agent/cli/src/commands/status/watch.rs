@@ -203,7 +203,7 @@ impl Watch {
         match &self.answered {
             Some((status, _)) => {
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
-                lines.extend(shortened(status::verdict(status, wall, most), most, "more problems"));
+                lines.extend(shortened(status::verdict(status, &[], wall, most), most, "more problems"));
                 lines.push(String::new());
                 lines.extend(head(status));
             }

@@ -13,7 +13,7 @@ use crate::record::{self, AlarmCode, Basis};
 
 impl Engine {
     /// The one way beside its power in which a host can be cut off.
-    pub(super) fn isolation_of(&self, host: HostId) -> Option<Effect> {
+    pub(in crate::engine) fn isolation_of(&self, host: HostId) -> Option<Effect> {
         self.cluster.devices_of(host).map(|device| device.effect).find(|effect| *effect != Effect::Power)
     }
 
@@ -146,7 +146,7 @@ impl Engine {
     }
 
     /// Whether cutting this host off, in the way that its devices can, frees a workload: whichever level proved it.
-    fn isolation_frees(&self, host: HostId, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn isolation_frees(&self, host: HostId, id: WorkloadId) -> bool {
         let Some(effect) = self.isolation_of(host) else { return false };
         let Some(workload) = self.cluster.workload(id) else { return false };
         if mutant::on(Mutant::CutFreesAll) {

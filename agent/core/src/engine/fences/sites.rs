@@ -12,7 +12,7 @@ impl Engine {
         self.switcher_among(self.quorum.view().iter().copied(), host)
     }
 
-    pub(super) fn switcher_among(
+    pub(in crate::engine) fn switcher_among(
         &self,
         mut view: impl Iterator<Item = Incarnation>,
         host: HostId,

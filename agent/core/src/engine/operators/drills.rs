@@ -1,10 +1,7 @@
-//! The engine's part in a drill: a fence that does not count (SAFE-8), a workload that is killed, and what the loss of a host would lead to.
+//! The engine's part in a drill: a fence that does not count (SAFE-8), and a workload that is killed.
 //!
 //! Never: a decision that differs because of a drill, other than the count. The drill's host is noticed, fenced and proven dead as any other.
 
-use std::sync::Arc;
-
-use palisade_ladder::Proof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
@@ -12,7 +9,7 @@ use crate::action::RequestRefused;
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
 use crate::record::{WorkloadReason, WorkloadState};
-use crate::status::{Exempt, Prediction};
+use crate::status::Exempt;
 
 /// The longest time for which a fence is not counted. A fence that takes longer has failed.
 const EXEMPT_MAX: Duration = Duration::secs(600);
@@ -78,25 +75,5 @@ impl Engine {
         self.kill(id);
         self.dirty = true;
         Ok(format!("workload {name} is killed, and starts again on one of its hosts"))
-    }
-
-    /// Where the workloads of other hosts would start if these hosts were proven dead now. A copy of this engine takes the proof, and
-    /// places them. `None`: this host has no quorum, or is one of the hosts in question.
-    #[must_use]
-    pub fn predict_loss(&self, hosts: &[HostId], now: Time) -> Option<Prediction> {
-        if !self.is_quorate(now) || hosts.contains(&self.me.host) {
-            return None;
-        }
-        let copy: Self = postcard::from_bytes(&postcard::to_allocvec(self).ok()?).ok()?;
-        let mut copy = copy.configured(Arc::clone(&self.cluster));
-        let lives: Vec<Incarnation> =
-            self.electorate.living().filter(|who| hosts.contains(&who.host)).collect();
-        let orphans = copy.hold_workloads_of(&lives);
-        copy.begin(now);
-        lives.into_iter().for_each(|who| copy.bury(Proof::left(who, now)));
-        copy.settle();
-        Some(Prediction {
-            workloads: orphans.into_iter().filter_map(|id| copy.place_held(id, hosts)).collect(),
-        })
     }
 }

@@ -110,12 +110,19 @@ pub(crate) struct WitnessLink {
     next_beacon: Time,
     next_ask: Time,
     pending: BTreeMap<Seq, Time>,
+    /// Whether its last answer was that it cannot serve this cluster. Only for the status, and recordings leave it out.
+    #[serde(skip)]
+    rejects: bool,
 }
 
 impl WitnessLink {
     pub(crate) fn new(now: Time) -> Self {
         let (next_beacon, next_ask, pending) = (now, now, BTreeMap::new());
-        Self { answered: None, awaited: None, verdict: None, next_beacon, next_ask, pending }
+        Self { answered: None, awaited: None, verdict: None, next_beacon, next_ask, pending, rejects: false }
+    }
+
+    pub(crate) fn rejects(&self) -> bool {
+        self.rejects
     }
 
     pub(crate) fn answered(&self) -> Option<Time> {

@@ -30,6 +30,7 @@ impl Engine {
         // Only an answer to an ask of this process says that the witness is there now.
         let Some(asked) = self.witness.pending.remove(&answer.ask) else { return };
         self.witness.answered = self.witness.answered.max(Some(asked));
+        self.witness.rejects = matches!(answer.verdict, Verdict::OtherTiming | Verdict::Full);
         let awaited = self.witness.awaited.take();
         if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect)) {
             self.note_witness_again();

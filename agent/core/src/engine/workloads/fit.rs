@@ -14,13 +14,19 @@ use crate::engine::Engine;
 impl Engine {
     /// Whether what `workload` takes is left on `on` beside what runs or is placed there.
     pub(super) fn has_room(&self, workload: &Workload, on: Incarnation) -> bool {
-        let runs = |other: &&Workload| {
-            other.id != workload.id
-                && (self.is_busy(on, other.id) || self.workloads.place.get(&other.id) == Some(&on))
-        };
-        self.left_on(on.host, self.cluster.workloads.iter().filter(runs))
-            .zip(workload.memory)
-            .is_none_or(|(left, taken)| taken <= left)
+        let runs = |id: WorkloadId| self.is_busy(on, id) || self.workloads.place.get(&id) == Some(&on);
+        self.has_room_beside(workload, on.host, runs)
+    }
+
+    /// The same beside the workloads that `runs` accepts.
+    pub(in crate::engine) fn has_room_beside(
+        &self,
+        workload: &Workload,
+        host: HostId,
+        runs: impl Fn(WorkloadId) -> bool,
+    ) -> bool {
+        let others = self.cluster.workloads.iter().filter(|other| other.id != workload.id && runs(other.id));
+        self.left_on(host, others).zip(workload.memory).is_none_or(|(left, taken)| taken <= left)
     }
 
     /// `None`: its memory is not counted.

@@ -7,7 +7,6 @@ use super::LocalWorkload;
 use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
-use crate::status::PredictedWorkload;
 
 impl Engine {
     /// PROTOCOL, "Acting": "The coordinator names in `place` who should run an orphan (nobody in V busy with it)."
@@ -190,7 +189,7 @@ impl Engine {
 
     pub(in crate::engine) fn refuses(&self, who: Incarnation, id: WorkloadId) -> bool {
         if who == self.me {
-            self.my_refusals().contains(id)
+            self.cluster.workload(id).is_some_and(|workload| self.refusals_of(workload).next().is_some())
         } else {
             self.heartbeat_of(who).is_none_or(|heartbeat| heartbeat.refused.contains(id))
         }
@@ -202,12 +201,16 @@ impl Engine {
 
     /// The same, whatever has to start before it.
     fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
-        let health = if on == self.me {
+        self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host) && self.could_run(workload, on)
+    }
+
+    /// The health that a member reports.
+    pub(in crate::engine) fn health_of(&self, on: Incarnation) -> HealthClass {
+        if on == self.me {
             self.own_health()
         } else {
             self.heartbeat_of(on).map_or(HealthClass::Failed, |heartbeat| heartbeat.health)
-        };
-        health != HealthClass::Failed && !self.is_drained(on.host) && self.could_run(workload, on)
+        }
     }
 
     /// A host that is drained or fails gives away what others can run, and refuses it. What it does not refuse has stayed there
@@ -242,7 +245,7 @@ impl Engine {
     }
 
     /// Whether a host of the view says that it runs it.
-    fn runs_somewhere(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn runs_somewhere(&self, id: WorkloadId) -> bool {
         let mut others = self.quorum.view().iter().filter(|who| **who != self.me);
         self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
             || others.any(|who| self.heartbeat_of(*who).is_some_and(|said| said.runs(id)))
@@ -258,59 +261,28 @@ impl Engine {
             .any(|other| self.is_busy(on, other.id) || self.workloads.place.get(&other.id) == Some(&on))
     }
 
-    /// For a prediction: the workloads that may run on these lives, in the order of placement. They count as stopped from now on, so that
-    /// none of them waits for another one, and only [`Self::place_held`] places them.
-    pub(in crate::engine) fn hold_workloads_of(&mut self, lives: &[Incarnation]) -> Vec<WorkloadId> {
-        let may_run_there = |workload: &&Workload| {
-            let never_heard =
-                |who: Incarnation| self.heartbeat_of(who).is_none() && !self.someone_busy(workload.id);
-            !self.workloads.desired.stopped.contains(workload.id)
-                && lives.iter().any(|who| self.is_busy(*who, workload.id) || never_heard(*who))
-        };
-        let mut held: Vec<&Workload> = self.cluster.workloads.iter().filter(may_run_there).collect();
-        held.sort_by_key(|workload| (std::cmp::Reverse(workload.priority), workload.id));
-        let held: Vec<WorkloadId> = held.into_iter().map(|workload| workload.id).collect();
-        for id in &held {
-            self.workloads.desired.stopped.insert(*id);
-        }
-        held
-    }
-
-    /// Places such a workload as the coordinator does.
-    pub(in crate::engine) fn place_held(
-        &mut self,
-        id: WorkloadId,
-        lost: &[HostId],
-    ) -> Option<PredictedWorkload> {
-        let workload = self.cluster.workload(id)?;
-        let on = self.choose(workload).or_else(|| self.keeper(workload));
-        let others = || workload.hosts.iter().filter(|host| !lost.contains(host));
-        let trouble = match on {
-            Some(on) if self.has_room(workload, on) => None,
-            Some(on) => Some(format!("{} has too little memory left for it", self.name(on.host))),
-            None if others().next().is_none() => Some("no other host is in its `hosts`".to_owned()),
-            None => Some(others().map(|host| self.obstacle(workload, *host)).collect::<Vec<_>>().join("; ")),
-        };
-        let (name, starts_on) = (workload.name.clone(), on.map(|on| self.name(on.host).to_owned()));
-        self.workloads.place.extend(on.map(|on| (id, on)));
-        Some(PredictedWorkload { name, starts_on, trouble })
-    }
-
-    /// The healthiest of the hosts that may run it and have room, or if none has, of those that may run it: too little memory is better
-    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Readers
-    /// go to a standby before all else.
+    /// The host that an operator wants, or the best of the hosts that may run it.
     fn choose(&self, workload: &Workload) -> Option<Incarnation> {
         if let Some(wanted) = self.wanted_place(workload.id).filter(|on| self.may_place(workload, *on)) {
             return Some(wanted);
         }
-        let last_primary = self.last_primary(workload.id);
-        let fit = workload.hosts.iter().enumerate().filter_map(|(rank, host)| {
-            let on = self.quorum.view().iter().copied().find(|who| who.host == *host)?;
-            let health = if on == self.me { self.own_health() } else { self.heartbeat_of(on)?.health };
-            let rank = (last_primary != Some(*host), rank);
-            let burden = (self.reads_primary_on(workload, on), !self.has_room(workload, on));
-            self.may_place(workload, on).then_some((burden, health, rank, on))
-        });
-        fit.min_by_key(|(burden, health, rank, _)| (*burden, *health, *rank)).map(|(.., on)| on)
+        let able = self.quorum.view().iter().copied().filter(|on| self.may_place(workload, *on));
+        able.min_by_key(|on| {
+            self.preference(workload, *on, self.reads_primary_on(workload, *on), self.has_room(workload, *on))
+        })
+    }
+
+    /// The lowest value wins: the healthiest of the hosts that have room, or if none has, of all of them. Too little memory is better
+    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Readers
+    /// go to a standby before all else.
+    pub(in crate::engine) fn preference(
+        &self,
+        workload: &Workload,
+        on: Incarnation,
+        reads_primary: bool,
+        has_room: bool,
+    ) -> (bool, bool, HealthClass, bool, Option<usize>) {
+        let rank = workload.hosts.iter().position(|host| *host == on.host);
+        (reads_primary, !has_room, self.health_of(on), self.last_primary(workload.id) != Some(on.host), rank)
     }
 }

@@ -47,8 +47,8 @@ pub(crate) struct Membership {
 }
 
 /// The other hosts, as the configuration in use names them.
-#[derive(Debug, Default)]
-pub(crate) struct Peers(Mutex<Option<Arc<Membership>>>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Peers(Arc<Mutex<Option<Arc<Membership>>>>);
 
 /// A request of the local API on its way to another host. A body makes it a POST.
 #[derive(Debug, PartialEq, Eq)]

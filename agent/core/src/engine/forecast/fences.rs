@@ -1,0 +1,134 @@
+//! How the hosts that stay would prove that a silent host is off, and how soon.
+
+use std::collections::BTreeSet;
+
+use palisade_ladder::Effect;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, HostId, Incarnation};
+
+use super::Forecast;
+use crate::config::{Device, FencingMode, Workload};
+use crate::record::AlarmCode;
+use crate::status::{Departure, FenceObstacle, PredictedFence};
+
+impl Forecast<'_> {
+    pub(super) fn fences(&self, orphans: &[&Workload]) -> Vec<PredictedFence> {
+        let silent = self.lives.iter().filter(|_| self.departure != Departure::Drain);
+        silent.map(|who| self.fence(*who, orphans)).collect()
+    }
+
+    /// The longest time from the loss until all hosts are proven off.
+    pub(super) fn time_to_proof(&self, fences: &[PredictedFence]) -> Duration {
+        let (cluster, timing) = (&self.engine.cluster, self.engine.timing());
+        let takes = |(who, fence): (&Incarnation, &PredictedFence)| {
+            if fence.obstacle.is_some() {
+                return fence.watchdog_ms.unwrap_or(0);
+            }
+            // PROTOCOL, "Sites", rule 5.
+            let is_spared =
+                self.survivors.first().is_some_and(|first| cluster.are_apart(first.host, who.host));
+            let spared = if is_spared { timing.grace.0 + timing.lease.0 } else { 0 };
+            let devices = cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
+            let (working, failing): (Vec<&Device>, Vec<&Device>) =
+                devices.partition(|device| fence.devices.contains(&device.name));
+            let deadline = working.iter().map(|device| device.deadline.0).max().unwrap_or(0);
+            spared + deadline + timing.order_deadline.0 * failing.len() as u64
+        };
+        let sudden = self.lives.iter().zip(fences).filter(|_| !self.departure.is_planned());
+        // The loss is noticed after `suspect`, and the quorum for the new view takes up to a lease.
+        Duration(timing.suspect.0 + timing.lease.0 + sudden.map(takes).max().unwrap_or(0))
+    }
+
+    fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> PredictedFence {
+        let engine = self.engine;
+        let by = engine.switcher_among(self.survivors.iter().copied(), who.host);
+        let power = || engine.cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
+        let obstacle = match by {
+            _ if self.departure == Departure::Outage => Some(FenceObstacle::Unpowered),
+            _ if power().next().is_none() => Some(FenceObstacle::NoDevice),
+            None => Some(FenceObstacle::OutOfReach),
+            Some(by) => self.withheld_by(by).or_else(|| self.broken_ladder(by, who.host, Effect::Power)),
+        };
+        let works = |device: &&Device| {
+            self.departure != Departure::Outage && by.is_some_and(|by| self.broken_path(by, device).is_none())
+        };
+        let bound = match who == engine.me {
+            true => Some(engine.advertised_bound()),
+            false => engine.heartbeat_of(who).map(|heartbeat| heartbeat.watchdog_bound),
+        };
+        PredictedFence {
+            host: self.name(who.host),
+            by: by.map(|by| self.name(by.host)),
+            devices: power().filter(works).map(|device| device.name.clone()).collect(),
+            obstacle,
+            watchdog_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
+            isolation_suffices: self.isolation_suffices(who.host, orphans),
+        }
+    }
+
+    /// Why this member would send no order to any fence device.
+    fn withheld_by(&self, by: Incarnation) -> Option<FenceObstacle> {
+        let (engine, fencing) = (self.engine, &self.engine.cluster.fencing);
+        let recent =
+            engine.lost.fence_times().iter().filter(|(_, at)| self.now < at.after(fencing.budget_window));
+        let fenced: BTreeSet<Incarnation> =
+            recent.map(|(who, _)| *who).chain(self.lives.iter().copied()).collect();
+        match self.report(by) {
+            _ if fencing.mode == FencingMode::Shadow => Some(FenceObstacle::Shadow),
+            _ if engine.is_disarmed() => Some(FenceObstacle::Disarmed),
+            _ if fenced.len() > fencing.budget as usize && self.departure != Departure::Drill => {
+                Some(FenceObstacle::Budget)
+            }
+            None => Some(FenceObstacle::Unreported),
+            Some(report) => (!report.journal.ok).then_some(FenceObstacle::Journal),
+        }
+    }
+
+    /// A proof needs one level all of whose devices work. If there is none, this is the fault of the first level.
+    fn broken_ladder(&self, by: Incarnation, host: HostId, effect: Effect) -> Option<FenceObstacle> {
+        let devices = || self.engine.cluster.devices_of(host).filter(|device| device.effect == effect);
+        let levels: BTreeSet<u8> = devices().map(|device| device.level).collect();
+        let fault = |level: u8| {
+            devices().filter(|device| device.level == level).find_map(|device| self.broken_path(by, device))
+        };
+        levels.into_iter().map(fault).collect::<Option<Vec<_>>>()?.into_iter().next()
+    }
+
+    fn broken_path(&self, by: Incarnation, device: &Device) -> Option<FenceObstacle> {
+        let mut paths = self.reports.into_iter().flatten().flat_map(|report| &report.fence_paths);
+        if mutant::on(Mutant::ForecastAnyPath)
+            && paths.any(|path| path.device == device.name && path.is_sound())
+        {
+            return None;
+        }
+        let Some(report) = self.report(by) else { return Some(FenceObstacle::Unreported) };
+        let is_wrong = report.active_alarms().any(|alarm| {
+            [AlarmCode::DeviceContradicts, AlarmCode::DeviceIdentity].contains(&alarm.code)
+                && alarm.about.device.as_ref() == Some(&device.name)
+        });
+        match report.fence_paths.iter().find(|path| path.device == device.name) {
+            Some(path) if is_wrong || path.error.is_some() => Some(FenceObstacle::Fails(device.name.clone())),
+            Some(path) if path.is_sound() => None,
+            Some(_) | None => Some(FenceObstacle::Untested(device.name.clone())),
+        }
+    }
+
+    /// PROTOCOL, "Isolation". Each host that stays may have to take part, as with firewalls.
+    fn isolation_suffices(&self, host: HostId, orphans: &[&Workload]) -> bool {
+        let engine = self.engine;
+        let Some(effect) = engine.isolation_of(host).filter(|_| self.departure != Departure::Outage) else {
+            return false;
+        };
+        // A primary waits for the copy of an isolated host.
+        let has_copy = |workload: &Workload| workload.copies_data() && workload.hosts.contains(&host);
+        let is_able = |by: &Incarnation| {
+            self.withheld_by(*by).is_none() && self.broken_ladder(*by, host, effect).is_none()
+        };
+        // Another silent host would not block this one by its firewall.
+        self.lives.len() == 1
+            && !self.survivors.is_empty()
+            && self.survivors.iter().all(is_able)
+            && orphans.iter().all(|workload| engine.isolation_frees(host, workload.id))
+            && !engine.cluster.workloads.iter().any(has_copy)
+    }
+}

@@ -1,0 +1,229 @@
+//! Where the workloads of the hosts that go would start. It follows the placement of the coordinator, and the simulation compares the
+//! two.
+
+use std::cmp::Reverse;
+
+use palisade_proto::message::HealthClass;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
+
+use super::Forecast;
+use crate::config::Workload;
+use crate::status::{Departure, Fate, Obstacle, PredictedWorkload, StartRefusal};
+
+/// The workloads that have been given a new host so far.
+type Placed = Vec<(WorkloadId, Incarnation)>;
+
+/// A host that would take a workload.
+#[derive(Clone, Copy)]
+struct Candidate {
+    on: Incarnation,
+    /// It is drained, so it takes the workload only if no other host can.
+    is_last_resort: bool,
+    loses_writes: bool,
+}
+
+impl<'a> Forecast<'a> {
+    /// The workloads that may run on the hosts that go, in the order of placement.
+    pub(super) fn orphans(&self) -> Vec<&'a Workload> {
+        let engine = self.engine;
+        let is_orphan = |workload: &&Workload| {
+            let is_unheard = |who: Incarnation| {
+                who != engine.me && engine.heartbeat_of(who).is_none() && !engine.someone_busy(workload.id)
+            };
+            self.is_desired(workload)
+                && self.lives.iter().any(|who| engine.is_busy(*who, workload.id) || is_unheard(*who))
+        };
+        let mut waiting: Vec<&Workload> = engine.cluster.workloads.iter().filter(is_orphan).collect();
+        waiting.sort_by_key(|workload| (Reverse(workload.priority), workload.id));
+        let mut ordered = Vec::new();
+        while !waiting.is_empty() {
+            let is_ready = |workload: &&Workload| {
+                let mut earlier = workload.start_after.iter().chain(&workload.reads_from);
+                !earlier.any(|id| waiting.iter().any(|other| other.id == *id))
+            };
+            let (ready, later): (Vec<&Workload>, Vec<&Workload>) =
+                waiting.iter().copied().partition(is_ready);
+            // A reader and its database may name each other.
+            let (next, rest) = if ready.is_empty() { (later, ready) } else { (ready, later) };
+            ordered.extend(next);
+            waiting = rest;
+        }
+        ordered
+    }
+
+    /// `delay`: the time until the hosts are proven off.
+    pub(super) fn place(&self, orphans: &[&Workload], delay: Duration) -> Vec<PredictedWorkload> {
+        let mut placed = Placed::new();
+        let mut told = Vec::new();
+        for workload in orphans {
+            let (on, fate) =
+                match (self.waits_for(workload, orphans, &placed), self.choose(workload, &placed, delay)) {
+                    (_, Err(obstacles)) => (None, Fate::Stranded(obstacles)),
+                    (Some(earlier), Ok(_)) => (None, Fate::Waits(self.engine.what(earlier).name)),
+                    (None, Ok(Candidate { on, loses_writes, .. })) => {
+                        let fate = match self.rival(workload, orphans, delay) {
+                            Some(rival) => Fate::Contested(rival.name.clone()),
+                            None if !self.has_room(workload, on, &placed) => Fate::LacksMemory,
+                            None if loses_writes => Fate::StartsWithLoss(workload.max_loss.0),
+                            None => Fate::Starts,
+                        };
+                        (Some(on), fate)
+                    }
+                };
+            placed.extend(on.map(|on| (workload.id, on)));
+            told.push(PredictedWorkload::new(workload.name.clone(), on.map(|on| self.name(on.host)), fate));
+        }
+        told
+    }
+
+    /// A workload in `start_after` that would not run.
+    fn waits_for(&self, workload: &Workload, orphans: &[&Workload], placed: &Placed) -> Option<WorkloadId> {
+        let engine = self.engine;
+        let would_run = |id: WorkloadId| match orphans.iter().any(|orphan| orphan.id == id) {
+            // A drained host keeps a workload that no other host can run.
+            true if self.departure == Departure::Drain => true,
+            true => placed.iter().any(|(other, _)| *other == id),
+            false => engine.runs_somewhere(id) || engine.workloads.desired().stopped.contains(id),
+        };
+        workload.start_after.iter().copied().find(|id| !would_run(*id))
+    }
+
+    /// Several hosts never go at the same instant, so their workloads are placed in any order. This is a workload with the same
+    /// `anti_affinity` that would leave this one without a host.
+    fn rival<'b>(
+        &self,
+        workload: &Workload,
+        orphans: &[&'b Workload],
+        delay: Duration,
+    ) -> Option<&'b Workload> {
+        let rivals = || orphans.iter().copied().filter(|other| are_kept_apart(workload, other));
+        let first = rivals().next()?;
+        let mut placed = Placed::new();
+        for rival in rivals() {
+            placed.extend(self.choose(rival, &placed, delay).ok().map(|chosen| (rival.id, chosen.on)));
+        }
+        self.choose(workload, &placed, delay).is_err().then_some(first)
+    }
+
+    /// The host that would take a workload, or the obstacle on each of its hosts.
+    fn choose(
+        &self,
+        workload: &Workload,
+        placed: &Placed,
+        delay: Duration,
+    ) -> Result<Candidate, Vec<(String, Obstacle)>> {
+        let (mut able, mut obstacles) = (Vec::new(), Vec::new());
+        for host in workload.hosts.iter().copied().filter(|host| !self.hosts.contains(host)) {
+            match self.candidate(workload, host, placed, delay) {
+                Ok(candidate) => able.push(candidate),
+                Err(obstacle) => obstacles.push((host, obstacle)),
+            }
+        }
+        // PROTOCOL, "Copies", rule 8: a copy that is less far behind is waited for, also if its host cannot start the workload.
+        let may_be_newer = |(host, obstacle): &(HostId, Obstacle)| {
+            self.survivors.iter().any(|who| who.host == *host)
+                && !matches!(obstacle, Obstacle::BeyondMaxLoss(_))
+        };
+        if obstacles.iter().any(may_be_newer) {
+            let waiting = able.extract_if(.., |candidate| candidate.loses_writes);
+            obstacles.extend(
+                waiting.map(|candidate| (candidate.on.host, Obstacle::Refuses(StartRefusal::LacksWrites))),
+            );
+        }
+        let rank = |candidate: &Candidate| {
+            let on = candidate.on;
+            let reads_primary = workload.reads_from.is_some_and(|source| self.would_run(source, on, placed));
+            let preference =
+                self.engine.preference(workload, on, reads_primary, self.has_room(workload, on, placed));
+            // Among drained hosts, the first one takes the workload.
+            (candidate.is_last_resort, Some(preference).filter(|_| !candidate.is_last_resort))
+        };
+        let named = |(host, obstacle)| (self.name(host), obstacle);
+        able.into_iter().min_by_key(rank).ok_or_else(|| obstacles.into_iter().map(named).collect())
+    }
+
+    fn candidate(
+        &self,
+        workload: &Workload,
+        host: HostId,
+        placed: &Placed,
+        delay: Duration,
+    ) -> Result<Candidate, Obstacle> {
+        let engine = self.engine;
+        let is_drained = engine.is_drained(host);
+        if let Some(home) = engine.kept_home(workload, host).filter(|_| !self.drains_home_of(workload)) {
+            return Err(Obstacle::KeptAt(home.name.clone()));
+        }
+        if engine.is_in_maintenance(host) {
+            return Err(Obstacle::Maintenance);
+        }
+        let on = self.survivors.iter().copied().find(|who| who.host == host).ok_or(Obstacle::NotMember)?;
+        if is_drained && self.departure == Departure::Drain {
+            return Err(Obstacle::Drained);
+        }
+        let is_neighbour =
+            |other: &Workload| are_kept_apart(workload, other) && self.would_run(other.id, on, placed);
+        if engine.cluster.workloads.iter().any(is_neighbour) {
+            return Err(Obstacle::AntiAffinity);
+        }
+        if engine.health_of(on) == HealthClass::Failed {
+            return Err(Obstacle::Refuses(StartRefusal::Probe));
+        }
+        let passes = |refusal: &StartRefusal| match refusal {
+            _ if is_drained && mutant::on(Mutant::ForecastDrainedAble) => true,
+            // The copy is judged below, as it will be after the loss.
+            StartRefusal::Drained | StartRefusal::LacksWrites => true,
+            StartRefusal::LacksDataToRead => {
+                workload.reads_from.is_some_and(|source| self.would_run(source, on, placed))
+            }
+            StartRefusal::Other => self.reports.is_none() && (is_drained || self.catches_up(workload, host)),
+            StartRefusal::Leaving
+            | StartRefusal::Moving
+            | StartRefusal::NotArmed
+            | StartRefusal::Journal
+            | StartRefusal::Probe
+            | StartRefusal::Storage
+            | StartRefusal::HeldBack
+            | StartRefusal::StateUnknown
+            | StartRefusal::FailedTooOften => false,
+        };
+        let refusals = self.refusals(on, workload);
+        if let Some(refusal) = refusals.iter().find(|refusal| !passes(refusal)) {
+            return Err(Obstacle::Refuses(*refusal));
+        }
+        let loses_writes =
+            self.takeover(workload, on, refusals.contains(&StartRefusal::LacksWrites), delay)?;
+        Ok(Candidate { on, is_last_resort: is_drained, loses_writes })
+    }
+
+    /// The reasons for which a member does not start a workload now. Its heartbeat has only one bit for all of them.
+    pub(super) fn refusals(&self, on: Incarnation, workload: &Workload) -> Vec<StartRefusal> {
+        if on == self.engine.me {
+            return self.engine.refusals_of(workload).collect();
+        }
+        let reported =
+            self.report(on).and_then(|report| report.workload_named(&workload.name)?.refusals.clone());
+        reported.unwrap_or_else(|| {
+            self.engine.refuses(on, workload.id).then_some(StartRefusal::Other).into_iter().collect()
+        })
+    }
+
+    /// Whether the whole home site of a workload is drained afterwards, as by `palisade site away`.
+    pub(super) fn drains_home_of(&self, workload: &Workload) -> bool {
+        let home = self.engine.cluster.home_of(workload).filter(|_| self.departure == Departure::Drain);
+        home.is_some_and(|home| self.engine.is_away_with(home, self.hosts))
+    }
+
+    fn would_run(&self, id: WorkloadId, on: Incarnation, placed: &Placed) -> bool {
+        self.engine.is_busy(on, id) || placed.contains(&(id, on))
+    }
+
+    fn has_room(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {
+        self.engine.has_room_beside(workload, on.host, |other| self.would_run(other, on, placed))
+    }
+}
+
+fn are_kept_apart(one: &Workload, other: &Workload) -> bool {
+    one.id != other.id && one.anti_affinity.is_some() && one.anti_affinity == other.anti_affinity
+}

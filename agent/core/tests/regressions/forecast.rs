@@ -1,0 +1,192 @@
+//! The forecast: every member gives the same answer, from what each host reports of itself. The simulation compares it with the outcome.
+
+use palisade_core::action::Request;
+use palisade_core::status::{Departure, Prediction, StartRefusal, Status, outlook};
+use palisade_proto::{Duration, HostId};
+
+use crate::cluster::{World, config};
+use crate::common::WITNESS;
+use crate::sites::two_sites;
+
+/// Changes the status of each host, or withholds it.
+type Spoil = fn(&mut Vec<Status>);
+
+fn host(id: u8) -> HostId {
+    HostId::new(id).unwrap()
+}
+
+fn settled(text: &str, hosts: u8) -> World {
+    let mut world = World::new(text, hosts);
+    world.run(4_000);
+    world
+}
+
+/// The answer that all hosts give, if their fence devices and the witness answer them, unless `spoil` changes that.
+fn predict(world: &World, lost: &[u8], departure: Departure, spoil: Spoil) -> Prediction {
+    let hosts = 0..u8::try_from(world.status(0).view.len()).unwrap();
+    let mut reports: Vec<Status> = hosts.clone().map(|host| world.status(host)).collect();
+    for report in &mut reports {
+        (report.witness.proven_ms, report.witness.awaited_ms) = (Some(100), None);
+        report.fence_paths.iter_mut().for_each(|path| path.proven_ms = Some(100));
+    }
+    spoil(&mut reports);
+    let lost: Vec<HostId> = lost.iter().copied().map(host).collect();
+    let mut answers: Vec<Prediction> = hosts
+        .map(|on| world.ask(on, |engine, now| engine.predict(&lost, departure, &reports, now)))
+        .collect();
+    answers.dedup();
+    assert_eq!(answers.len(), 1, "{answers:#?}");
+    let answer = answers.remove(0);
+    assert_eq!(answer.holds(), answer.objections().is_empty(), "{answer:?}");
+    assert_eq!(answer.holds(), answer.findings().iter().all(|finding| finding.holds), "{answer:?}");
+    answer
+}
+
+#[track_caller]
+fn assert_says(prediction: &Prediction, expected: &str) {
+    let objections = prediction.objections().join("\n");
+    assert!(
+        objections.contains(expected) && objections.is_empty() == expected.is_empty(),
+        "{expected}: {objections}"
+    );
+}
+
+/// Four hosts. Workload w0 runs on a, and b may run it too.
+fn pair() -> String {
+    config(4, 1).replace("[\"a\", \"b\", \"c\", \"d\"]", "[\"a\", \"b\"]")
+}
+
+#[test]
+fn a_drained_host_takes_what_no_other_host_can_run() {
+    let mut world = settled(&pair(), 4);
+    let (reason, by) = (|| "a new fan".to_owned(), || "root".to_owned());
+    world.order(1, Request::Drain { host: host(1), drain: true, reason: reason(), by: by() });
+    world.run(500);
+    let prediction = predict(&world, &[0], Departure::Leave, |_| {});
+    assert_says(&prediction, "");
+    assert_eq!(prediction.workloads[0].starts_on.as_deref(), Some("b"));
+    assert_says(
+        &predict(&world, &[0], Departure::Drain, |_| {}),
+        "w0 stays on a, because no other host can run it: b is drained",
+    );
+
+    let maintain =
+        Request::Maintain { host: host(0), length: Some(Duration::secs(60)), reason: reason(), by: by() };
+    let reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
+    assert_eq!(world.ask(2, |engine, now| engine.losses(&maintain, Some(&reports), now)), [""; 0]);
+    // An agent of version 0.3 does not report whether its drain is its only reason to refuse the workload.
+    let mut older = reports;
+    older[1].workloads[0].refusals = None;
+    assert_says(
+        &world.ask(2, |engine, now| engine.predict(&[host(0)], Departure::Leave, &older, now)),
+        "b cannot run it now",
+    );
+    world.order(2, maintain);
+    world.run(12_000);
+    assert_eq!(world.status(2).workloads[0].runs_on(), Some("b"));
+}
+
+#[test]
+fn the_witness_must_answer_each_host_that_stays() {
+    let world = settled(&two_sites(), 4);
+    let cases: [(Spoil, &str); 5] = [
+        // The hosts that go do not need it.
+        (|reports| reports[0].witness.proven_ms = None, ""),
+        (|reports| reports[3].witness.awaited_ms = Some(5_000), "the witness does not answer d"),
+        (|reports| reports[2].witness.proven_ms = Some(60_000), "the witness does not answer c"),
+        (|reports| reports[2].witness.rejects = true, "the witness does not answer c, or cannot vote there"),
+        (|reports| reports.truncate(3), "no status of d shows that it answers"),
+    ];
+    for (spoil, expected) in cases {
+        let prediction = predict(&world, &[0, 1], Departure::Outage, spoil);
+        let objection = prediction.quorum_objection().unwrap_or_default();
+        assert!(
+            objection.contains(expected) && objection.is_empty() == expected.is_empty(),
+            "{expected}: {objection}"
+        );
+        assert_says(&prediction, "no watchdog is known to reset a and b");
+    }
+}
+
+#[test]
+fn the_hosts_that_stay_must_have_their_quorum_back_within_grace() {
+    for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they have a quorum again")]
+    {
+        let world = settled(&format!("{}[timing]\ngrace = \"{grace}\"\n", config(2, 1)), 2);
+        assert_says(&predict(&world, &[1], Departure::Leave, |_| {}), expected);
+    }
+}
+
+#[test]
+fn the_host_that_would_fence_must_reach_a_device() {
+    let world = settled(&pair(), 4);
+    let cases: [(Spoil, &str); 6] = [
+        (|_| {}, ""),
+        (|reports| reports[2].fence_paths[0].error = Some("no answer".to_owned()), ""),
+        (
+            |reports| reports[1].fence_paths[0].error = Some("no answer".to_owned()),
+            "bmc-a does not work from b",
+        ),
+        (|reports| reports[1].fence_paths[0].proven_ms = None, "b has not tested the fence device bmc-a"),
+        (|reports| reports[1].journal.ok = false, "b cannot write its journal"),
+        (|reports| reports.retain(|report| report.host != "b"), "b has not reported whether it reaches"),
+    ];
+    for (spoil, expected) in cases {
+        assert_says(&predict(&world, &[0], Departure::Crash, spoil), expected);
+        let planned = predict(&world, &[0], Departure::Leave, spoil);
+        assert!(planned.holds() && planned.notes().concat().contains(expected), "{planned:?}");
+    }
+    assert_says(&predict(&world, &[2, 3], Departure::Crash, |_| {}), "2 of the 3 hosts that a quorum needs");
+    // Only b knows why it refuses the workload.
+    let mut reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
+    reports[1].workloads[0].refusals = Some(vec![StartRefusal::Probe]);
+    let prediction = world.ask(2, |engine, now| engine.predict(&[host(0)], Departure::Leave, &reports, now));
+    assert_says(&prediction, "b has a health probe that does not pass");
+}
+
+#[test]
+fn placement_counts_memory_and_the_order_of_starts() {
+    let text = config(3, 0).replace("links = ", "memory = \"4GiB\"\nlinks = ");
+    let workload = |id: u8, hosts: &str, more: &str| {
+        format!(
+            "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{hosts}]\n{more}\ncommand = {{ start = [\"/s\", \"{id}\"], stop = [\"/s\"], status = [\"/s\"] }}\n"
+        )
+    };
+    let text = text
+        + WITNESS
+        + &workload(0, "\"a\"", "")
+        + &workload(1, "\"a\", \"c\"", "start_after = [\"w0\"]")
+        + &workload(2, "\"b\", \"c\"", "memory = \"3GiB\"")
+        + &workload(3, "\"c\", \"a\"", "memory = \"3GiB\"");
+    let world = settled(&text, 3);
+    let each = [0, 1, 2].map(|lost| predict(&world, &[lost], Departure::Crash, |_| {}));
+    assert_says(&each[0], "w0 stops, and stays stopped until a is back, because no other host may run it");
+    assert_says(&each[0], "w1 stops, and does not start elsewhere, because it starts after w0");
+    assert_says(&each[1], "w2 starts elsewhere, but c has too little memory left");
+    assert_says(&each[2], "");
+    assert_eq!(
+        outlook(&each).unwrap(),
+        "If a host is lost now, its workloads start elsewhere, except w0, w1 and w2, which no other host can run now."
+    );
+}
+
+#[test]
+fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
+    let mut world = settled(&config(3, 1), 3);
+    let whole = predict(&world, &[1], Departure::Leave, |_| {});
+    assert!(
+        whole.holds() && whole.notes()[0].starts_with("until b is back, no other host may fail"),
+        "{whole:?}"
+    );
+    let (reason, by) = ("a new fan".to_owned(), "root".to_owned());
+    world.order(0, Request::Maintain { host: host(2), length: Some(Duration::secs(60)), reason, by });
+    world.run(2_000);
+    let last =
+        "a is the only host left. If it fails too, every workload stops. First end the maintenance of c";
+    assert_says(&predict(&world, &[1], Departure::Leave, |_| {}), last);
+    // The host in maintenance has no quorum. It knows only that it can go itself.
+    let asked_on_c =
+        |lost| world.ask(2, |engine, now| engine.predict(&[host(lost)], Departure::Leave, &[], now));
+    assert_says(&asked_on_c(2), "");
+    assert_says(&asked_on_c(1), "c has no quorum");
+}

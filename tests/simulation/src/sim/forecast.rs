@@ -1,0 +1,330 @@
+//! Before each injected loss, every member is asked for its forecast. A "yes" of any member is then compared with what happens.
+//!
+//! A "yes" promises that, within [`KEPT_WITHIN`], each host that stays has a quorum in the same life, the lost hosts are dead or isolated,
+//! and every workload runs without them. Two rules excuse a "yes" from the comparison, and [`Forecasts`] counts both:
+//! - *Unknowable*: an earlier fault is one that no host can have noticed yet ([`World::noticed_after`]).
+//! - *Voided*: another fault is injected before the promise is kept. The plot `forecast` injects none.
+
+use palisade_core::status::{Departure, Fate, Prediction, Status, Votes};
+use palisade_proto::{HostId, Incarnation, WorkloadId};
+
+use super::event::Event;
+use super::faults::{BmcMode, Fault};
+use super::machine::Phase;
+use super::world::World;
+use super::{Micros, NAMES, Setup, ms};
+
+/// Longer than the slowest proof, which is a watchdog's, with the starts of all workloads after it.
+const KEPT_WITHIN: Micros = ms(60_000);
+/// How often an open promise is compared with the world.
+const COMPARE_EVERY: Micros = ms(100);
+/// A host asks the witness so often while it does not need its vote.
+const BEACON_EVERY: u64 = 5000;
+
+/// What became of the forecasts of one history, or of many.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Forecasts {
+    /// The losses before which the members were asked.
+    pub asked: u64,
+    /// Those for which a member said yes.
+    pub yes: u64,
+    /// Those for which another member with a quorum said no, because a heartbeat was on its way.
+    pub disputed: u64,
+    /// A "yes" after a fault that no host could know.
+    pub unknowable: u64,
+    /// A "yes" that a later fault has overtaken.
+    pub voided: u64,
+    /// A "yes" that came true.
+    pub kept: u64,
+    /// The workloads that have moved to another host in these.
+    pub moved: u64,
+    /// Those of them whose new host was compared too.
+    pub hosts_compared: u64,
+}
+
+impl Forecasts {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.asked += other.asked;
+        self.yes += other.yes;
+        self.disputed += other.disputed;
+        self.unknowable += other.unknowable;
+        self.voided += other.voided;
+        self.kept += other.kept;
+        self.moved += other.moved;
+        self.hosts_compared += other.hosts_compared;
+    }
+}
+
+/// The state of the comparison in one history.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// From when on the hosts can know every fault so far.
+    known_from: Micros,
+    open: Option<Promise>,
+    /// The history ends with its first [`Fault::Loss`], or with the promise about it.
+    pub(super) is_last_loss: bool,
+}
+
+#[derive(Debug)]
+struct Promise {
+    prediction: Prediction,
+    due: Micros,
+    lost: Vec<Incarnation>,
+    survivors: Vec<Incarnation>,
+    /// The workloads that are to run.
+    desired: Vec<WorkloadId>,
+    /// Whether the new hosts depend on no race.
+    names_hosts: bool,
+}
+
+impl Comparison {
+    pub(super) fn new(setup: &Setup) -> Self {
+        // No driver of data that is copied now and then accepts `replication = "async"`.
+        let is_unreal = setup.copied_every.is_some() && setup.sites.is_some_and(|sites| sites.is_async);
+        Self { known_from: if setup.wild || is_unreal { Micros::MAX } else { 0 }, ..Self::default() }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.is_last_loss && self.open.is_none()
+    }
+
+    /// A fault happens, of which the hosts know from `known` on. True if that voids a promise.
+    fn disturb(&mut self, known: Micros) -> bool {
+        self.known_from = self.known_from.max(known);
+        self.open.take().is_some()
+    }
+}
+
+impl World {
+    /// Injects a fault. Before a loss, the members are asked.
+    pub(super) fn inject(&mut self, fault: Fault) {
+        let is_knowable = self.now >= self.comparison.known_from && !self.hides_a_fault();
+        let known = Self::noticed_after(&self.setup, &fault).map_or(Micros::MAX, |after| self.now + after);
+        self.report.forecasts.voided += u64::from(self.comparison.disturb(known));
+        let promise = self.loss_in(&fault).and_then(|(hosts, departure)| self.ask_members(&hosts, departure));
+        self.strike(fault);
+        match promise {
+            Some(promise) if is_knowable && self.has_begun(&promise) => {
+                self.trace(|| format!("forecast: yes: {:?}", promise.prediction));
+                self.comparison.open = Some(promise);
+                self.queue.push(self.now + COMPARE_EVERY, Event::Compare);
+            }
+            Some(_) => self.report.forecasts.unknowable += 1,
+            None => {}
+        }
+    }
+
+    /// After how long the hosts know of a fault. `None`: no host ever reports it, as with a BMC that lies, or a start that will fail.
+    pub(super) fn noticed_after(setup: &Setup, fault: &Fault) -> Option<Micros> {
+        let silence = setup.suspect + 2 * setup.heartbeat;
+        Some(ms(match fault {
+            Fault::BmcSaysAlready { .. } | Fault::BmcWay { .. } => 0,
+            Fault::Leave { .. }
+            | Fault::AgentRestart { .. }
+            | Fault::Journal { .. }
+            | Fault::OperatorDrains { .. }
+            | Fault::OperatorMaintains { .. }
+            | Fault::OperatorOrdersSite { .. }
+            | Fault::OperatorDesires { .. }
+            | Fault::OperatorDisarms { .. } => 2 * setup.heartbeat,
+            Fault::PowerLoss { .. } => silence,
+            Fault::WitnessWay { .. } => BEACON_EVERY + 2 * setup.lease,
+            // The other probe has its host fence itself, which is a further loss.
+            Fault::Ail { probe: 0, .. } => 10 * super::ailing::EVERY,
+            Fault::StandbyHangs { .. } if setup.sites.is_none_or(|sites| !sites.is_async) => 1000 + silence,
+            _ => return None,
+        }))
+    }
+
+    /// A new agent has not written to its broken journal yet, or an agent is going to restart when its disk has answered.
+    fn hides_a_fault(&self) -> bool {
+        self.machines.iter().filter(|machine| machine.journal_fails).any(|machine| {
+            let engine = machine.process.as_ref().map(|process| &process.engine);
+            engine.is_none_or(|engine| {
+                engine.is_to_restart() || engine.status(machine.clock.time(self.now)).journal.ok
+            })
+        })
+    }
+
+    /// The hosts of a [`Fault::Loss`] go.
+    pub(super) fn lose(&mut self, hosts: &[usize], departure: Departure, hangs: bool) {
+        self.comparison.is_last_loss = true;
+        let can_order = |host: &usize| {
+            let machine = &self.machines[*host];
+            let now = machine.clock.time(self.now);
+            !machine.journal_fails
+                && machine.process.as_ref().is_some_and(|process| process.engine.is_quorate(now))
+        };
+        let on = (0..self.machines.len()).find(can_order).unwrap_or(0);
+        match (departure, self.setup.sites, hosts) {
+            (Departure::Drain, Some(sites), [first, _, ..]) => {
+                self.operator_orders_site(on, sites.of(*first), true)
+            }
+            (Departure::Drain, ..) => hosts.iter().for_each(|host| self.operator_drains(on, *host, true)),
+            (Departure::Leave, ..) => hosts.iter().for_each(|host| self.plan_leave(*host, None)),
+            (Departure::Crash | Departure::Drill, ..) if hangs => {
+                hosts.iter().for_each(|host| self.freeze(*host, 2 * KEPT_WITHIN));
+            }
+            (Departure::Crash | Departure::Drill, ..) => {
+                hosts.iter().for_each(|host| self.lose_power(*host, None))
+            }
+            (Departure::Outage, ..) => {
+                for host in hosts {
+                    self.machines[*host].bmc.mode = BmcMode::Dead;
+                    self.machines[*host].path.mode = BmcMode::Dead;
+                    self.lose_power(*host, None);
+                }
+            }
+        }
+    }
+
+    fn loss_in(&self, fault: &Fault) -> Option<(Vec<usize>, Departure)> {
+        Some(match fault {
+            Fault::Loss { hosts, departure, .. } => (hosts.clone(), *departure),
+            Fault::PowerLoss { host, .. } => (vec![*host], Departure::Crash),
+            Fault::Leave { host, .. } | Fault::OperatorMaintains { host, begins: true, .. } => {
+                (vec![*host], Departure::Leave)
+            }
+            Fault::OperatorDrains { host, drain: true, .. } => (vec![*host], Departure::Drain),
+            Fault::OperatorOrdersSite { site, away: true, .. } => {
+                (self.setup.sites?.hosts_at(*site, self.setup.hosts).collect(), Departure::Drain)
+            }
+            _ => return None,
+        })
+    }
+
+    /// The first "yes" of a member, if there is one.
+    fn ask_members(&mut self, hosts: &[usize], departure: Departure) -> Option<Promise> {
+        let ids: Vec<HostId> = hosts.iter().filter_map(|host| HostId::new(*host as u8)).collect();
+        let agents = || {
+            let awake = self.machines.iter().filter(|machine| !machine.frozen);
+            awake
+                .filter_map(|machine| Some((&machine.process.as_ref()?.engine, machine.clock.time(self.now))))
+        };
+        let reports: Vec<Status> = agents().map(|(engine, now)| with_keeper(engine.status(now))).collect();
+        let members = agents().filter(|(engine, now)| engine.is_quorate(*now));
+        let answers: Vec<_> =
+            members.map(|(engine, now)| (engine, engine.predict(&ids, departure, &reports, now))).collect();
+        // A host that is out already cannot be lost.
+        let yes = answers
+            .iter()
+            .find(|(_, prediction)| prediction.holds() && prediction.quorum.votes != Votes::Unaffected);
+        let is_disputed = yes.is_some() && answers.iter().any(|(_, prediction)| !prediction.holds());
+        let promise = yes.map(|(engine, prediction)| {
+            let lost = engine.counted().iter().copied().filter(|who| ids.contains(&who.host)).collect();
+            let survivors = engine.view().iter().copied().filter(|who| !ids.contains(&who.host)).collect();
+            let stopped = |id: &WorkloadId| {
+                let saved = self.machines[engine.me().host.index()].run_dir.as_ref();
+                saved.is_some_and(|saved| saved.stopped.contains(id))
+            };
+            let desired =
+                self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| !stopped(id)).collect();
+            // Workloads that stop one by one are placed one by one. Drained hosts, and copies within `max_loss`, race each other. Probes
+            // change the health of hosts meanwhile.
+            let names_hosts = (prediction.workloads.len() == 1
+                || (hosts.len() == 1 && !departure.is_planned()))
+                && engine.wished().drained == 0
+                && !self.setup.probes
+                && prediction.workloads.iter().all(|workload| workload.fate == Fate::Starts)
+                && engine.view().len() == reports.len()
+                && answers.iter().all(|(_, other)| other.workloads == prediction.workloads);
+            Promise {
+                prediction: prediction.clone(),
+                due: self.now + KEPT_WITHIN,
+                lost,
+                survivors,
+                desired,
+                names_hosts,
+            }
+        });
+        let counts = &mut self.report.forecasts;
+        counts.asked += 1;
+        counts.yes += u64::from(promise.is_some());
+        counts.disputed += u64::from(is_disputed);
+        promise
+    }
+
+    /// An order for a drain or a maintenance may have been refused.
+    fn has_begun(&self, promise: &Promise) -> bool {
+        let engines = || self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
+        promise.lost.iter().all(|who| match promise.prediction.departure {
+            Departure::Drain => engines().any(|engine| engine.wished().drained >> who.host.index() & 1 == 1),
+            Departure::Leave => engines().any(|engine| {
+                engine.wished().maintenance.contains_key(&who.host)
+                    || (engine.me() == *who && engine.is_leaving())
+            }),
+            Departure::Crash | Departure::Drill | Departure::Outage => true,
+        })
+    }
+
+    pub(super) fn compare_forecast(&mut self) {
+        let Some(promise) = self.comparison.open.take() else { return };
+        match self.unkept(&promise) {
+            Some(what) if self.now >= promise.due => {
+                self.fail(format!("forecast: {what}, after {:?}", promise.prediction))
+            }
+            Some(_) => {
+                self.comparison.open = Some(promise);
+                self.queue.push(self.now + COMPARE_EVERY, Event::Compare);
+            }
+            None => self.compare_hosts(&promise),
+        }
+    }
+
+    /// The first part of a promise that has not come true so far.
+    fn unkept(&self, promise: &Promise) -> Option<String> {
+        let is_drain = promise.prediction.departure == Departure::Drain;
+        for who in &promise.survivors {
+            let (machine, name) = (&self.machines[who.host.index()], NAMES[who.host.index()]);
+            let engine =
+                machine.process.as_ref().map(|process| &process.engine).filter(|engine| engine.me() == *who);
+            let Some(engine) = engine.filter(|engine| engine.is_quorate(machine.clock.time(self.now))) else {
+                return Some(format!("{name} has no quorum in the life that it had"));
+            };
+            let is_proven = |lost: &Incarnation| {
+                !engine.counted().contains(lost) || engine.dead().chain(engine.cut()).any(|one| one == *lost)
+            };
+            if !is_drain && !promise.lost.iter().all(is_proven) {
+                return Some(format!("{name} has no proof"));
+            }
+        }
+        let down = promise.desired.iter().find(|id| self.new_host(promise, **id).is_none());
+        down.map(|id| format!("w{id} does not run on another host"))
+    }
+
+    /// The host on which a workload runs, unless that is a life which was to go.
+    fn new_host(&self, promise: &Promise, id: WorkloadId) -> Option<usize> {
+        self.machines.iter().position(|machine| {
+            machine.me.is_some_and(|me| !promise.lost.contains(&me))
+                && machine.runs.get(&id).is_some_and(|run| run.phase == Phase::Running)
+        })
+    }
+
+    fn compare_hosts(&mut self, promise: &Promise) {
+        self.report.forecasts.kept += 1;
+        self.report.forecasts.moved += promise.prediction.workloads.len() as u64;
+        // In the other plots, a lost host may return before its workloads have started.
+        let is_compared = promise.names_hosts && self.comparison.is_last_loss;
+        for workload in promise.prediction.workloads.iter().filter(|_| is_compared) {
+            let id = self.cluster.workload_named(&workload.name).expect("configured").id;
+            let on = self.new_host(promise, id).map(|host| NAMES[host]);
+            self.report.forecasts.hosts_compared += 1;
+            if on != workload.starts_on.as_deref() {
+                self.fail(format!("forecast: w{id} runs on {on:?}, after {:?}", promise.prediction));
+            }
+        }
+    }
+
+    /// A host loses its power apart from the timeline.
+    pub(super) fn note_unplanned_loss(&mut self) {
+        let known = self.now + ms(self.setup.suspect + 2 * self.setup.heartbeat);
+        self.report.forecasts.voided += u64::from(self.comparison.disturb(known));
+    }
+}
+
+/// An agent adds to its status that the program which keeps its copy has answered.
+fn with_keeper(mut status: Status) -> Status {
+    let copies = status.workloads.iter_mut().filter_map(|workload| workload.copies.as_mut());
+    copies.flat_map(|copies| &mut copies.hosts).for_each(|copy| copy.answered = copy.host == status.host);
+    status
+}
