@@ -25,6 +25,7 @@ mod tablespaces;
 mod upkeep;
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,7 @@ use palisade_client::copies::{CORRUPT_FILE, CopyDetails, CopyMessage, CopySettin
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_postgres::State;
 use palisade_proto::HostId;
+use palisade_proto::copies::CopyState;
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
@@ -157,6 +159,7 @@ impl Postgres {
             return Ok(());
         }
         self.upkeep = None;
+        self.server.is_on_trial.store(false, Ordering::Relaxed);
         let (sender, done) = channel();
         let (server, settings) = (self.server.clone(), self.settings()?.clone());
         // A copy of all data takes hours.
@@ -363,9 +366,11 @@ impl Store for Postgres {
                     self.following = Some(host);
                     self.forget_crash();
                     self.standby.next_start = Instant::now();
-                    let was_primary =
-                        self.file(settings.me)?.register.by.is_some_and(|by| by.host == settings.me);
-                    self.server.follow(&settings, host, was_primary)?;
+                    let file = self.file(settings.me)?;
+                    // With three copies, a standby may have received more than the one that has taken over.
+                    let may_be_ahead =
+                        file.register.by.is_some_and(|by| by.host == settings.me) || settings.hosts.len() > 2;
+                    self.server.follow(&settings, host, may_be_ahead && file.state == CopyState::Usable)?;
                     self.next_look = Instant::now();
                 }
             }

@@ -19,7 +19,8 @@ const COMPARED_ZEROS: u64 = 16 << 10;
 /// A `pg_switch_wal()` leaves zeros up to the end of the file. They are skipped in such steps.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// Why a standby that has applied the WAL up to `end` cannot follow the primary at this address, if that is certain.
+/// Why a standby that has applied the WAL up to `end` cannot follow the primary at this address, if that is certain. An error if the
+/// primary has not answered.
 pub(super) fn obstacle(
     server: &Server,
     settings: &CopySettings,
@@ -33,7 +34,7 @@ pub(super) fn obstacle(
     // The names go into queries.
     let theirs: Vec<&str> = listed.split(' ').filter(|name| is_history(name) || is_segment(name)).collect();
     if theirs.is_empty() {
-        return Ok(None);
+        return Err("it is not promoted yet".to_owned());
     }
     let has_the_same = |name: &str, offset: u64, own: &[u8]| -> Result<bool, String> {
         let query = format!(

@@ -39,14 +39,17 @@ pub(super) struct Reading {
     /// A standby with writes that the primary lacks also streams: again and again, it gets its last segment up to the point where the
     /// primary has left it. That does not count.
     pub(super) is_receiving: bool,
+    /// It has applied all WAL on its disk, and has no connection for more.
+    pub(super) is_at_end: bool,
 }
 
 impl Reading {
     pub(super) fn of(session: &mut Session) -> Result<Self, String> {
-        let [received, replayed, pause, waits, is_receiving] = session.polled_row(concat!(
+        let [received, replayed, pause, waits, is_receiving, is_at_end] = session.polled_row(concat!(
             "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text, pg_last_wal_replay_lsn()::text, pg_is_wal_replay_paused()::text, ",
             waits_for_queries!(),
-            "::text, exists (select from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn())::text"
+            "::text, exists (select from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn())::text, ",
+            "exists (select from pg_stat_activity where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval')::text"
         ))?;
         let hold = (pause == "true").then_some(Hold::Paused).or((waits == "true").then_some(Hold::Queries));
         Ok(Self {
@@ -54,6 +57,7 @@ impl Reading {
             replayed: replayed.parse()?,
             hold,
             is_receiving: is_receiving == "true",
+            is_at_end: is_at_end == "true",
         })
     }
 
@@ -154,6 +158,7 @@ mod tests {
                     replayed: Lsn(replayed << 20),
                     hold,
                     is_receiving: true,
+                    is_at_end: false,
                 },
                 now,
             );

@@ -40,7 +40,7 @@ pub(crate) struct Server {
     pub(crate) config: PathBuf,
     /// `wal_keep_size`. Zero: as the last keeper has left it.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
-    /// The standby logs in under a name for which no commit waits.
+    /// The standby does not connect to its primary yet: see [`Server::follow`].
     pub(super) is_on_trial: Arc<AtomicBool>,
 }
 

@@ -25,8 +25,6 @@ const NOBODY: &str = "palisade_not_promoted";
 pub(super) const TEST: &str = "palisade_test";
 /// The name of a third one. It marks a list of standbys that do not count, of which `synchronous_strict` wants one to have each write.
 const STRICT: &str = "palisade_strict";
-/// The name of a standby that may have writes which the primary lacks.
-const ON_TRIAL: &str = "palisade_on_trial";
 
 /// The standbys that must have a write before PostgreSQL acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,13 +77,8 @@ impl Server {
         primary: Option<HostId>,
         waits_for: &WaitsFor,
     ) -> Result<(), String> {
-        let host = primary.and_then(|host| settings.hosts.get(&host));
-        let name = if self.is_on_trial.load(Ordering::Relaxed) {
-            ON_TRIAL.to_owned()
-        } else {
-            standby_name(settings.me)
-        };
-        let login = host.map(|host| self.login(&host.address.to_string(), &name));
+        let primary = primary.filter(|_| !self.is_on_trial.load(Ordering::Relaxed));
+        let login = primary.and_then(|host| self.standby_login(settings, host));
         self.write_password(settings)?;
         let text = format!(
             "# Written by the Palisade agent, which overwrites all changes.\n\
@@ -109,24 +102,22 @@ impl Server {
 
     /// Follows the primary on this host from now on.
     ///
-    /// SAFE-13: a standby first reports the end of its own WAL, and the primary takes that for a confirmation of all its commits up to this
-    /// position. So a copy that may be ahead is on trial, until it receives the new primary's WAL. That is a previous primary, or a standby
-    /// that has received more from the previous primary than the new one has.
+    /// SAFE-13: a copy that may be ahead of a new primary is on trial. It does not connect until its WAL was compared with the primary's.
+    /// PostgreSQL itself would take the copy's first report for a confirmation of commits. And if two hosts were promoted at the same
+    /// position, their timelines have the same number, so the copy would overwrite its own WAL and go on with other data.
     pub(super) fn follow(
         &self,
         settings: &CopySettings,
         primary: HostId,
-        was_primary: bool,
+        may_be_ahead: bool,
     ) -> Result<(), String> {
-        let login = settings
-            .hosts
-            .get(&primary)
-            .map(|host| self.login(&host.address.to_string(), &standby_name(settings.me)));
-        let may_be_ahead = (was_primary || settings.hosts.len() > 2)
-            && self.written("primary_conninfo") != login
-            && !self.is_stopped_primary();
-        self.is_on_trial.store(may_be_ahead, Ordering::Relaxed);
+        let is_new = self.written("primary_conninfo") != self.standby_login(settings, primary);
+        self.is_on_trial.store(may_be_ahead && is_new, Ordering::Relaxed);
         self.configure(settings, Some(primary), &WaitsFor::NotPromoted)
+    }
+
+    fn standby_login(&self, settings: &CopySettings, primary: HostId) -> Option<String> {
+        Some(self.login(&settings.hosts.get(&primary)?.address.to_string(), &standby_name(settings.me)))
     }
 
     /// The value that [`Server::configure`] has written for a setting, which need not be in effect.

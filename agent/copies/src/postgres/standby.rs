@@ -22,10 +22,15 @@ use crate::link::Agent;
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// A primary writes every second. If a standby applies nothing for so long, the primary is asked whether this standby can follow it at all.
 const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The primary's commits may wait for a copy on trial, so the primary is asked again soon.
+const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A state that lasts so long gets PostgreSQL's last error beside it.
 const LASTS: Duration = Duration::from_secs(3);
 /// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
 const OTHER_COLLATIONS: &str = "palisade-other-collations";
+
+/// Why a standby can never follow the primary, if there is a reason. An error if the primary has not answered.
+type Answer = Result<Option<&'static str>, String>;
 
 /// What the keeper knows about the standby.
 pub(super) struct Standby {
@@ -37,8 +42,10 @@ pub(super) struct Standby {
     answered: Instant,
     replay: Replay,
     /// The question to the primary about this position.
-    inquiry: Option<(HostId, Lsn, Receiver<Option<&'static str>>)>,
+    inquiry: Option<(HostId, Lsn, Receiver<Answer>)>,
     next_inquiry: Instant,
+    /// Why the primary has not answered the last question.
+    inquiry_error: Option<String>,
 }
 
 impl Standby {
@@ -52,6 +59,7 @@ impl Standby {
             replay: Replay::new(now),
             inquiry: None,
             next_inquiry: now,
+            inquiry_error: None,
         }
     }
 
@@ -255,24 +263,35 @@ impl Postgres {
             return Ok(());
         };
         let (name, idle) = (self.name(primary), self.standby.replay.idle_for(Instant::now()));
+        let is_on_trial = self.server.is_on_trial.load(Ordering::Relaxed);
         self.details.does = match (reading.hold.filter(|_| idle > Duration::ZERO), reading.is_receiving) {
             (Some(Hold::Paused), _) => "its replay is paused".to_owned(),
             (Some(Hold::Queries), _) => "its replay waits for a query".to_owned(),
             (None, true) => format!("follows {name}"),
-            (None, false) if idle > LASTS => self.server.with_last_error(&format!("waits for {name}")),
+            (None, false) if idle > LASTS => {
+                match self.standby.inquiry_error.as_ref().filter(|_| is_on_trial) {
+                    Some(why) => format!("waits for {name}, to compare their WAL: {why}"),
+                    None => self.server.with_last_error(&format!("waits for {name}")),
+                }
+            }
             (None, false) => format!("waits for {name}"),
         };
-        if let Some(why) = self.inquire(settings, primary, reading) {
-            self.details.does = format!("has to be made anew from {name}, because {why}");
-            eprintln!("the copy {}", self.details.does);
-            self.cannot_follow(agent);
+        match self.inquire(settings, primary, reading, is_on_trial) {
+            Some(Ok(Some(why))) => {
+                self.details.does = format!("has to be made anew from {name}, because {why}");
+                eprintln!("the copy {}", self.details.does);
+                self.cannot_follow(agent);
+            }
+            Some(Ok(None)) if is_on_trial => {
+                self.server.is_on_trial.store(false, Ordering::Relaxed);
+                let connected = self.server.configure(settings, Some(primary), &WaitsFor::NotPromoted);
+                connected.inspect_err(|_| self.server.is_on_trial.store(true, Ordering::Relaxed))?;
+            }
+            Some(Err(why)) => self.standby.inquiry_error = Some(why),
+            Some(Ok(None)) | None => {}
         }
         if !reading.is_receiving {
             return Ok(());
-        }
-        if self.server.is_on_trial.swap(false, Ordering::Relaxed) {
-            let renamed = self.server.configure(settings, Some(primary), &WaitsFor::NotPromoted);
-            renamed.inspect_err(|_| self.server.is_on_trial.store(true, Ordering::Relaxed))?;
         }
         if settings.reports_age
             && let Some(ms) = session.age_ms()?
@@ -288,34 +307,33 @@ impl Postgres {
         Ok(())
     }
 
-    /// Why this standby can never follow the primary. The primary is asked on a thread, because it may be dead, and a takeover must not wait.
+    /// The primary's answer about the present position, once it is there. The primary is asked on a thread, because it may be dead, and a
+    /// takeover must not wait.
     fn inquire(
         &mut self,
         settings: &CopySettings,
         primary: HostId,
         reading: Reading,
-    ) -> Option<&'static str> {
+        is_on_trial: bool,
+    ) -> Option<Answer> {
         let (now, standby) = (Instant::now(), &mut self.standby);
         if let Some((host, position, answer)) = &standby.inquiry {
             let (is_current, answer) = ((*host, *position) == (primary, reading.replayed), answer.try_recv());
             if answer != Err(TryRecvError::Empty) {
-                (standby.inquiry, standby.next_inquiry) = (None, now + NO_WAL_TIMEOUT);
+                let is_urgent = is_on_trial && !matches!(answer, Ok(Ok(Some(_))));
+                let delay = if is_urgent { TRIAL_RETRY_DELAY } else { NO_WAL_TIMEOUT };
+                (standby.inquiry, standby.next_inquiry) = (None, now + delay);
             }
-            return answer.ok().flatten().filter(|_| is_current);
+            return answer.ok().filter(|_| is_current);
         }
-        if reading.hold.is_none()
-            && standby.replay.idle_for(now) >= NO_WAL_TIMEOUT
-            && now >= standby.next_inquiry
-        {
+        let is_stuck = reading.hold.is_none() && standby.replay.idle_for(now) >= NO_WAL_TIMEOUT;
+        let is_due = if is_on_trial { reading.is_at_end } else { is_stuck };
+        if is_due && now >= standby.next_inquiry {
             let (server, settings, address) =
                 (self.server.clone(), settings.clone(), settings.hosts.get(&primary)?.address);
             let (sender, answer) = channel();
             std::thread::spawn(move || {
-                sender.send(
-                    lineage::obstacle(&server, &settings, &address.to_string(), reading.replayed)
-                        .ok()
-                        .flatten(),
-                )
+                sender.send(lineage::obstacle(&server, &settings, &address.to_string(), reading.replayed))
             });
             standby.inquiry = Some((primary, reading.replayed, answer));
         }
