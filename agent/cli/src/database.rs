@@ -9,9 +9,10 @@ mod saved;
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use clap::ValueEnum;
+use palisade_os::program::{self, Output, TimeLimit};
 use palisade_postgres::Cluster;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -93,7 +94,7 @@ pub(crate) fn stop(cluster: &Cluster) -> Result<(), String> {
     if cluster.running().is_none() {
         return Ok(());
     }
-    let stopped = control(cluster).args(["stop", "--mode", "fast"]).stdin(Stdio::null()).output();
+    let stopped = program::output(control(cluster).args(["stop", "--mode", "fast"]), TimeLimit::Unlimited);
     if cluster.running().is_none() {
         return Ok(());
     }
@@ -105,7 +106,7 @@ fn start(cluster: &Cluster) -> Result<(), String> {
     if cluster.running().is_some() {
         return Ok(());
     }
-    let started = run(control(cluster).arg("start"));
+    let started = run(control(cluster).arg("start"), TimeLimit::Unlimited);
     if cluster.running().is_some() {
         return Ok(());
     }
@@ -124,15 +125,11 @@ fn at(path: &Path) -> impl Fn(std::io::Error) -> String {
 }
 
 /// Runs a program, and returns what it has printed.
-fn run(command: &mut Command) -> Result<String, String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let ended = command.stdin(Stdio::null()).output().map_err(|error| format!("{program}: {error}"))?;
-    match ended.status.success() {
-        true => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
-        false => Err(errors(&ended)),
-    }
+fn run(command: &mut Command, limit: TimeLimit) -> Result<String, String> {
+    let ended = program::output(command, limit)?;
+    if ended.status.success() { Ok(ended.stdout) } else { Err(errors(&ended)) }
 }
 
-fn errors(ended: &std::process::Output) -> String {
-    String::from_utf8_lossy(&ended.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
+fn errors(ended: &Output) -> String {
+    ended.stderr.split_whitespace().collect::<Vec<_>>().join(" ")
 }

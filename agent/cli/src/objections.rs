@@ -5,7 +5,7 @@ mod jobs;
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::address;
@@ -15,6 +15,7 @@ use palisade_broker::tls;
 use palisade_core::config::part::Drbd;
 use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
 use palisade_jobs::secrets::SecretFiles;
+use palisade_os::program::{self, TimeLimit};
 use palisade_os::secret;
 use palisade_proto::broker::special_space;
 use zeroize::Zeroizing;
@@ -195,7 +196,7 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
     let ssh = device.kind.ssh()?;
     let keygen = |arguments: &[&OsStr]| {
         let mut command = Command::new("ssh-keygen");
-        command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output().ok()
+        program::output(command.args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION).ok()
     };
     if let SecretRef::File(key) = &ssh.identity {
         let output = keygen(&["-y".as_ref(), "-P".as_ref(), "".as_ref(), "-f".as_ref(), key.as_os_str()])?;

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, Workload};
+use palisade_os::program::{self, TimeLimit};
 
 use super::command::Failure;
 
@@ -58,8 +59,9 @@ pub(crate) fn towards(peer: IpAddr) -> io::Result<IpAddr> {
 
 /// The English output of a program, without the white space around it.
 pub(crate) fn output_of(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).output();
-    output.map_or_else(|_| String::new(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    let output =
+        program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION);
+    output.map(|output| output.stdout.trim().to_owned()).unwrap_or_default()
 }
 
 /// The configuration without the parts of workloads that exist only at the other site.

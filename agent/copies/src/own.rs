@@ -12,13 +12,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::part::OwnCopy;
+use palisade_os::program::Running;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyRegister, CopyState};
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
 use crate::link::Agent;
-use program::{Environment, Running};
+use program::Environment;
 
 /// How often `state` runs.
 const ASK: Duration = Duration::from_secs(1);
@@ -128,7 +129,7 @@ impl Own {
 
     fn end_follow(&mut self) {
         if let Some(mut follow) = self.follow.take() {
-            follow.end();
+            follow.kill();
         }
     }
 
@@ -153,7 +154,7 @@ impl Own {
         let old = if self.keeps_old { format!("old-{}", file.register.term) } else { String::new() };
         environment.insert("PALISADE_KEEP_AS", old);
         let does = format!("copies from {}", there.name);
-        self.follow = Some(Running::start(&self.programs.follow, &environment)?);
+        self.follow = Some(program::start(&self.programs.follow, &environment)?);
         self.details.does = does;
         Ok(())
     }
@@ -170,8 +171,8 @@ impl Own {
                 self.start_follow(primary, agent)
             };
         };
-        let Some(status) = running.ended()? else { return Ok(()) };
-        let begun = running.begun;
+        let Some(status) = program::ended(running)? else { return Ok(()) };
+        let begun = running.begun();
         self.follow = None;
         self.next_follow = Instant::now() + AGAIN;
         match status {
@@ -346,12 +347,12 @@ impl Store for Own {
         self.end_follow();
         self.following = None;
         (self.may_replace, self.keeps_old, self.failure) = (false, false, None);
-        self.promotion = Some(Running::start(&self.programs.promote, &self.environment())?);
+        self.promotion = Some(program::start(&self.programs.promote, &self.environment())?);
         Ok(())
     }
 
     fn promoted(&mut self) -> Option<Result<(), String>> {
-        let ended = self.promotion.as_mut()?.ended().transpose()?;
+        let ended = program::ended(self.promotion.as_mut()?).transpose()?;
         self.promotion = None;
         Some(match ended {
             Ok(0) => match self.accepts_writes() {
@@ -370,7 +371,7 @@ impl Store for Own {
 
     fn demote(&mut self) -> Result<(), String> {
         if let Some(mut promotion) = self.promotion.take() {
-            promotion.end();
+            promotion.kill();
         }
         self.end_follow();
         self.following = None;

@@ -37,6 +37,7 @@ use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, S
 
 use crate::job::{Job, Stopped, Succeeded};
 use crate::secrets::CREDENTIALS;
+use crate::trouble::Trouble;
 pub use adopt::Adoption;
 pub use choice::Which;
 use database::Database;
@@ -159,11 +160,12 @@ impl BackupHere {
         let (mut results, mut warnings, mut failures, mut done_ago) =
             (Vec::new(), Vec::new(), Vec::new(), None);
         for tool in &tools {
-            let named =
-                |text| if tools.len() > 1 { format!("{}: {text}", tool.repository().place) } else { text };
+            let place =
+                if tools.len() > 1 { format!("{}: ", tool.repository().place) } else { String::new() };
+            let named = |trouble: Trouble| trouble.reworded(|text| format!("{place}{text}"));
             match work(tool.as_ref()) {
                 Ok(succeeded) => {
-                    results.push(named(succeeded.result));
+                    results.push(format!("{place}{}", succeeded.result));
                     warnings.extend(succeeded.warning.map(named));
                     done_ago = done_ago.max(succeeded.done_ago);
                 }
@@ -171,14 +173,15 @@ impl BackupHere {
                 Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
             }
         }
-        if !failures.is_empty() {
-            return Err([failures, results, warnings].concat().join(". ").into());
+        match Trouble::joined(failures) {
+            Some(failure) => {
+                let others = results.into_iter().map(Trouble::from).chain(warnings);
+                Err(others.fold(failure, Trouble::and).into())
+            }
+            None => {
+                Ok(Succeeded { result: results.join(". "), warning: Trouble::joined(warnings), done_ago })
+            }
         }
-        Ok(Succeeded {
-            result: results.join(". "),
-            warning: (!warnings.is_empty()).then(|| warnings.join(". ")),
-            done_ago,
-        })
     }
 }
 

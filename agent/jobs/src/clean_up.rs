@@ -59,6 +59,6 @@ impl Job for CleanUp {
             [] => "nothing was left".to_owned(),
             jobs => format!("cleaned up after {}", jobs.join(", ")),
         };
-        Ok(Succeeded { warning: (!notes.is_empty()).then(|| notes.join(". ")), ..result.into() })
+        Ok(Succeeded { warning: (!notes.is_empty()).then(|| notes.join(". ").into()), ..result.into() })
     }
 }

@@ -10,8 +10,10 @@ use std::path::{Path, PathBuf};
 use nix::libc::{major, minor};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
+use palisade_client::jobs::Cause;
 
 use crate::backup::size;
+use crate::trouble::Trouble;
 
 /// A partition on LVM on a RAID on a partition has some; more is a circle.
 const LAYERS_MAX: usize = 16;
@@ -34,14 +36,14 @@ pub(crate) struct Room {
 
 impl Room {
     /// Checks beforehand that the backup has room.
-    pub(crate) fn new(folder: &Path, needed: u64, limit: u64) -> Result<Self, String> {
+    pub(crate) fn new(folder: &Path, needed: u64, limit: u64) -> Result<Self, Trouble> {
         let room = Self { folder: folder.to_owned(), free_at_first: usable(folder), needed, limit };
         room.allows(needed, needed >= room.free_at_first)?;
         Ok(room)
     }
 
     /// Checks that the folder has room for so many further bytes.
-    pub(crate) fn expect(&mut self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn expect(&mut self, bytes: u64) -> Result<(), Trouble> {
         self.needed = self.needed.saturating_add(bytes);
         let compresses = statfs(&self.folder).is_ok_and(|disk| COMPRESSING.contains(&disk.filesystem_type()));
         if compresses { Ok(()) } else { self.allows(self.needed, bytes >= usable(&self.folder)) }
@@ -53,7 +55,7 @@ impl Room {
     }
 
     /// Checks it again during the restore. Returns about how many bytes it has written.
-    pub(crate) fn check(&self) -> Result<u64, String> {
+    pub(crate) fn check(&self) -> Result<u64, Trouble> {
         let free = usable(&self.folder);
         let mut taken = self.free_at_first.saturating_sub(free);
         if taken > self.limit {
@@ -63,11 +65,14 @@ impl Room {
         self.allows(taken, free == 0).map(|()| taken)
     }
 
-    fn allows(&self, bytes: u64, is_full: bool) -> Result<(), String> {
+    fn allows(&self, bytes: u64, is_full: bool) -> Result<(), Trouble> {
         if bytes > self.limit {
             let (needs, limit) = (size(bytes.max(self.needed)), size(self.limit));
-            return Err(format!(
-                "no room: the restored copy needs at least {needs}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
+            return Err(Trouble::new(
+                Cause::Full,
+                format!(
+                    "no room: the restored copy needs at least {needs}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
+                ),
             ));
         }
         if is_full {
@@ -79,7 +84,7 @@ impl Room {
 }
 
 /// Checks beforehand that the disks of these folders have room for a backup, of which only the whole size is known.
-pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), String> {
+pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), Trouble> {
     let disks: BTreeMap<u64, &Path> =
         folders.iter().filter_map(|folder| Some((fs::metadata(folder).ok()?.dev(), *folder))).collect();
     let free = disks.values().fold(0, |free: u64, folder| free.saturating_add(usable(folder)));
@@ -90,12 +95,13 @@ pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), String> {
     Err(no_room(bytes, &folders.join(" and "), free))
 }
 
-fn no_room(needed: u64, folder: &str, free: u64) -> String {
-    format!(
+fn no_room(needed: u64, folder: &str, free: u64) -> Trouble {
+    let text = format!(
         "no room: the restored copy needs at least {}, and {folder} can spare only {}. Free some space, or choose a folder on another disk",
         size(needed),
         size(free)
-    )
+    );
+    Trouble::new(Cause::Full, text)
 }
 
 /// The free bytes of a folder's disk beyond the reserve.

@@ -4,11 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::jobs::JobRecord;
+use palisade_client::jobs::{Cause, JobRecord};
 use palisade_client::status::LocalState;
 use palisade_core::config::Times;
 
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 /// The interval of a job that runs only when there is work for it.
 pub(crate) const ON_DEMAND: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -90,7 +91,7 @@ pub struct Succeeded {
     /// In words.
     pub result: String,
     /// What is wrong all the same.
-    pub warning: Option<String>,
+    pub warning: Option<Trouble>,
     /// Another host has done the work so long ago, so the next run counts from then.
     pub done_ago: Option<Duration>,
 }
@@ -104,17 +105,30 @@ impl From<String> for Succeeded {
 /// The end of a run that did not succeed.
 #[derive(Debug)]
 pub enum Stopped {
-    /// It failed: the reason and the way out.
-    Failed(String),
+    /// It failed.
+    Failed(Trouble),
     /// This host has no longer to run the job.
     NotHere(String),
 }
 
 impl Stopped {
+    /// The end of a run by a failure with a known cause.
+    pub(crate) fn failed(cause: Cause, why: String) -> Self {
+        Self::Failed(Trouble::new(cause, why))
+    }
+
+    /// The reason as the failure of one part of a run that goes on.
+    pub(crate) fn into_trouble(self) -> Trouble {
+        match self {
+            Self::Failed(why) => why,
+            Self::NotHere(why) => why.into(),
+        }
+    }
+
     /// Puts words before the reason of a failure.
     pub(crate) fn beginning_with(self, words: &str) -> Self {
         match self {
-            Self::Failed(why) => Self::Failed(format!("{words}: {why}")),
+            Self::Failed(why) => Self::Failed(why.beginning_with(words)),
             Self::NotHere(_) => self,
         }
     }
@@ -122,13 +136,19 @@ impl Stopped {
 
 impl From<String> for Stopped {
     fn from(why: String) -> Self {
+        Self::Failed(why.into())
+    }
+}
+
+impl From<Trouble> for Stopped {
+    fn from(why: Trouble) -> Self {
         Self::Failed(why)
     }
 }
 
 impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Failed(why) | Self::NotHere(why)) = self;
+        let (Self::Failed(Trouble { text: why, .. }) | Self::NotHere(why)) = self;
         f.write_str(why)
     }
 }

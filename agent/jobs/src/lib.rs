@@ -5,7 +5,6 @@
 mod agent;
 mod any_path;
 pub mod backup;
-mod cause;
 mod clean_up;
 mod disks;
 pub mod drill;
@@ -27,6 +26,7 @@ mod scheduler;
 pub mod secrets;
 pub mod start;
 pub mod time;
+mod trouble;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -36,6 +36,7 @@ use palisade_core::config::Cluster;
 
 pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use run::Run;
+pub use trouble::Trouble;
 
 /// The jobs of one kind that a cluster has on the host whose status this is.
 type JobsOfKind = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
@@ -75,9 +76,7 @@ pub fn main() -> ExitCode {
 }
 
 fn configuration() -> Result<Cluster, String> {
-    let text = std::fs::read_to_string(CONFIG).map_err(|error| format!("{CONFIG}: {error}"))?;
-    // Some editors begin a file with a byte order mark.
-    Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG).map_err(|error| error.to_string())
+    palisade_os::config_file::load(Path::new(CONFIG))
 }
 
 /// At most `max` bytes of a text, in one line. Texts of devices, programs and servers go through this before they are stored or sent.

@@ -108,9 +108,9 @@ impl Content for Notices {
 impl Notify {
     /// Sends a message, and has every member record what came of it. `revision`: of the notice that it tells.
     fn deliver(&self, message: &Message, revision: Option<u32>, run: &Run<'_>) -> Result<String, Stopped> {
-        let sent = send::send(&self.channel.by, message, run)
-            .map_err(|why| crate::one_line(&why.to_string(), ANSWER_MAX));
-        let sent = sent.map(|answer| crate::one_line(&answer, ANSWER_MAX));
+        let result = send::send(&self.channel.by, message, run).map_err(Stopped::into_trouble);
+        let short = |text: &str| crate::one_line(text, ANSWER_MAX);
+        let sent = result.as_deref().map(short).map_err(|why| short(&why.text));
         let (what, host, channel) = (message.name(), &self.host, &self.channel.name);
         let text = match &sent {
             Ok(answer) => format!("{host} has sent {what} to channel {channel}: {answer}"),
@@ -122,12 +122,12 @@ impl Notify {
             }
             Ok(Some(text.clone()))
         })?;
-        match sent {
+        match result {
             Ok(_) => Ok(text),
-            Err(_) => {
-                Err(format!("{text}. Correct the cause, then run `palisade notify test {channel}` on {host}")
-                    .into())
-            }
+            Err(why) => Err(Stopped::failed(
+                why.cause,
+                format!("{text}. Correct the cause, then run `palisade notify test {channel}` on {host}"),
+            )),
         }
     }
 }

@@ -68,7 +68,7 @@ impl Job for OldSecrets {
                 warnings.push(format!("older than [reminders] allows: {}. {remedy}", all_of(&old)));
             }
         }
-        let warning = (!warnings.is_empty()).then(|| warnings.join(". "));
+        let warning = (!warnings.is_empty()).then(|| warnings.join(". ").into());
         Ok(Succeeded { warning, ..Succeeded::from("the ages of the secrets were checked".to_owned()) })
     }
 }

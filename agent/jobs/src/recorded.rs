@@ -7,7 +7,7 @@ use palisade_client::jobs::{Moment, RunEnd, ms};
 use crate::agent::status;
 use crate::job::{RunsHere, Stopped};
 use crate::run::Run;
-use crate::{cause, configuration, jobs};
+use crate::{configuration, jobs};
 
 /// Runs the job of this name to its end.
 pub(crate) fn run(name: &str) -> Result<(), String> {
@@ -36,7 +36,7 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
     (record.begun, record.ended, record.before) = (Some(begun.clone()), None, before.last_end(false));
     run.files.keep(&record).map_err(|error| error.to_string())?;
 
-    let ended = run.clean_up().map_err(Stopped::Failed).and_then(|_| job.run(&run));
+    let ended = run.clean_up().map_err(Stopped::from).and_then(|_| job.run(&run));
     // The job `clean-up` tries again, and raises the alarm.
     if let Err(why) = run.clean_up() {
         eprintln!("palisade-jobs: {why}");
@@ -48,19 +48,19 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
             let begun = begun.earlier(succeeded.done_ago.unwrap_or_default());
             (record.begun, record.succeeded) = (Some(begun.clone()), Some(begun));
             println!("{name}: {}", succeeded.result);
-            let cause = succeeded.warning.as_deref().map(cause::of);
+            let cause = succeeded.warning.as_ref().map(|warning| warning.cause);
             record.ended = Some(RunEnd {
                 took_ms,
                 failure: None,
-                warning: succeeded.warning,
+                warning: succeeded.warning.map(|warning| warning.text),
                 cause,
                 result: succeeded.result,
             });
             Ok(())
         }
         Err(Stopped::Failed(why)) => {
-            let cause = Some(cause::of(&why));
-            record.ended = Some(RunEnd { took_ms, failure: Some(why.clone()), cause, ..RunEnd::default() });
+            let (failure, cause) = (Some(why.text.clone()), Some(why.cause));
+            record.ended = Some(RunEnd { took_ms, failure, cause, ..RunEnd::default() });
             Err(format!("{name}: {why}"))
         }
         // The next host runs the job, and this one is as it was before.

@@ -7,13 +7,14 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use palisade_client::jobs::{JobFiles, JobMemory, Progress};
+use palisade_client::jobs::{Cause, JobFiles, JobMemory, Progress};
 use palisade_client::span;
+use palisade_os::program::Stream;
 
 use crate::disks::Room;
 use crate::job::{Job, RunsHere, Stopped};
 use crate::leftovers::{self, Leftover};
-use crate::program::{self, Ended};
+use crate::program::{self, Ended, Limit};
 
 /// A running job asks the agent this often whether it is still to run here. A workload that stops has to wait for open files.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -21,8 +22,6 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const QUESTION: Duration = Duration::from_secs(90);
 /// The same for a question whose answer is only nice to have.
 const QUICK_QUESTION: Duration = Duration::from_secs(15);
-/// The most bytes of an answer (SAFE-12).
-const ANSWER_MAX: usize = 64 << 20;
 /// So many of the last lines of a program are kept for a record, with so many bytes each.
 const LINES_MAX: usize = 4;
 const LINE_MAX: usize = 200;
@@ -109,11 +108,17 @@ impl<'a> Run<'a> {
         line: &mut dyn FnMut(&str),
         look: &mut dyn FnMut() -> Result<(), Stopped>,
     ) -> Result<Ended, Stopped> {
+        let mut may_go_on = || self.may_go_on().and_then(|()| look());
         program::run(
             self.marked(command),
             Stdio::null(),
-            &mut || self.may_go_on().and_then(|()| look()),
-            line,
+            Limit::OfRun,
+            &mut may_go_on,
+            &mut |stream, text| {
+                if stream == Stream::Stdout {
+                    line(text);
+                }
+            },
         )
     }
 
@@ -123,12 +128,10 @@ impl<'a> Run<'a> {
         command: &mut Command,
         line: &mut dyn FnMut(&str),
     ) -> Result<Ended, Stopped> {
-        program::run_with_errors(
-            self.marked(command),
-            Stdio::null(),
-            &mut || self.may_go_on(),
-            &mut |text, _| line(text),
-        )
+        let mut may_go_on = || self.may_go_on();
+        program::run(self.marked(command), Stdio::null(), Limit::OfRun, &mut may_go_on, &mut |_, text| {
+            line(text)
+        })
     }
 
     /// Runs a program with this standard input, for at most `limit`. Returns how it ended, and the last lines of its standard output.
@@ -138,22 +141,25 @@ impl<'a> Run<'a> {
         command: &mut Command,
         input: &[u8],
     ) -> Result<(Ended, Vec<String>), Stopped> {
-        let (begun, name) = (Instant::now(), program::name(command));
+        let name = palisade_os::program::name(command);
         // A file in memory: the program may read as late as it likes, and a secret in it reaches no disk (SAFE-6).
         let file = memfd_create("input", MFdFlags::MFD_CLOEXEC).map(File::from).map_err(std::io::Error::from);
         let file = file
             .and_then(|file| file.write_all_at(input, 0).map(|()| file))
             .map_err(|error| format!("the input of {name}: {error}"))?;
-        let mut in_time = || match begun.elapsed() < limit {
-            true => self.may_go_on(),
-            false => Err(format!("{name} was ended after {}", span(palisade_client::jobs::ms(limit))).into()),
-        };
         let mut lines = Vec::new();
-        let mut keep = |line: &str| {
-            lines.extend(Some(crate::one_line(line, LINE_MAX)).filter(|line| !line.is_empty()));
+        let mut keep = |stream: Stream, line: &str| {
+            let line = crate::one_line(line, LINE_MAX);
+            lines.extend((stream == Stream::Stdout && !line.is_empty()).then_some(line));
             lines.drain(..lines.len().saturating_sub(LINES_MAX));
         };
-        let ended = program::run(self.marked(command), file.into(), &mut in_time, &mut keep)?;
+        let ended = program::run(
+            self.marked(command),
+            file.into(),
+            Limit::Work(limit),
+            &mut || self.may_go_on(),
+            &mut keep,
+        )?;
         Ok((ended, lines))
     }
 
@@ -164,22 +170,19 @@ impl<'a> Run<'a> {
 
     /// The standard output of a program that has to succeed, and that has only to answer a question.
     pub(crate) fn ask(&self, command: &mut Command) -> Result<String, Stopped> {
-        let (asked, name) = (Instant::now(), program::name(command));
-        let mut answer = String::new();
-        let mut line = |line: &str| {
-            if answer.len() <= ANSWER_MAX {
-                answer.extend([line, "\n"]);
-            }
-        };
-        let mut in_time = || match asked.elapsed() < self.patience {
-            true => Ok(()),
-            false => Err(format!("{name}: no answer within {} s", self.patience.as_secs()).into()),
-        };
-        self.watched(command, &mut line, &mut in_time)?.succeeded()?;
-        if answer.len() > ANSWER_MAX {
-            return Err(format!("{name}: the answer is larger than {} MiB", ANSWER_MAX >> 20).into());
-        }
+        let (ended, answer) = self.answer(Limit::Answer(self.patience, Cause::Other), command)?;
+        ended.succeeded()?;
         Ok(answer)
+    }
+
+    /// Asks a repository, which counts as unreachable if it is silent. Only the module of the tool knows what a failure means.
+    pub(crate) fn ask_repository(&self, command: &mut Command) -> Result<(Ended, String), Stopped> {
+        self.answer(Limit::Answer(self.patience, Cause::Unreachable), command)
+    }
+
+    /// How a program ended, and its standard output.
+    pub(crate) fn answer(&self, limit: Limit, command: &mut Command) -> Result<(Ended, String), Stopped> {
+        program::answer(self.marked(command), limit, &mut || self.may_go_on())
     }
 
     /// By this mark, the processes of an interrupted run are found.
@@ -336,7 +339,7 @@ mod tests {
     fn a_run_ends_at_its_time_limit() {
         let ended = Late.run(&Run::unlocked("late-job").of(&Late, JobMemory::default()));
         assert!(
-            matches!(ended, Err(Stopped::Failed(why)) if why.starts_with("the run was ended after 0 ms"))
+            matches!(ended, Err(Stopped::Failed(why)) if why.text.starts_with("the run was ended after 0 ms"))
         );
     }
 }

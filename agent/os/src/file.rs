@@ -72,7 +72,7 @@ pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) 
 /// # Errors
 /// The error of the system, which does not name the folder.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECTORY).open(folder)?.sync_all()
 }
 
 /// Whether a file with this name is the unfinished work of [`replace`]. A program that lists a folder skips such a file.

@@ -85,18 +85,14 @@ pub struct Output {
     pub stderr: String,
 }
 
-impl Output {
-    /// The standard output of a program that had to succeed.
-    ///
-    /// # Errors
-    /// The program, the last line of its standard error, and its exit status.
-    pub fn succeeded(self) -> Result<String, String> {
-        if self.status.success() {
-            return Ok(self.stdout);
-        }
-        let last = self.stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
-        Err(format!("{}: {last} ({})", self.program, self.status))
-    }
+/// Runs a program as [`output`] does. It has to end with status 0.
+///
+/// # Errors
+/// The program has no result, or the last line of its standard error with its exit status.
+pub fn succeeds(command: &mut Command, limit: TimeLimit) -> Result<(), String> {
+    let Output { program, status, stderr, .. } = output(command, limit)?;
+    let last = stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
+    if status.success() { Ok(()) } else { Err(format!("{program}: {last} ({status})")) }
 }
 
 /// Runs a program without input in [`Group::Shared`], and returns what it has printed.

@@ -50,25 +50,30 @@ impl Cluster {
     /// The words of `pg_controldata`.
     pub fn control(&self, data: &Path) -> Result<Control, String> {
         let text = output(self.program("pg_controldata")?.arg("--pgdata").arg(data))?;
-        read(&text)
+        Control::parse(&text)
             .ok_or_else(|| format!("pg_controldata has printed unknown lines about {}", data.display()))
     }
 }
 
-fn read(text: &str) -> Option<Control> {
-    let value =
-        |name: &str| text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()));
-    let minimum = |(setting, shown)| Some((setting, value(&format!("{shown} setting"))?.parse().ok()?));
-    Some(Control {
-        system: value("Database system identifier")?.to_owned(),
-        state: match value("Database cluster state")? {
-            "shut down" => State::StoppedPrimary,
-            "shut down in recovery" | "in archive recovery" => State::Standby,
-            "in crash recovery" => State::CrashRecovery,
-            _ => State::Primary,
-        },
-        minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,
-        segment_bytes: value("Bytes per WAL segment")?.parse().ok()?,
-        has_checksums: value("Data page checksum version")? != "0",
-    })
+impl Control {
+    /// Reads the English output of `pg_controldata`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let value = |name: &str| {
+            text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+        };
+        let minimum = |(setting, shown)| Some((setting, value(&format!("{shown} setting"))?.parse().ok()?));
+        Some(Self {
+            system: value("Database system identifier")?.to_owned(),
+            state: match value("Database cluster state")? {
+                "shut down" => State::StoppedPrimary,
+                "shut down in recovery" | "in archive recovery" => State::Standby,
+                "in crash recovery" => State::CrashRecovery,
+                _ => State::Primary,
+            },
+            minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,
+            segment_bytes: value("Bytes per WAL segment")?.parse().ok()?,
+            has_checksums: value("Data page checksum version")? != "0",
+        })
+    }
 }

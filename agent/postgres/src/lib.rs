@@ -12,11 +12,12 @@ mod running;
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::str::FromStr;
 use std::{fmt, fs};
 
 use nix::unistd::{User, geteuid};
+use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 pub use control::{Control, STANDBY_MINIMUMS, State};
@@ -203,11 +204,9 @@ pub fn as_owner(program: impl AsRef<OsStr>) -> Result<Command, String> {
 
 /// What a program has printed. The error has the program's own words.
 fn output(command: &mut Command) -> Result<String, String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let ended = command.stdin(Stdio::null()).output().map_err(|error| format!("{program}: {error}"))?;
+    let ended = program::output(command, TimeLimit::QUESTION)?;
     if ended.status.success() {
-        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+        return Ok(ended.stdout);
     }
-    let errors = String::from_utf8_lossy(&ended.stderr);
-    Err(log::last_error(&errors).unwrap_or_else(|| errors.trim().replace('\n', "; ")))
+    Err(log::last_error(&ended.stderr).unwrap_or_else(|| ended.stderr.trim().replace('\n', "; ")))
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
+
+use palisade_os::program::{self, TimeLimit};
 
 use crate::Cluster;
 
@@ -96,12 +98,9 @@ pub fn bytes_in(folder: &Path) -> u64 {
     let mut du = Command::new("du");
     du.args(["--summarize", "--bytes", "--one-file-system", "--dereference-args", "--"]).arg(folder);
     // It fails for each file that a running server removes meanwhile, and still prints the sum.
-    let printed = du.stdin(Stdio::null()).output().map(|ended| ended.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&printed)
-        .split_whitespace()
-        .next()
-        .and_then(|bytes| bytes.parse().ok())
-        .unwrap_or(0)
+    let printed =
+        program::output(&mut du, TimeLimit::Unlimited).map(|ended| ended.stdout).unwrap_or_default();
+    printed.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
 }
 
 fn names(folder: &Path) -> impl Iterator<Item = String> + use<> {

@@ -41,8 +41,14 @@ impl Running {
             data: data.to_owned(),
             port: line(3).and_then(|port| port.parse().ok()).unwrap_or_default(),
             sockets: line(4).unwrap_or(SOCKETS).into(),
-            is_ready: line(7) == Some("ready"),
+            is_ready: Self::is_ready_by(&file),
         })
+    }
+
+    /// Whether this text of `postmaster.pid` says that the server answers.
+    #[must_use]
+    pub fn is_ready_by(pid_file: &str) -> bool {
+        pid_file.lines().nth(7).map(str::trim) == Some("ready")
     }
 
     /// All processes of PostgreSQL that work in this data directory, also those of a server that was killed.

@@ -192,7 +192,7 @@ fn put_in_place(
     live: Option<&LiveWorkload<'_>>,
     run: &Run<'_>,
 ) -> Ended {
-    terminal::accept(fetched.gap.as_slice(), options.yes)?;
+    terminal::accept(fetched.gap.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
     match live {
         Some(live) => live.replace(restore, !options.no_start, run)?,
         None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::User;
+use palisade_os::program::TimeLimit;
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
@@ -67,7 +68,7 @@ pub(super) fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     let link = data.join("pg_wal");
     if link.exists() {
         for entry in fs::read_dir(&link).map_err(at(&link))?.flatten() {
-            run(Command::new("mv").arg("--").arg(entry.path()).arg(wal))?;
+            run(Command::new("mv").arg("--").arg(entry.path()).arg(wal), TimeLimit::Unlimited)?;
         }
         fs::remove_dir(&link).map_err(at(&link))?;
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::statvfs::statvfs;
+use palisade_os::program::TimeLimit;
 use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
 use serde::{Deserialize, Serialize};
 
@@ -211,7 +212,8 @@ fn first_entry(folder: &Path, except: &[&str]) -> Option<PathBuf> {
 
 /// Whether PostgreSQL's user, with all its groups, passes this test of a file.
 fn may(test: &str, path: &Path) -> bool {
-    run(Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path)).is_ok()
+    run(Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path), TimeLimit::QUESTION)
+        .is_ok()
 }
 
 pub(crate) fn size(bytes: u64) -> String {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use palisade_agent::run::RUN_DIR;
 use palisade_client::copies::{COPY_FILE, keeper_socket};
+use palisade_os::program::TimeLimit;
 use palisade_postgres::Cluster;
 
 use super::files::files_below;
@@ -93,5 +94,5 @@ fn await_keeper(cluster: &Cluster) {
 /// With owners, modes and links.
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let options = ["--archive", "--remove-destination", "--no-target-directory", "--"];
-    run(Command::new("cp").args(options).arg(from).arg(to)).map(drop)
+    run(Command::new("cp").args(options).arg(from).arg(to), TimeLimit::Unlimited).map(drop)
 }

@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use palisade_copies::upgrade::mark_upgraded;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
 
@@ -140,9 +141,9 @@ fn pg_upgrade(
     if let Some(running) = old.running() {
         upgrade.args(["--old-port", &running.port.to_string()]);
     }
-    let ended = upgrade.stdin(Stdio::null()).output().map_err(at(&new.program_file("pg_upgrade")))?;
+    let ended = program::output(&mut upgrade, TimeLimit::Unlimited)?;
     if !ended.status.success() {
-        let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
+        let said = ended.stdout + &ended.stderr;
         return Err(format!("pg_upgrade: {}", failure(&said)));
     }
     remove_folder(&data.join("pg_upgrade_output.d"))?;
@@ -167,13 +168,12 @@ fn failure(said: &str) -> String {
     first.into_iter().chain(report).chain(lines).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-/// The output of a program that has to succeed.
+/// The output of a program that has to succeed. Its work grows with the data, and the operator can interrupt it.
 fn run(command: &mut Command) -> Result<String, String> {
-    let program =
-        Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let ended = command.stdin(Stdio::null()).output().map_err(|error| format!("{program}: {error}"))?;
+    let ended = program::output(command, TimeLimit::Unlimited)?;
     if !ended.status.success() {
-        return Err(format!("{program} has failed: {}", String::from_utf8_lossy(&ended.stderr).trim()));
+        let name = Path::new(&ended.program).file_name().unwrap_or_default().display();
+        return Err(format!("{name} has failed: {}", ended.stderr.trim()));
     }
-    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+    Ok(ended.stdout)
 }

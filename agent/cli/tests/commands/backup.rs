@@ -118,6 +118,12 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
     host.palisade("backup verify shop");
 
+    // The words of an administrator's program never decide the cause.
+    write("/run/check", "echo 'table session_timeout is empty: no space left on device' >&2; exit 1");
+    assert!(host.refused("backup prove shop").contains("session_timeout"));
+    let record = std::fs::read(host.path("/var/lib/palisade/jobs/prove-shop.json")).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&record).unwrap()["ended"]["cause"], "other");
+
     // A file system that the host unmounts does not stay mounted in the sandbox, and a new one is read-only there.
     host.shell("mount --make-shared /run; mkdir /run/old /run/new; mount -t tmpfs tmpfs /run/old; mkfifo /run/old/pipe");
     write(

@@ -1,7 +1,9 @@
 //! What `drbdadm` does with one resource, and tells about it.
 
 use std::cell::OnceCell;
-use std::process::{Command, Stdio};
+use std::process::Command;
+
+use palisade_os::program::{self, ErrorKind, TimeLimit};
 
 use super::settings;
 use super::state::{self, State};
@@ -100,13 +102,14 @@ impl Resource {
 
 /// Runs a program to its end. The error has the first line that the program has written, because the last one only repeats the command.
 fn run(command: &mut Command) -> Result<String, String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let ended = command.stdin(Stdio::null()).output();
-    let ended = ended.map_err(|error| format!("{program}: {error}. It comes with the package drbd-utils"))?;
+    // A promotion waits for the fence of the other host, and `drbdadm` has time limits of its own.
+    let ended = program::output(command, TimeLimit::Unlimited).map_err(|error| match error.kind {
+        ErrorKind::NotStarted(_) => format!("{error}. It comes with the package drbd-utils"),
+        ErrorKind::TimedOut(_) | ErrorKind::TooMuchOutput | ErrorKind::Lost(_) => error.to_string(),
+    })?;
     if ended.status.success() {
-        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+        return Ok(ended.stdout);
     }
-    let errors = String::from_utf8_lossy(&ended.stderr);
-    let first = errors.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no message");
-    Err(format!("{program}: {first} ({})", ended.status))
+    let first = ended.stderr.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no message");
+    Err(format!("{}: {first} ({})", ended.program, ended.status))
 }

@@ -1,23 +1,13 @@
-//! An administrator's program: how it is run, and how it ends.
+//! An administrator's program: how it is run, and how it ends. It writes its errors to the keeper's log, and may leave a server behind.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use palisade_os::program::{self, Error, ErrorKind, Group, Running, TimeLimit};
 
-use crate::pause;
-
-/// How often a running program is looked at.
-const LOOK: Duration = Duration::from_millis(10);
-/// More output than this is not read.
-const OUTPUT_MAX: u64 = 64 * 1024;
-/// A program may leave another one behind that keeps its output open. After this time, the output does not count.
-const OUTPUT_WAIT: Duration = Duration::from_millis(500);
+/// More output than this is ignored.
+const OUTPUT_MAX: usize = 64 * 1024;
 /// The exit status of a program that a signal has ended.
 const KILLED: i32 = 128;
 
@@ -30,59 +20,36 @@ pub(super) fn run(
     environment: &Environment,
     limit: Duration,
 ) -> Result<(i32, String), String> {
-    let mut running = Running::spawn(words, environment, Stdio::piped())?;
-    let output = running.child.stdout.take();
-    let (sender, text) = channel();
-    std::thread::spawn(move || {
-        let mut text = Vec::new();
-        // What was read before an error counts.
-        drop(output.map(|output| output.take(OUTPUT_MAX).read_to_end(&mut text)));
-        // Nobody waits any more for a late output.
-        drop(sender.send(String::from_utf8_lossy(&text).into_owned()));
-    });
-    loop {
-        if let Some(status) = running.ended()? {
-            return Ok((status, text.recv_timeout(OUTPUT_WAIT).unwrap_or_default()));
-        }
-        if running.begun.elapsed() > limit {
-            running.end();
-            return Err(format!("{}: no result after {} s", words.join(" "), limit.as_secs_f32()));
-        }
-        pause(LOOK);
-    }
+    let mut output = Vec::new();
+    let mut keep = |_, bytes: &[u8]| output.extend(bytes.iter().take(OUTPUT_MAX - output.len()));
+    let running = spawn(words, environment, Stdio::piped())?;
+    let ended = running.wait::<Error>(TimeLimit::Of(limit), &mut || Ok(()), &mut keep);
+    let status = ended.map_err(|error| match error.kind {
+        // Often all programs of a copy are one script, so its arguments tell which one hangs.
+        ErrorKind::TimedOut(_) => Error { program: words.join(" "), ..error },
+        ErrorKind::NotStarted(_) | ErrorKind::TooMuchOutput | ErrorKind::Lost(_) => error,
+    })?;
+    Ok((code(status), String::from_utf8_lossy(&output).into_owned()))
 }
 
-/// A program that runs, with all programs that it has started.
-pub(super) struct Running {
-    child: Child,
-    pub(super) begun: Instant,
+/// Starts a program whose end the caller polls.
+pub(super) fn start(words: &[String], environment: &Environment) -> Result<Running, String> {
+    spawn(words, environment, Stdio::null())
 }
 
-impl Running {
-    pub(super) fn start(words: &[String], environment: &Environment) -> Result<Self, String> {
-        Self::spawn(words, environment, Stdio::null())
-    }
+/// The exit status of such a program, once it has ended.
+pub(super) fn ended(running: &mut Running) -> Result<Option<i32>, String> {
+    Ok(running.ended()?.map(code))
+}
 
-    fn spawn(words: &[String], environment: &Environment, output: Stdio) -> Result<Self, String> {
-        let (program, arguments) = words.split_first().ok_or("the command is empty")?;
-        let mut command = Command::new(program);
-        command.args(arguments).envs(environment).stdin(Stdio::null()).stdout(output).process_group(0);
-        let child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
-        Ok(Self { child, begun: Instant::now() })
+fn spawn(words: &[String], environment: &Environment, output: Stdio) -> Result<Running, String> {
+    if words.is_empty() {
+        return Err("the command is empty".to_owned());
     }
+    let mut command = program::of_words(words);
+    Ok(Running::start(command.envs(environment).stdin(Stdio::null()).stdout(output), Group::Own)?)
+}
 
-    /// Its exit status, once it has ended.
-    pub(super) fn ended(&mut self) -> Result<Option<i32>, String> {
-        let ended = self.child.try_wait().map_err(|error| error.to_string())?;
-        Ok(ended.map(|status| status.code().unwrap_or(KILLED)))
-    }
-
-    /// Ends it at once.
-    pub(super) fn end(&mut self) {
-        if let Ok(group) = i32::try_from(self.child.id()) {
-            // It may have ended by itself.
-            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
-        }
-        drop(self.child.wait());
-    }
+fn code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or(KILLED)
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::is_used;
 
 use super::old_copy::{self, NEW, OldCopy, remove};
@@ -15,7 +16,7 @@ use super::remake::{Done, Old};
 use super::server::{Server, standby_name};
 use super::session::ask_there;
 use super::tablespaces::Tablespaces;
-use crate::files::{at, free_bytes, output, sync_folder, write_if_changed};
+use crate::files::{at, free_bytes, sync_folder, write_if_changed};
 
 /// While this file lies beside `postgresql.conf`, the data directory is a mix of two copies, which `pg_rewind` cannot repair.
 const MIXED_FILE: &str = "palisade-mixed";
@@ -94,7 +95,7 @@ pub(super) fn copy_all(
     if let Some(wal) = &wal {
         copy.arg("--waldir").arg(wal.join(NEW));
     }
-    if let Err(why) = output(&mut copy) {
+    if let Err(why) = program::succeeds(&mut copy, TimeLimit::Unlimited) {
         remove_new()?;
         return Err(why);
     }

@@ -7,11 +7,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_os::file::{self, Access, Survives};
+
 use super::server::Server;
 use super::session::Session;
 use super::settings::SETTINGS_FILE;
 use super::slots;
-use crate::files::{at, replace, write_if_changed};
+use crate::files::{at, write_if_changed};
 
 /// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
 /// behind after a restore. On a standby, they would end the recovery early, delay it, or lead it to the WAL of another server.
@@ -232,7 +234,9 @@ fn switch_off(line: &Line) -> Result<(), String> {
         |text: &&[u8]| String::from_utf8_lossy(text).trim_start().to_lowercase().starts_with(&line.name);
     let at_line = line.number.checked_sub(1).filter(|at| lines.get(*at).is_some_and(is_it));
     lines.insert(at_line.ok_or("the line is no longer there")?, b"# Switched off by Palisade: ");
-    replace(&path.canonicalize().map_err(at(path))?, &lines.concat(), mode & 0o777)
+    let target = path.canonicalize().map_err(at(path))?;
+    file::replace(&target, &lines.concat(), Access::Mode(mode & 0o777), Survives::PowerFailure)
+        .map_err(at(&target))
 }
 
 /// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.

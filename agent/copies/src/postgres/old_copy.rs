@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
 
 use super::probe::ROOM;
 use super::tablespaces::{LINKS, relink};
-use crate::files::{at, free_bytes, output, sync_folder};
+use crate::files::{at, free_bytes, sync_folder};
 
 /// The folder in each place of the cluster that gets the new files.
 pub(super) const NEW: &str = "palisade-new";
@@ -221,8 +222,13 @@ pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
     match fs::rename(from, to) {
         Err(error) if [ErrorKind::CrossesDevices, ErrorKind::DirectoryNotEmpty].contains(&error.kind()) => {
-            output(Command::new("cp").args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to))?;
-            output(Command::new("sync").args(["--file-system", "--"]).arg(folder))?;
+            let mut copy = Command::new("cp");
+            copy.args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to);
+            program::succeeds(&mut copy, TimeLimit::Unlimited)?;
+            program::succeeds(
+                Command::new("sync").args(["--file-system", "--"]).arg(folder),
+                TimeLimit::Unlimited,
+            )?;
             remove(from)
         }
         moved => moved.map_err(at(from)),
@@ -235,7 +241,11 @@ pub(super) fn remove(path: &Path) -> Result<(), String> {
         Err(_) => Ok(()),
         Ok(found) if !found.is_dir() => fs::remove_file(path).map_err(at(path)),
         Ok(_) => {
-            output(Command::new("rm").args(["--recursive", "--one-file-system", "--"]).arg(path)).map(drop)
+            let mut remove = Command::new("rm");
+            program::succeeds(
+                remove.args(["--recursive", "--one-file-system", "--"]).arg(path),
+                TimeLimit::Unlimited,
+            )
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::State;
 use palisade_proto::HostId;
 
@@ -12,7 +13,7 @@ use super::primary::Primary;
 use super::session::{Failure, Session};
 use super::settings::WaitsFor;
 use super::{Postgres, probe, replay, slots};
-use crate::files::{at, output};
+use crate::files::at;
 use crate::pause;
 
 /// How long a promotion may take. The agent has a limit of its own.
@@ -172,12 +173,9 @@ impl Postgres {
             return Err("Palisade cannot log in to PostgreSQL, and a file overrides its `synchronous_standby_names`. Remove that line".to_owned());
         }
         if !self.server.is_primary() {
-            output(
-                self.server
-                    .program("pg_ctl")
-                    .args(["promote", "--no-wait", "--pgdata"])
-                    .arg(&self.server.data),
-            )?;
+            let mut promote = self.server.program("pg_ctl");
+            promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data);
+            program::succeeds(&mut promote, TimeLimit::QUESTION)?;
         }
         while self.server.state() != Some(State::Primary) {
             if self.server.pid().is_none() || Instant::now() > end {

@@ -1,9 +1,11 @@
 //! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
 
 use std::fs;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyRegister, CopyState};
@@ -13,7 +15,7 @@ use super::old_copy::OldCopy;
 use super::server::{Server, standby_name};
 use super::session::{has_checkpoint_there, start_there};
 use crate::copy_file::CopyFile;
-use crate::files::{at, output};
+use crate::files::at;
 
 /// How a copy is made anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,9 +131,9 @@ fn rewind(server: &Server, login: &str) -> Result<Done, String> {
         command.arg("--config-file").arg(server.config.join("postgresql.conf")).args(options);
         command
     };
-    let tried = rewind(&["--dry-run"]).output().map_err(|error| format!("pg_rewind: {error}"))?;
+    let tried = program::output(&mut rewind(&["--dry-run"]), TimeLimit::Unlimited)?;
     // The program writes its progress as errors.
-    let words = String::from_utf8_lossy(&tried.stderr).into_owned() + &String::from_utf8_lossy(&tried.stdout);
+    let words = tried.stderr + &tried.stdout;
     if words.contains("no rewind required") {
         return Err("the copy cannot follow the primary, although it has no writes of its own".to_owned());
     }
@@ -140,7 +142,7 @@ fn rewind(server: &Server, login: &str) -> Result<Done, String> {
         None => None,
     };
     full_copy::begin_to_mix(server)?;
-    output(&mut rewind(&[]))?;
+    program::succeeds(&mut rewind(&[]), TimeLimit::Unlimited)?;
     Ok(Done {
         what: "the copy was changed back to where it had left the primary's data".to_owned(),
         kept_aside,
@@ -159,17 +161,28 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     let log = server.data.join("pg_wal");
     let mut dump = server.program("pg_waldump");
     dump.arg("--path").arg(&log).args(["--timeline", timeline, "--start", position, "--rmgr", "Transaction"]);
+    let mut commits = String::new();
+    let mut keep = |stream: Stream, line: &str| {
+        if stream == Stream::Stdout && line.contains("COMMIT") && commits.len() < program::OUTPUT_MAX {
+            commits.extend([line, "\n"]);
+        }
+    };
     // It ends with an error at the end of the log.
-    let dumped = dump.output().map_err(|error| format!("pg_waldump: {error}"))?;
-    let text = String::from_utf8_lossy(&dumped.stdout);
-    let commits: Vec<&str> = text.lines().filter(|line| line.contains("COMMIT")).collect();
+    program::lines::<String>(
+        &mut dump,
+        Stdio::null(),
+        Group::Shared,
+        TimeLimit::Unlimited,
+        &mut || Ok(()),
+        &mut keep,
+    )?;
     if commits.is_empty() {
         return Ok(None);
     }
     let kept = make_aside(server, "own-writes")?;
     let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
     let write = || -> std::io::Result<()> {
-        fs::write(kept.join("transactions.txt"), commits.join("\n") + "\n")?;
+        fs::write(kept.join("transactions.txt"), &commits)?;
         let first = segment(position, timeline, segment_bytes);
         for entry in fs::read_dir(&log)? {
             let entry = entry?;

@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::copies::COPY_FILE;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
 
 use super::guard;
-use crate::files::{at, output, sync_folder};
+use crate::files::{at, sync_folder};
 
 /// The role by which the copies follow each other.
 pub(crate) const ROLE: &str = "palisade";
@@ -215,7 +216,7 @@ impl Server {
         command.args(options);
         let (sender, ended) = channel();
         // Debian's program returns half a second or more after the server answers.
-        std::thread::spawn(move || drop(sender.send(output(&mut command).map(drop))));
+        std::thread::spawn(move || drop(sender.send(program::succeeds(&mut command, TimeLimit::Unlimited))));
         while self.pid().is_none() {
             match ended.recv_timeout(POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}

@@ -39,10 +39,20 @@ pub(super) struct Slot {
     catalog_xmin: Option<String>,
     restart_lsn: Option<String>,
     confirmed_flush_lsn: Option<String>,
-    wal_status: Option<String>,
+    wal_status: Option<WalStatus>,
     invalidation_reason: Option<String>,
     failover: bool,
     synced: bool,
+}
+
+/// Whether the server still has the WAL that a slot needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum WalStatus {
+    Lost,
+    /// `reserved`, `extended` or `unreserved`.
+    #[serde(other)]
+    Kept,
 }
 
 impl Slot {
@@ -52,7 +62,7 @@ impl Slot {
     }
 
     fn is_valid(&self) -> bool {
-        self.wal_status.as_deref() != Some("lost") && self.invalidation_reason.is_none()
+        self.wal_status != Some(WalStatus::Lost) && self.invalidation_reason.is_none()
     }
 
     /// Whether a standby of Palisade streams through it.

@@ -9,6 +9,7 @@ use super::tool::Tool;
 use super::tool::pgbackrest::PgBackRest;
 use crate::job::{RunsHere, Stopped, Succeeded, where_it_runs};
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 pub(super) const EVERY: Duration = Duration::from_secs(120);
 /// A complete segment of the log reaches the repository sooner. Together with `archive_timeout`, this is the five minutes that may be lost.
@@ -18,16 +19,18 @@ const OLDEST_WAITING_S: &str = "select coalesce(extract(epoch from now() - min(m
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let Some(first) = PgBackRest::all(backup).next() else { return Ok(Succeeded::default()) };
     first.archives(run)?;
-    let (mut sent, mut failures) = (0, Vec::new());
+    let (mut sent, mut failures) = (0, Vec::<Trouble>::new());
     for tool in PgBackRest::all(backup) {
         match tool.claim(run).and_then(|()| tool.fill_gaps(run)) {
             Ok(filled) => {
                 sent += filled.sent;
-                failures.extend(filled.gap);
+                failures.extend(filled.gap.map(Trouble::from));
             }
             Err(Stopped::Failed(why)) => {
-                failures
-                    .push(format!("the log of PostgreSQL does not reach {}: {why}", tool.repository().place));
+                failures.push(why.beginning_with(&format!(
+                    "the log of PostgreSQL does not reach {}",
+                    tool.repository().place
+                )));
             }
             Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
         }
@@ -39,10 +42,13 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         && let late_s @ LATE_S.. = waiting_s()?
     {
         let time = span(late_s * 1000);
-        failures.push(format!("the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup: {why}"));
+        let late = format!(
+            "the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup"
+        );
+        failures.push(why.into_trouble().beginning_with(&late));
     }
+    Trouble::joined(failures).map_or(Ok(()), Err)?;
     match sent {
-        _ if !failures.is_empty() => Err(failures.join(". ").into()),
         0 => Ok("the archive has the log of PostgreSQL".to_owned().into()),
         sent => Ok(format!("sent {sent} segments of PostgreSQL's log that the archive lacked").into()),
     }

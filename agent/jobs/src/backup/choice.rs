@@ -3,12 +3,15 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use palisade_client::jobs::Cause;
+
 use super::ledger::Ledger;
 use super::tool::{self, Tool};
 use super::{BackupHere, Owner, Snapshot, repository};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
+use crate::trouble::Trouble;
 
 /// What an operator says about the backup, apart from its time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -83,9 +86,9 @@ pub(super) fn for_proof(
     all.retain(|one| matches!(one.owner, Owner::Own | Owner::Unclaimed));
     let newest = all.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
     if newest.is_some_and(|newest| newest.shrunk) {
-        return Err(super::expire::hold(backup, ledger)
-            .unwrap_or_else(|| "the newest backup has shrunk. Make a new one".to_owned())
-            .into());
+        let shrunk =
+            || Trouble::new(Cause::Shrank, "the newest backup has shrunk. Make a new one".to_owned());
+        return Err(super::expire::hold(backup, ledger).unwrap_or_else(shrunk).into());
     }
     let Chosen { snapshot, .. } =
         choose(tool.leading_to(None, all, run)?, None, Which::default(), &[], SystemTime::now())?;

@@ -10,13 +10,15 @@ use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::SystemTime;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
 use palisade_client::copies::{COPY_FILE, RESTORING_FILE};
 use palisade_core::config::part::Postgres;
+use palisade_os::file::{self, Access, Survives};
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
 use serde::{Deserialize, Serialize};
 
@@ -104,9 +106,12 @@ impl Database {
         held.lock().map_err(at(&folder))?;
         let data = self.data()?;
         let control = |words: &[&str]| -> Result<bool, String> {
-            let told =
-                self.program("pg_ctl")?.args(words).arg("--pgdata").arg(&data).stdin(Stdio::null()).output();
-            Ok(told.map_err(|error| format!("pg_ctl: {error}"))?.status.success())
+            // `pg_ctl` waits for at most a minute.
+            let ended = program::output(
+                self.program("pg_ctl")?.args(words).arg("--pgdata").arg(&data),
+                TimeLimit::Unlimited,
+            )?;
+            Ok(ended.status.success())
         };
         if !control(&["status"])? {
             return Ok(held);
@@ -216,21 +221,12 @@ pub(super) fn give(path: &Path) -> Result<(), String> {
 
 /// Replaces a file that only PostgreSQL's user can read.
 pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
-    use std::io::Write as _;
-
     if read_file(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    let (new, user) = (path.with_added_extension(format!("{}.new", std::process::id())), user()?);
-    let write = || {
-        // The folder belongs to that user, who could have put a link there.
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        std::os::unix::fs::fchown(&file, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    };
-    write().map_err(at(path)).inspect_err(|_| drop(fs::remove_file(&new)))
+    let user = user()?;
+    let access = Access::Owned { uid: user.uid.as_raw(), gid: user.gid.as_raw(), mode: 0o600 };
+    file::replace(path, text.as_bytes(), access, Survives::PowerFailure).map_err(at(path))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use palisade_client::jobs::JobFiles;
+use palisade_client::jobs::{Cause, JobFiles};
 use palisade_core::config::BackupTask;
 
 use super::ledger::Ledger;
@@ -13,6 +13,7 @@ use super::{BackupHere, Owner, Snapshot, keep};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
+use crate::trouble::Trouble;
 
 /// `all` are the backups of the repository. An error is a warning of a backup that has succeeded.
 pub(super) fn run(
@@ -67,7 +68,7 @@ fn compare(before: &[Snapshot], outdated: &[Snapshot], after: &[Snapshot]) -> Re
 }
 
 /// The warning of every run, from a shrink until an operator accepts the size.
-pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<String> {
+pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<Trouble> {
     let (sizes, name) = (ledger.series(backup).sizes, &backup.settings.name);
     let way_out = match sizes.is_last_shrunk() {
         true => {
@@ -75,10 +76,11 @@ pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<String> {
         }
         false => "The newest backup has its usual size again. To go on deleting, run",
     };
-    Some(format!(
+    let text = format!(
         "{}, so no old backups are deleted. {way_out} `palisade backup accept {name}`",
         sizes.hold()?
-    ))
+    );
+    Some(Trouble::new(Cause::Shrank, text))
 }
 
 /// Tells of the backups that would expire if they were adopted.

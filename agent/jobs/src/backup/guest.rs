@@ -7,20 +7,38 @@ pub(super) mod scratch;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
+use palisade_client::jobs::Cause;
 use serde_json::Value;
 
-use crate::program;
+use crate::program::{self, Limit};
 
 /// libvirt itself gives up after 30 s if another command holds the guest.
 const ANSWER: Duration = Duration::from_secs(45);
-/// The most bytes of an answer (SAFE-12).
-const ANSWER_MAX: usize = 16 << 20;
 /// The socket of a backup job ends with the number of the process that has begun the job. This is the default of virtnbdbackup, which the
 /// AppArmor rules of its manual allow.
 const SOCKET: &str = "/var/tmp/virtnbdbackup.";
+
+/// What `virsh domstate` says, as far as a backup has to know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum GuestState {
+    Running,
+    /// Only `--reason` tells this.
+    PausedByIoError,
+    Other,
+}
+
+impl GuestState {
+    fn parse(answer: &str) -> Self {
+        match answer.trim() {
+            "paused (I/O error)" => Self::PausedByIoError,
+            state if state.split(' ').next() == Some("running") => Self::Running,
+            _ => Self::Other,
+        }
+    }
+}
 
 pub(super) fn virsh(words: &[&str]) -> Command {
     let mut command = Command::new("virsh");
@@ -30,22 +48,20 @@ pub(super) fn virsh(words: &[&str]) -> Command {
 
 /// Asks libvirt about a guest, also when the run has to end.
 fn ask(name: &str, words: &[&str]) -> Result<String, String> {
-    let (asked, mut answer) = (Instant::now(), String::new());
-    let mut in_time = || match asked.elapsed() < ANSWER {
-        true => Ok(()),
-        false => Err(format!("virsh {}: no answer within {} s", words.join(" "), ANSWER.as_secs()).into()),
-    };
-    let mut line = |line: &str| answer.extend([line, "\n"].into_iter().filter(|_| line.len() < ANSWER_MAX));
-    let ended = program::run(virsh(words).args(["--domain", name]), Stdio::null(), &mut in_time, &mut line);
-    ended.map_err(|why| why.to_string())?.succeeded()?;
-    Ok(answer)
+    answer(virsh(words).args(["--domain", name]))
+}
+
+fn answer(virsh: &mut Command) -> Result<String, String> {
+    let answered = program::answer(virsh, Limit::Answer(ANSWER, Cause::Other), &mut || Ok(()));
+    let (ended, answer) = answered.map_err(|why| why.to_string())?;
+    ended.succeeded().map(|()| answer)
 }
 
 /// Switches off the guest of a proof that release 0.3.0 has started in the host's libvirt, if it runs.
 pub(crate) fn destroy(name: &str) -> Result<(), String> {
-    let is_gone =
-        |why: &str| ["failed to get domain", "is not running"].iter().any(|words| why.contains(words));
-    ask(name, &["destroy"]).map(drop).or_else(|why| if is_gone(&why) { Ok(()) } else { Err(why) })
+    let is_off =
+        || answer(&mut virsh(&["list", "--name"])).is_ok_and(|all| all.lines().all(|one| one.trim() != name));
+    ask(name, &["destroy"]).map(drop).or_else(|why| if is_off() { Ok(()) } else { Err(why) })
 }
 
 /// The socket of the backup job that this process begins.
@@ -74,7 +90,9 @@ pub(super) fn end_backup(name: &str) -> Result<(), String> {
     // The job may end by itself meanwhile.
     ask(name, &["domjobabort"]).map(drop).or_else(|why| if has_one() { Err(why) } else { Ok(()) })?;
     // QEMU pauses a guest whose write has found the scratch file full.
-    if ask(name, &["domstate", "--reason"]).is_ok_and(|state| state.trim() == "paused (I/O error)") {
+    if ask(name, &["domstate", "--reason"])
+        .is_ok_and(|state| GuestState::parse(&state) == GuestState::PausedByIoError)
+    {
         ask(name, &["resume"])?;
     }
     Ok(())

@@ -15,6 +15,7 @@ use crate::job::{Job, Lane, RunsHere, Stopped, Succeeded};
 use crate::program;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
+use crate::trouble::Trouble;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -47,34 +48,30 @@ impl Job for Ready {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let mut lacks = Vec::new();
+        let mut lacks: Vec<Trouble> = Vec::new();
         for backup in &self.0 {
             run.step(&format!("checking backup {}", backup.settings.name));
             let ledger = Ledger::read(backup);
             let of_tools = tool::all(backup)
                 .into_iter()
                 .filter_map(|tool| reaches(backup, tool.as_ref(), &ledger, run).err());
-            let mut own: Vec<String> = of_tools
-                .map(|why| why.to_string())
-                .chain(programs(backup))
-                .chain(users(backup, &ledger))
-                .collect();
+            let of_host = programs(backup).into_iter().chain(users(backup, &ledger)).map(Trouble::from);
+            let mut own: Vec<Trouble> = of_tools.map(Stopped::into_trouble).chain(of_host).collect();
             own.dedup();
-            lacks.extend(own.iter().map(|why| {
-                format!("this host could not make or restore backup {}: {why}", backup.settings.name)
-            }));
+            let effect = format!("this host could not make or restore backup {}", backup.settings.name);
+            lacks.extend(own.into_iter().map(|why| why.beginning_with(&effect)));
         }
         if self.0.iter().any(|backup| backup.settings.prove.is_some()) {
             let nothing = Sandbox::new("/run/palisade/jobs".as_ref()).command(&Command::new("true"))?;
             lacks.extend(
                 run.ask(&mut { nothing })
                     .err()
-                    .map(|why| format!("this host could not prove a backup: {why}")),
+                    .map(|why| why.into_trouble().beginning_with("this host could not prove a backup")),
             );
         }
-        match lacks.is_empty() {
-            true => Ok("this host could make and restore its backups".to_owned().into()),
-            false => Err(lacks.join(". ").into()),
+        match Trouble::joined(lacks) {
+            None => Ok("this host could make and restore its backups".to_owned().into()),
+            Some(lack) => Err(lack.into()),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use palisade_client::jobs::Cause;
 use palisade_core::config::BackupTool;
 
 use super::choice::{self, Chosen, Which};
@@ -18,6 +19,7 @@ use crate::job::Stopped;
 use crate::layout::{Layout, exists, is_directory, resolved_way};
 use crate::leftovers::{self, Leftover};
 use crate::run::Run;
+use crate::trouble::Trouble;
 use crate::{at, time};
 
 /// The name of the run of `palisade restore`. One at a time: two would rename each other's files.
@@ -129,7 +131,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Checks the room as far as that is possible beforehand.
-    pub(crate) fn check_room(&self, run: &Run<'_>) -> Result<(), String> {
+    pub(crate) fn check_room(&self, run: &Run<'_>) -> Result<(), Trouble> {
         let folders: Vec<&Path> = self.paths.iter().filter_map(|place| place.stage.parent()).collect();
         self.bytes(run).map_or(Ok(()), |bytes| disks::have_room(&folders, bytes))
     }
@@ -143,7 +145,7 @@ impl<'a> Restore<'a> {
         run.step(RESTORING);
         self.check_room(run)?;
         let bytes = self.bytes(run).filter(|_| self.paths.len() == 1);
-        let (mut reached, mut gaps, mut advice) = (SystemTime::now(), Vec::new(), None);
+        let (mut reached, mut gaps, mut advice) = (SystemTime::now(), Vec::<Trouble>::new(), None);
         for place in &self.paths {
             let (path, mount) = (place.stage.clone(), place.mount.clone());
             run.will_remove(Leftover::Stage { path, mount, since_ms: time::now_ms() })?;
@@ -155,15 +157,16 @@ impl<'a> Restore<'a> {
             }
             if place.kept.is_some() && !place.has_files() {
                 let target = place.target.display();
-                gaps.push(format!(
-                    "the backup has no files of the file system {target}, so its present files stay"
-                ));
+                gaps.push(
+                    format!("the backup has no files of the file system {target}, so its present files stay")
+                        .into(),
+                );
             }
         }
         run.room.take();
         // Before the workload is stopped for nothing.
         self.exchanges()?;
-        Ok(Fetched { reached, gap: (!gaps.is_empty()).then(|| gaps.join(". ")), advice })
+        Ok(Fetched { reached, gap: Trouble::joined(gaps), advice })
     }
 
     fn fetch_one(&self, place: &RestoredPath, run: &Run<'_>) -> Result<Option<Fetched>, Stopped> {
@@ -336,11 +339,15 @@ fn make_empty(stage: &Path) -> Result<(), String> {
 
 /// Restores one path. Tools end with status 0 if the backup does not have it.
 pub(super) fn fetch(tool: &dyn Tool, wanted: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
-    let fetched = tool.fetch(wanted, run)?;
+    let has_room = || run.room.borrow().iter().try_for_each(|room| room.check().map(drop));
+    let fetched = tool.fetch(wanted, run).map_err(|stopped| match (stopped, has_room()) {
+        (Stopped::Failed(why), Err(no_room)) if why.cause == Cause::Other => why.and(no_room).into(),
+        (stopped, _) => stopped,
+    })?;
     if wanted.target().symlink_metadata().is_err() {
         return Err(format!("the backup has no {}", wanted.path.display()).into());
     }
     // A quick restore has ended before the first look.
-    run.room.borrow().iter().try_for_each(|room| room.check().map(drop))?;
+    has_room()?;
     Ok(fetched)
 }

@@ -13,6 +13,7 @@ use super::tool::{self, Identity, Snapshot, Tool};
 use super::{BackupHere, Owner, expire, hooks, repository, size, sources};
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
+use crate::trouble::Trouble;
 use crate::{due, time};
 
 /// The step in which the data is read.
@@ -58,27 +59,30 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     );
     let mut turns =
         tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
-    let mut warnings = Vec::new();
+    let mut warnings: Vec<Trouble> = Vec::new();
     // `before` may mount a repository, or wake its server.
     let may_appear = |turn: &Turn| backup.settings.before.is_some() && turn.has_failed();
     if turns.iter().any(|turn| matches!(turn, Turn::Due(..)) || may_appear(turn)) {
-        warnings.extend(hooks::around(backup, run, || {
-            let mut has_appeared = false;
-            for (tool, turn) in tools.iter().zip(&mut turns) {
-                if may_appear(turn) {
-                    *turn = or_ended(saving.look(tool.as_ref()))?;
-                    has_appeared |= !turn.has_failed();
+        warnings.extend(
+            hooks::around(backup, run, || {
+                let mut has_appeared = false;
+                for (tool, turn) in tools.iter().zip(&mut turns) {
+                    if may_appear(turn) {
+                        *turn = or_ended(saving.look(tool.as_ref()))?;
+                        has_appeared |= !turn.has_failed();
+                    }
+                    if let Turn::Due(identity, earlier) = turn {
+                        *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
+                    }
                 }
-                if let Turn::Due(identity, earlier) = turn {
-                    *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
+                // Otherwise `after` comes first: it may end a pause of the service, and deleting can take long.
+                if has_appeared {
+                    saving.expire(&tools, &mut turns);
                 }
-            }
-            // Otherwise `after` comes first: it may end a pause of the service, and deleting can take long.
-            if has_appeared {
-                saving.expire(&tools, &mut turns);
-            }
-            Ok(!turns.iter().any(Turn::has_failed))
-        })?);
+                Ok(!turns.iter().any(Turn::has_failed))
+            })?
+            .map(Trouble::from),
+        );
     }
     saving.expire(&tools, &mut turns);
     let mut turns = turns.into_iter();
@@ -86,7 +90,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         Some(Turn::Ended(Ok(Succeeded { result, warning, .. })))
             if let Some(why) = saving.unknown.get(&tool.repository().place) =>
         {
-            Err([why.clone(), result].into_iter().chain(warning).collect::<Vec<_>>().join(". ").into())
+            Err(warning.into_iter().fold(Trouble::from(format!("{why}. {result}")), Trouble::and).into())
         }
         Some(Turn::Ended(ended)) => ended,
         Some(Turn::Due(..) | Turn::Saved(..)) | None => Err("nothing was saved".to_owned().into()),
@@ -95,9 +99,9 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     match ended {
         Ok(succeeded) => {
             warnings.extend(succeeded.warning);
-            Ok(Succeeded { warning: (!warnings.is_empty()).then(|| warnings.join(". ")), ..succeeded })
+            Ok(Succeeded { warning: Trouble::joined(warnings), ..succeeded })
         }
-        Err(Stopped::Failed(why)) => Err([vec![why], warnings].concat().join(". ").into()),
+        Err(Stopped::Failed(why)) => Err(warnings.into_iter().fold(why, Trouble::and).into()),
         Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),
     }
 }
@@ -192,8 +196,10 @@ impl Saving<'_> {
             let deletes = !self.unknown.contains_key(&tool.repository().place);
             let deleted =
                 deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run));
-            let warning =
-                deleted.and_then(Result::err).map(|why| why.to_string()).or_else(|| expire::future(all));
+            let warning = deleted
+                .and_then(Result::err)
+                .map(Stopped::into_trouble)
+                .or_else(|| expire::future(all).map(Trouble::from));
             let result = format!("{result}{}", expire::unclaimed(self.backup, all));
             *turn = Turn::Ended(Ok(Succeeded { warning, ..result.into() }));
         }

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::copies::CORRUPT_FILE;
+use palisade_client::jobs::Cause;
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{ScrubBy, Verb};
 
@@ -18,7 +19,7 @@ use crate::run::Run;
 /// By this exit status, `pg_amcheck` says that it has found corruption.
 const CORRUPT: i32 = 2;
 /// How often DRBD is asked how far it is.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
     let scrub = backup.settings.scrub.as_ref().ok_or_else(|| "this backup has no `scrub`".to_owned())?;
@@ -53,29 +54,40 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
     let mut found = Vec::new();
     let ended =
         run.program(&mut check, &mut |line| found.extend((found.len() < 2).then(|| line.trim().to_owned())))?;
+    let was_ended = found.iter().any(|line| is_interruption(line));
     let found = found.join(" ");
-    if is_standby && ended.errors.iter().any(|line| line.contains("no relations to check")) {
+    if is_standby && ended.errors.iter().any(|line| line.ends_with(": no relations to check")) {
         return Err(Stopped::NotHere("the primary has not installed the extension amcheck yet".to_owned()));
     }
-    // A standby ends a query that is in the way of the primary's writes, and so does a server that stops.
-    let was_ended = ["conflict with recovery", "terminating connection", "server closed the connection"]
-        .iter()
-        .any(|words| found.contains(words));
     if ended.status.code() != Some(CORRUPT) || was_ended {
         return Ok(ended.succeeded()?);
     }
     let corrupt = format!("the copy of {workload} on {host} is corrupt: {found}");
+    let failed = |why| Stopped::failed(Cause::Corrupt, why);
     if !is_standby {
-        return Err(format!(
+        return Err(failed(format!(
             "{corrupt}. If `palisade backup list` shows that the other copy has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this copy is then made anew. Otherwise restore a backup"
-        ).into());
+        )));
     }
     let primary = proven_primary(workload, run.files.0)
-        .map_err(|why| format!("{corrupt}. It is not made anew, because {why}"))?;
-    write_as_postgres(&database.config(CORRUPT_FILE), &found)?;
-    rebuild(workload, host, &corrupt)?;
+        .map_err(|why| failed(format!("{corrupt}. It is not made anew, because {why}")))?;
+    write_as_postgres(&database.config(CORRUPT_FILE), &found).map_err(failed)?;
+    rebuild(workload, host, &corrupt).map_err(failed)?;
     // It fails until the new copy has passed.
-    Err(format!("{corrupt}. It is kept aside, and made anew from {primary}").into())
+    Err(failed(format!("{corrupt}. It is kept aside, and made anew from {primary}")))
+}
+
+/// Whether a line of `pg_amcheck` says that the server has ended the check, for which it has the same exit status as for corruption. A standby
+/// ends a query that is in the way of the primary's writes, and so does a server that stops. Other lines have the names of tables.
+fn is_interruption(line: &str) -> bool {
+    let error = line.split_once(":  ").map_or(line, |(_, error)| error);
+    [
+        "canceling statement due to conflict with recovery",
+        "terminating connection",
+        "server closed the connection",
+    ]
+    .iter()
+    .any(|words| error.starts_with(words))
 }
 
 /// The host of the primary, if its last scrub has passed.
@@ -110,30 +122,49 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
     let minors = drbdadm("sh-minor")?;
     loop {
         let text = fs::read_to_string("/proc/drbd").map_err(|error| format!("/proc/drbd: {error}"))?;
-        let volumes: Vec<(&str, u64)> =
-            minors.lines().map(|minor| volume(&text, minor.trim()).unwrap_or(("Unconfigured", 0))).collect();
-        if volumes.iter().any(|(connection, _)| connection.starts_with("Verify")) {
-            run.pause(LOOK)?;
+        let volumes: Vec<(Connection, u64)> = minors
+            .lines()
+            .map(|minor| volume(&text, minor.trim()).unwrap_or((Connection::Lost, 0)))
+            .collect();
+        if volumes.iter().any(|(connection, _)| *connection == Connection::Verifying) {
+            run.pause(POLL_INTERVAL)?;
             continue;
         }
-        if volumes.iter().any(|(connection, _)| *connection != "Connected") {
+        if volumes.iter().any(|(connection, _)| *connection == Connection::Lost) {
             return Err("the hosts lost their connection before DRBD had compared their disks"
                 .to_owned()
                 .into());
         }
         return match volumes.iter().map(|(_, kib)| kib).sum::<u64>() {
             0 => Ok(()),
-            kib => Err(format!(
-                "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade copy rebuild {workload} HOST --reason corrupt` for the standby's host",
-                size(kib * 1024)
-            ).into()),
+            kib => Err(Stopped::failed(
+                Cause::Corrupt,
+                format!(
+                    "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade copy rebuild {workload} HOST --reason corrupt` for the standby's host",
+                    size(kib * 1024)
+                ),
+            )),
         };
     }
 }
 
+/// The connection of a volume after `drbdadm verify`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Connection {
+    Verifying,
+    Connected,
+    /// Any other state, in which the comparison has ended early.
+    Lost,
+}
+
 /// The state of a volume's connection, and the KiB in which its disks differ.
-fn volume<'a>(text: &'a str, minor: &str) -> Option<(&'a str, u64)> {
+fn volume(text: &str, minor: &str) -> Option<(Connection, u64)> {
     let (_, rest) = text.split_once(&format!("\n{minor:>2}: cs:"))?;
     let differs = rest.split_once(" oos:")?.1.split_whitespace().next()?.parse().ok()?;
-    Some((rest.split(' ').next()?, differs))
+    let connection = match rest.split(' ').next()? {
+        "VerifyS" | "VerifyT" => Connection::Verifying,
+        "Connected" => Connection::Connected,
+        _ => Connection::Lost,
+    };
+    Some((connection, differs))
 }

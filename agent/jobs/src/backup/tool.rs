@@ -17,6 +17,7 @@ use super::{BackupHere, Maker, Owner};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
+use crate::trouble::Trouble;
 
 /// A repository is read in so many parts, one each day.
 pub(super) const PARTS: u64 = 28;
@@ -135,7 +136,7 @@ pub struct Fetched {
     /// The moment whose data was restored.
     pub reached: SystemTime,
     /// Why that is earlier than it should be.
-    pub gap: Option<String>,
+    pub gap: Option<Trouble>,
     /// How the operator goes on with data that is not the live data.
     pub advice: Option<String>,
 }

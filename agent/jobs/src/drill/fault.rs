@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillKind, Stage};
 use palisade_core::config::Cluster;
+use palisade_os::program::{TimeLimit, output};
 
 use super::{abort, add_event, change, event, outlook, read};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -40,12 +41,8 @@ pub(crate) fn lacks() -> Vec<String> {
 
 pub(crate) fn remove_rules() -> Result<(), String> {
     for family in ["inet", "bridge"] {
-        let nft = |verb| {
-            Command::new("nft")
-                .args([verb, "table", family, TABLE])
-                .output()
-                .map_err(|error| format!("nft: {error}"))
-        };
+        let nft =
+            |verb| output(Command::new("nft").args([verb, "table", family, TABLE]), TimeLimit::QUESTION);
         if nft("list")?.status.success() && !nft("delete")?.status.success() {
             return Err(format!(
                 "the rules of a drill cannot be removed. Run `nft delete table {family} {TABLE}`"

@@ -86,7 +86,7 @@ impl Job for Lead {
         if drill.stage == Stage::Preparing {
             match self.measure(&drill, run) {
                 Err(Stopped::Failed(why)) => drop(change(self.number, |drill, _| {
-                    abort(drill, &why);
+                    abort(drill, &why.text);
                     Ok(())
                 })?),
                 ended => ended?,

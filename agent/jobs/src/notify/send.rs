@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_client::jobs::Cause;
 use palisade_core::config::SentBy;
 
 use super::message::Message;
@@ -13,6 +14,8 @@ use crate::secrets::SecretFiles;
 
 /// A server that needs longer counts as unreachable.
 const LIMIT: Duration = Duration::from_secs(45);
+/// The exit statuses of `curl` for an unknown proxy or host, a failed connection and a timeout.
+const CURL_UNREACHABLE: [i32; 4] = [5, 6, 7, 28];
 
 pub(super) fn send(by: &SentBy, message: &Message, run: &Run<'_>) -> Result<String, Stopped> {
     let json = serde_json::to_string(message).map_err(|error| error.to_string())?;
@@ -67,7 +70,9 @@ fn post(url: &str, json: &str, run: &Run<'_>) -> Result<String, Stopped> {
         "-",
     ]);
     let (ended, mut lines) = run.within(LIMIT, &mut command, settings.as_bytes())?;
-    ended.succeeded()?;
+    let is_unreachable = ended.status.code().is_some_and(|status| CURL_UNREACHABLE.contains(&status));
+    let cause = if is_unreachable { Cause::Unreachable } else { Cause::Other };
+    ended.succeeded().map_err(|why| Stopped::failed(cause, why))?;
     let code = lines.pop().unwrap_or_default();
     let answer = with_words(&format!("the server answered {code}"), &lines);
     // A server may repeat the path of a request that it does not know.

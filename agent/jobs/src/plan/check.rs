@@ -56,7 +56,7 @@ pub fn restores_here(cluster: &Cluster, plan: &Plan, status: &Status, run: &Run<
         let mut last = String::new();
         for restore in Restore::of_each(backup, Wanted::default(), run) {
             let Ok(restore) = restore.map_err(|why| last = why.to_string()) else { continue };
-            return restore.check_room(run);
+            return restore.check_room(run).map_err(|why| why.text);
         }
         Err(last)
     };

@@ -71,7 +71,7 @@ impl Job for Runner {
         while plan.state == RunState::Running && plan.host == me {
             run.step(&plan.step());
             plan = match self.turn(&plan, run) {
-                Err(Stopped::Failed(why)) => self.halt(&self.newest(&plan)?, &why, run)?,
+                Err(Stopped::Failed(why)) => self.halt(&self.newest(&plan)?, &why.text, run)?,
                 turned => turned?,
             };
         }
@@ -190,7 +190,7 @@ impl Runner {
                 &format!("on {}{}", plan.host, said.map(|said| format!(": {said}")).unwrap_or_default()),
             ),
             // After a power failure, no operator may be there, and the other workloads must start. The cluster keeps trying this one.
-            (Err(Stopped::Failed(why)), Step::Resume(_)) => end(&plan, StepState::Failed, &why),
+            (Err(Stopped::Failed(why)), Step::Resume(_)) => end(&plan, StepState::Failed, &why.text),
             (Err(why), _) => Err(why),
         }
     }

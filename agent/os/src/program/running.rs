@@ -90,10 +90,10 @@ impl Running {
         })
     }
 
-    /// The time since its start.
+    /// The moment of its start.
     #[must_use]
-    pub fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+    pub fn begun(&self) -> Instant {
+        self.begun
     }
 
     /// Its exit status, once it has ended.
@@ -104,14 +104,22 @@ impl Running {
         self.child.try_wait().map_err(|error| self.error(ErrorKind::Lost(error)))
     }
 
+    /// Whether it has not ended yet.
+    pub fn runs(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// Sends a signal to its own group, or else to the program.
     pub fn signal(&mut self, signal: Signal) {
         let Ok(id) = i32::try_from(self.child.id()).map(Pid::from_raw) else { return };
         // It is no error that nothing is left to get the signal.
         let _ = match self.group {
             Group::Own | Group::Tied => killpg(id, signal),
-            Group::Shared if matches!(self.child.try_wait(), Ok(None)) => kill(id, signal),
-            Group::Shared => Ok(()),
+            // After its end, its id may belong to another process.
+            Group::Shared => match self.runs() {
+                true => kill(id, signal),
+                false => Ok(()),
+            },
         };
     }
 
@@ -171,7 +179,7 @@ impl Running {
                     return Ok(status);
                 }
             } else if let TimeLimit::Of(limit) = limit {
-                let left = limit.checked_sub(self.elapsed());
+                let left = limit.checked_sub(self.begun.elapsed());
                 timeout = timeout.min(left.ok_or_else(|| self.error(ErrorKind::TimedOut(limit)))?);
             }
             if self.pipes.is_empty() {
@@ -225,7 +233,7 @@ impl Running {
             self.signal(Signal::SIGINT);
             let interrupted = Instant::now();
             // The pipes close when all programs of the group have ended.
-            while (!self.pipes.is_empty() || matches!(self.ended(), Ok(None)))
+            while (!self.pipes.is_empty() || self.runs())
                 && interrupted.elapsed() < CLEAN_UP
                 && self.read(EXIT_POLL_MAX, buffer, &mut |_, _| {}).is_ok()
             {}

@@ -1,5 +1,8 @@
 use std::cell::RefCell;
+use std::os::unix::process::CommandExt as _;
 use std::time::Instant;
+
+use nix::sys::signal::{SigHandler, Signal, signal};
 
 use super::*;
 
@@ -8,6 +11,8 @@ const SHORT: TimeLimit = TimeLimit::Of(Duration::from_millis(50));
 fn shell(script: &str) -> Command {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]);
+    // SAFETY: `signal` may be called between `fork` and `exec`. A test that a shell has put into the background ignores SIGINT.
+    unsafe { command.pre_exec(|| Ok(signal(Signal::SIGINT, SigHandler::SigDfl).map(drop)?)) };
     command
 }
 
@@ -40,7 +45,10 @@ fn both_streams_are_read_whole_and_a_failure_has_the_last_error() {
     let script = "head -c 300000 /dev/zero >&2; head -c 300000 /dev/zero; printf '\\nwhy\\n\\n' >&2; exit 3";
     let ended = output(&mut shell(script), TimeLimit::QUESTION).unwrap();
     assert_eq!((ended.stdout.len(), ended.stderr.len()), (300_000, 300_006));
-    assert_eq!(ended.succeeded().unwrap_err(), "/bin/sh: why (exit status: 3)");
+    assert_eq!(
+        succeeds(&mut shell(script), TimeLimit::QUESTION).unwrap_err(),
+        "/bin/sh: why (exit status: 3)"
+    );
     let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUESTION).unwrap_err();
     assert_eq!(missing.to_string(), "/nonexistent: No such file or directory (os error 2)");
     let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUESTION);

@@ -1,9 +1,10 @@
 //! The file systems that a workload unmounts when it stops, as far as its parts tell. What a script does is seen only after the stop.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use palisade_core::config::{PartKind, Workload};
+use palisade_os::program::{self, TimeLimit};
 
 /// By these, systemd stops a mount unit together with another unit (systemd.unit(5)).
 const STOPS_WITH: [&str; 4] = ["PartOf", "BindsTo", "Requires", "StopPropagatedFrom"];
@@ -58,8 +59,9 @@ fn properties(unit: &Path) -> String {
         STOPS_WITH.join(","),
         NEEDED_BY.join(",")
     ));
-    let shown = show.arg("--").arg(unit).stdin(Stdio::null()).output();
-    shown.map(|shown| String::from_utf8_lossy(&shown.stdout).into_owned()).unwrap_or_default()
+    program::output(show.arg("--").arg(unit), TimeLimit::QUESTION)
+        .map(|shown| shown.stdout)
+        .unwrap_or_default()
 }
 
 /// Its mount point, if it stops with these units. `RequiresMountsFor=` alone leaves a file system mounted.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use palisade_os::program::TimeLimit;
 use palisade_postgres::{Cluster, OWNER};
 
 use crate::database::{Findings, run};
@@ -136,5 +137,5 @@ fn ask(cluster: &Cluster, database: &str, query: &str) -> Result<Vec<String>, St
         "--dbname",
         &format!("dbname='{database}' user={OWNER} connect_timeout=10"),
     ]);
-    Ok(run(&mut psql)?.split_terminator('\0').map(str::to_owned).collect())
+    Ok(run(&mut psql, TimeLimit::Unlimited)?.split_terminator('\0').map(str::to_owned).collect())
 }

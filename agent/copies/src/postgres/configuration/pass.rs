@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use nix::unistd::geteuid;
+use palisade_os::program::{self, TimeLimit};
 
 use super::ledger::{Ledger, digest_of};
 use super::replace::Changes;
@@ -153,10 +154,12 @@ impl Pass<'_> {
             return;
         }
         let mut openssl = Command::new("openssl");
-        openssl.args(["x509", "-noout", "-checkend", "0", "-in"]).arg(path).stdin(Stdio::null());
+        openssl.args(["x509", "-noout", "-checkend", "0", "-in"]).arg(path);
         let (path, primary) = (path.display(), self.primary);
         // About a file that is not a certificate, it prints only an error.
-        if openssl.output().is_ok_and(|ended| !ended.status.success() && !ended.stdout.is_empty()) {
+        if program::output(&mut openssl, TimeLimit::QUESTION)
+            .is_ok_and(|ended| !ended.status.success() && !ended.stdout.is_empty())
+        {
             self.findings.problems.push(format!(
                 "the certificate {path} has expired on this host, and Palisade cannot replace it with that of {primary}. Renew it on this host"
             ));

@@ -1,14 +1,16 @@
 //! Replaces the files of a standby so that the change can be taken back. A file that only this host has had is kept aside.
 
-use std::fs::{self, OpenOptions, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use palisade_os::file::{self, Access, Survives};
+
 use super::HOST_FILE;
 use super::collect::entries;
-use crate::files::{at, sync_folder};
+use crate::files::at;
 use crate::postgres::upkeep::Site;
 
 /// The folder for such files, beside `postgresql.conf`.
@@ -90,17 +92,10 @@ impl Change {
     }
 }
 
-/// Replaces a file as a whole. No other user can read it before it has its mode.
+/// Replaces a file, and makes its folder if that is missing.
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let (new, folder) = (path.with_added_extension("palisade-next"), path.parent().unwrap_or(path));
-    fs::create_dir_all(folder)?;
-    drop(fs::remove_file(&new));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    file.write_all(content)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    sync_folder(folder).map_err(io::Error::other)
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    file::replace(path, content, Access::Mode(mode), Survives::PowerFailure)
 }
 
 fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {

@@ -4,8 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::as_owner;
 
 use crate::files::at;
@@ -74,14 +74,14 @@ fn load(site: &Site) -> Result<u64, String> {
     postgres.args(["--signal=KILL", TIMEOUT]).arg(site.cluster.program_file("postgres"));
     postgres.args(["-C", "shared_memory_size", "-c", "log_line_prefix=", "-c", "lc_messages=C"]);
     postgres.args(["-c", "log_destination=stderr", "-c", &format!("data_directory={}", scratch.display())]);
-    let ended = postgres.arg("-D").arg(site.cluster.config_folder()).stdin(Stdio::null()).output();
+    // `timeout` also ends an `ssl_passphrase_command`, and does so even if the keeper has ended.
+    let ended = program::output(postgres.arg("-D").arg(site.cluster.config_folder()), TimeLimit::QUESTION);
     drop(fs::remove_dir_all(&scratch));
-    let ended = ended.map_err(|error| format!("timeout: {error}"))?;
+    let ended = ended?;
     if ended.status.success() {
-        return Ok(String::from_utf8_lossy(&ended.stdout).trim().parse().unwrap_or_default());
+        return Ok(ended.stdout.trim().parse().unwrap_or_default());
     }
-    let errors = String::from_utf8_lossy(&ended.stderr)
-        .replace(&scratch.display().to_string(), &site.data.display().to_string());
+    let errors = ended.stderr.replace(&scratch.display().to_string(), &site.data.display().to_string());
     // The lines begin with a time and a process until PostgreSQL has read its settings.
     let words: Vec<&str> =
         errors.lines().map(|line| line.split_once(":  ").map_or(line, |(_, words)| words)).collect();

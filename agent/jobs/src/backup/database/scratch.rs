@@ -6,10 +6,11 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use palisade_os::program::Running;
+use palisade_postgres::{Control, State};
 
 use super::requests::{Give, Requests};
 use super::tablespaces::Tablespaces;
@@ -21,7 +22,7 @@ use crate::sandbox::Sandbox;
 use crate::{at, leftovers, program};
 
 /// How often the server is looked at while it starts or stops.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A server that has not ended by then has missed the signal, because it was still starting.
 const QUITS: Duration = Duration::from_secs(6);
 /// The folder in the stage with everything that the server needs beside its data.
@@ -82,7 +83,7 @@ pub(in crate::backup) struct Scratch<'a> {
 /// The running server. It is killed when this is dropped.
 pub(in crate::backup) struct Server<'a> {
     copy: &'a Scratch<'a>,
-    process: Child,
+    process: Running,
 }
 
 /// How far a server has read the log.
@@ -111,7 +112,7 @@ impl<'a> Scratch<'a> {
 
     /// Starts a server on data that needs no archive, and waits until it answers.
     pub(in crate::backup) fn start(&self, run: &Run<'_>) -> Result<Server<'_>, Stopped> {
-        self.try_to_start(&[], &mut || run.pause(LOOK), run)?.ok_or_else(|| self.does_not_start())
+        self.try_to_start(&[], &mut || run.pause(POLL_INTERVAL), run)?.ok_or_else(|| self.does_not_start())
     }
 
     /// Reads the log of a timeline up to a `target`, which is a setting, or else to its end. Leaves a stopped cluster.
@@ -128,7 +129,7 @@ impl<'a> Scratch<'a> {
             let mut settings = vec![Requests::setting(), format!("recovery_target_timeline={timeline}")];
             settings.extend(target.map(str::to_owned));
             if let Some(server) =
-                self.try_to_start(&settings, &mut || requests.answer(LOOK, give, run), run)?
+                self.try_to_start(&settings, &mut || requests.answer(POLL_INTERVAL, give, run), run)?
             {
                 let answer = server.ask(QUERY, run)?;
                 server.stop(run)?;
@@ -205,10 +206,8 @@ impl<'a> Scratch<'a> {
         let mut command = self.tablespaces.shown_in(self.sandbox()?).command(&postgres)?;
         let output = File::create(&log).map_err(at(&log))?;
         command.stdout(output.try_clone().map_err(at(&log))?).stderr(output);
-        let mut server =
-            Server { copy: self, process: program::spawn(run.marked(&mut command), Stdio::null())? };
-        // The last line of this file is the state of the server.
-        while !read_file(&state).is_ok_and(|text| text.trim_end().ends_with("ready")) {
+        let mut server = Server { copy: self, process: program::start(run.marked(&mut command))? };
+        while !read_file(&state).is_ok_and(|text| palisade_postgres::Running::is_ready_by(&text)) {
             if server.has_ended() {
                 return Ok(None);
             }
@@ -264,15 +263,12 @@ impl Server<'_> {
     /// Stops the server so that all its data is on the disk.
     fn stop(mut self, run: &Run<'_>) -> Result<(), Stopped> {
         // "Fast shutdown".
-        program::signal(&self.process, Signal::SIGINT);
+        self.process.signal(Signal::SIGINT);
         while !self.has_ended() {
-            run.pause(LOOK)?;
+            run.pause(POLL_INTERVAL)?;
         }
         let control = run.ask(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
-        match control
-            .lines()
-            .any(|line| line.starts_with("Database cluster state:") && line.ends_with("  shut down"))
-        {
+        match Control::parse(&control).is_some_and(|control| control.state == State::StoppedPrimary) {
             true => Ok(()),
             false => {
                 Err(format!("PostgreSQL has failed with the restored data: {}", self.copy.last_words())
@@ -282,7 +278,7 @@ impl Server<'_> {
     }
 
     fn has_ended(&mut self) -> bool {
-        !matches!(self.process.try_wait(), Ok(None))
+        !self.process.runs()
     }
 }
 
@@ -290,13 +286,13 @@ impl Drop for Server<'_> {
     fn drop(&mut self) {
         if !self.has_ended() {
             // "Immediate shutdown". The sandbox ends when all its processes have ended.
-            program::signal(&self.process, Signal::SIGQUIT);
+            self.process.signal(Signal::SIGQUIT);
             let begun = Instant::now();
             while !self.has_ended() {
                 if begun.elapsed() > QUITS {
-                    program::signal(&self.process, Signal::SIGKILL);
+                    self.process.signal(Signal::SIGKILL);
                 }
-                std::thread::park_timeout(LOOK);
+                std::thread::park_timeout(POLL_INTERVAL);
             }
         }
     }

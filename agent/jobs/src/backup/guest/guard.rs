@@ -15,12 +15,14 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
+use palisade_client::jobs::Cause;
 
 use super::{backup_job, description, end_backup, has_agent, is_frozen, release, socket, thaw};
 use crate::backup::size;
 use crate::job::Stopped;
 use crate::leftovers::{self, Leftover};
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 /// Where virtnbdbackup puts the scratch files.
 const SCRATCH: &str = "/var/tmp";
@@ -55,7 +57,7 @@ pub(crate) struct Guard<'a> {
     scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
     is_noted: OnceLock<()>,
     /// Why the guard has ended libvirt's job.
-    trouble: OnceLock<String>,
+    trouble: OnceLock<Trouble>,
 }
 
 impl<'a> Guard<'a> {
@@ -112,7 +114,7 @@ impl<'a> Guard<'a> {
         }
     }
 
-    fn check_room(&self) -> Result<(), String> {
+    fn check_room(&self) -> Result<(), Trouble> {
         if !socket().exists() {
             return Ok(());
         }
@@ -126,11 +128,14 @@ impl<'a> Guard<'a> {
         has_room(files.filter_map(|(target, file)| reserve(file, *self.sizes.get(target)?)).sum())
     }
 
-    fn check_silence(&self) -> Result<(), String> {
+    fn check_silence(&self) -> Result<(), Trouble> {
         match self.heard.lock().is_ok_and(|heard| heard.elapsed() > SILENCE_MAX) {
-            true => Err(format!(
-                "the repository gave no answer within {} s, so the backup was ended. Check its mount",
-                SILENCE_MAX.as_secs()
+            true => Err(Trouble::new(
+                Cause::Unreachable,
+                format!(
+                    "the repository gave no answer within {} s, so the backup was ended. Check its mount",
+                    SILENCE_MAX.as_secs()
+                ),
             )),
             false => Ok(()),
         }
@@ -202,12 +207,15 @@ fn space() -> (u64, u64) {
     })
 }
 
-fn has_room(needed: u64) -> Result<(), String> {
+fn has_room(needed: u64) -> Result<(), Trouble> {
     match space().0 {
-        free if free < needed => Err(format!(
-            "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
-            size(free),
-            size(needed)
+        free if free < needed => Err(Trouble::new(
+            Cause::Full,
+            format!(
+                "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
+                size(free),
+                size(needed)
+            ),
         )),
         _ => Ok(()),
     }

@@ -4,12 +4,13 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use palisade_os::program::Running;
 
-use super::{description, virsh};
+use super::{GuestState, description, virsh};
 use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
@@ -60,7 +61,7 @@ pub(crate) fn try_out(xml: &str, scratch: &Path, check: &Check<'_>, run: &Run<'_
 
     let _daemon = Daemon::start(&sandbox, &own, run)?;
     run.ask(&mut sandbox.command(virsh(&["create"]).arg(&file))?)
-        .map_err(|why| or_failed(why, "the restored virtual machine does not start"))?;
+        .map_err(|why| why.beginning_with("the restored virtual machine does not start"))?;
     let variables = [
         ("PALISADE_GUEST", name.as_ref()),
         ("PALISADE_CONSOLE", console.as_os_str()),
@@ -68,14 +69,13 @@ pub(crate) fn try_out(xml: &str, scratch: &Path, check: &Check<'_>, run: &Run<'_
     ];
     check.ask(&sandbox, &variables, run)?;
     let state = run.ask(&mut sandbox.command(&virsh(&["domstate", "--domain", &name]))?);
-    match state.map_err(|why| or_failed(why, "the restored virtual machine has stopped"))?.trim() {
-        "running" => Ok(()),
-        state => Err(format!("the restored virtual machine is {state}").into()),
+    let state = state.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))?;
+    match GuestState::parse(&state) {
+        GuestState::Running => Ok(()),
+        GuestState::PausedByIoError | GuestState::Other => {
+            Err(format!("the restored virtual machine is {}", state.trim()).into())
+        }
     }
-}
-
-fn or_failed(stopped: Stopped, what: &str) -> Stopped {
-    if let Stopped::Failed(why) = &stopped { format!("{what}: {why}").into() } else { stopped }
 }
 
 fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
@@ -102,7 +102,7 @@ fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
 }
 
 /// The libvirt of a proof. Its guest ends with it.
-struct Daemon(Child);
+struct Daemon(Running);
 
 impl Daemon {
     fn start(sandbox: &Sandbox, own: &Path, run: &Run<'_>) -> Result<Self, Stopped> {
@@ -111,8 +111,7 @@ impl Daemon {
         let sandbox = sandbox.clone().with_device(Path::new("/dev/kvm")).dropping_capabilities();
         let (mut command, log) = (sandbox.command(&start)?, own.join("log/daemon"));
         command.stdout(Stdio::null()).stderr(File::create(&log).map_err(at(&log))?);
-        let (mut daemon, begun) =
-            (Self(program::spawn(run.marked(&mut command), Stdio::null())?), Instant::now());
+        let (mut daemon, begun) = (Self(program::start(run.marked(&mut command))?), Instant::now());
         while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
             if !daemon.runs() || begun.elapsed() > START {
                 let said = one_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
@@ -124,7 +123,7 @@ impl Daemon {
     }
 
     fn runs(&mut self) -> bool {
-        matches!(self.0.try_wait(), Ok(None))
+        self.0.runs()
     }
 }
 
@@ -133,11 +132,11 @@ impl Drop for Daemon {
         // After SIGTERM, the sandbox ends only when QEMU has given its memory back.
         let begun = Instant::now();
         if self.runs() {
-            program::signal(&self.0, Signal::SIGTERM);
+            self.0.signal(Signal::SIGTERM);
         }
         while self.runs() && begun.elapsed() < END {
             std::thread::park_timeout(LOOK);
         }
-        drop((self.0.kill(), self.0.wait()));
+        self.0.kill();
     }
 }

@@ -81,7 +81,8 @@ impl Tool for OwnPrograms<'_> {
     }
 
     fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
-        let listed = run.ask(&mut self.command(&self.programs.list)?)?;
+        let (ended, listed) = run.ask_repository(&mut self.command(&self.programs.list)?)?;
+        ended.succeeded()?;
         let lines = (1..).zip(listed.lines()).filter(|(_, line)| !line.trim().is_empty());
         let read = |(number, line): (usize, &str)| {
             self.read(line).ok_or_else(|| {

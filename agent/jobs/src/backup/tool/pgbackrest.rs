@@ -3,6 +3,7 @@
 
 mod checks;
 mod expire;
+mod failure;
 mod info;
 mod log;
 mod owner;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use palisade_client::jobs::Cause;
 use palisade_core::config::{BackupTool, Repository};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below, needs_full};
@@ -64,19 +66,6 @@ impl<'a> PgBackRest<'a> {
             .map(|(name, value)| format!("--annotation={name}={value}"))
     }
 
-    /// Adds the way out to the errors that have a known one.
-    fn explain(&self, stopped: Stopped) -> Stopped {
-        let Stopped::Failed(why) = &stopped else { return stopped };
-        let way_out = if why.contains("[046]") {
-            self.too_old()
-        } else if why.contains("[082]") {
-            "PostgreSQL does not archive its log. Its log in /var/log/postgresql says why".to_owned()
-        } else {
-            return stopped;
-        };
-        format!("{why}. {way_out}").into()
-    }
-
     fn too_old(&self) -> String {
         let version = self.database.version;
         format!("This pgBackRest is too old for PostgreSQL {version}. Install a newer one on every host")
@@ -111,7 +100,7 @@ impl Tool for PgBackRest<'_> {
             fs::create_dir(directory).map_err(at(directory))?;
             give(directory)?;
         }
-        run.ask(&mut self.command(&["stanza-create"])?).map_err(|stopped| self.explain(stopped))?;
+        self.ask(&mut self.command(&["stanza-create"])?, run)?;
         self.claim(run)
     }
 
@@ -161,7 +150,7 @@ impl Tool for PgBackRest<'_> {
                 .into_iter()
                 .for_each(|done| run.count(save::SAVING, total * done / 1000, total));
         })?;
-        ended.succeeded().map_err(|why| self.explain(why.into()))?;
+        self.succeeded(&ended)?;
         let mut after = self.info(run)?.backup.into_iter();
         let made = after
             .rfind(|one| {
@@ -169,7 +158,11 @@ impl Tool for PgBackRest<'_> {
             })
             .ok_or_else(|| "pgBackRest does not list the backup that it has made".to_owned())?;
         if made.error == Some(true) {
-            return Err(format!("the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other copy is corrupt too", made.label).into());
+            let why = format!(
+                "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other copy is corrupt too",
+                made.label
+            );
+            return Err(Stopped::failed(Cause::Corrupt, why));
         }
         Ok(Saved { id: made.label, bytes: made.info.size, new_bytes: Some(made.info.delta) })
     }
@@ -177,9 +170,8 @@ impl Tool for PgBackRest<'_> {
     fn adopt(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
         self.take_stanza(snapshots, run)?;
         for snapshot in snapshots {
-            run.ask(
-                self.command(&["annotate", &format!("--set={}", snapshot.id)])?.args(self.annotations()),
-            )?;
+            let mut annotate = self.command(&["annotate", &format!("--set={}", snapshot.id)])?;
+            self.ask(annotate.args(self.annotations()), run)?;
         }
         let after = self.info(run)?;
         let maker = |one: &Snapshot| after.named(&one.id)?.maker();

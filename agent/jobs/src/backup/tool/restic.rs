@@ -1,11 +1,12 @@
 //! restic, as Palisade calls it. Described by "Scripting" in restic's manual; seen with versions 0.14 and 0.18.
 
+mod failure;
 mod forget;
 mod locks;
 mod restore;
 mod save;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_core::config::Repository;
@@ -21,6 +22,8 @@ use crate::program::Ended;
 use crate::run::Run;
 use crate::secrets;
 use crate::time;
+use crate::trouble::Trouble;
+use failure::Failure;
 pub(crate) use forget::command_for_server;
 
 /// The tag of a backup in which files are missing.
@@ -82,8 +85,19 @@ impl Restic<'_> {
 
     /// Asks without a lock, which also works on a repository that is locked or cannot be written to.
     fn ask(&self, arguments: &[&str], run: &Run<'_>) -> Result<String, Stopped> {
-        run.ask(self.command(arguments)?.arg("--no-lock")).map_err(|stopped| match stopped {
-            Stopped::Failed(why) => self.with_way_out(&why).into(),
+        self.answer(self.command(arguments)?.arg("--no-lock"), run)
+    }
+
+    fn answer(&self, command: &mut Command, run: &Run<'_>) -> Result<String, Stopped> {
+        let (ended, answer) = self.try_to_ask(command, run)?;
+        self.succeeded(&ended)?;
+        Ok(answer)
+    }
+
+    /// An exit status other than 0 is no error yet.
+    fn try_to_ask(&self, command: &mut Command, run: &Run<'_>) -> Result<(Ended, String), Stopped> {
+        run.ask_repository(command).map_err(|stopped| match stopped {
+            Stopped::Failed(why) => why.and(self.way_out(Failure::Other).into()).into(),
             elsewhere @ Stopped::NotHere(_) => elsewhere,
         })
     }
@@ -98,35 +112,36 @@ impl Restic<'_> {
     }
 
     /// Why restic failed, and the way out.
-    fn succeeded(&self, ended: &Ended) -> Result<(), String> {
-        let said: Vec<String> = ended.errors.iter().map(|line| plain(line)).collect();
-        ended.succeeded().map_err(|why| {
-            self.with_way_out(&if said.is_empty() { why } else { format!("restic: {}", said.join(" ")) })
-        })
+    fn succeeded(&self, ended: &Ended) -> Result<(), Trouble> {
+        let Err(why) = ended.succeeded() else { return Ok(()) };
+        if self.is_missing(ended) {
+            return Err(repository::missing(self.backup, self.repository, &Ledger::read(self.backup)).into());
+        }
+        let errors: Vec<String> = ended.errors.iter().map(|line| plain(line)).collect();
+        let why = if errors.is_empty() { why } else { format!("restic: {}", errors.join(" ")) };
+        let failure = failure_of(ended);
+        let text = format!("{}. {}", why.replace("Fatal: ", "").trim_end_matches('.'), self.way_out(failure));
+        Err(Trouble::new(failure.cause(), text))
     }
 
-    fn with_way_out(&self, said: &str) -> String {
-        if self.is_missing(said) {
-            return repository::missing(self.backup, self.repository, &Ledger::read(self.backup));
-        }
-        let way_out = match &self.repository.password {
-            Some(password) if said.contains("wrong password") => format!("Check the password in {password}"),
-            _ if said.contains("unable to start the sftp session") => {
+    fn way_out(&self, failure: Failure) -> String {
+        match &self.repository.password {
+            Some(password) if failure == Failure::WrongPassword => format!("Check the password in {password}"),
+            _ if failure == Failure::NoSftpSession => {
                 "Check that root on this host can log in there with `ssh` without a question, and that /root/.ssh/known_hosts has the server"
                     .to_owned()
             }
             _ => format!("Check the repository {}", self.repository.place),
-        };
-        format!("{}. {way_out}", said.replace("Fatal: ", "").trim_end_matches('.'))
+        }
     }
 
-    /// Whether restic has failed because there is no repository. It asks the same question if a server does not answer.
-    fn is_missing(&self, said: &str) -> bool {
-        let asks = said.contains("Is there a repository") || said.contains("repository does not exist");
-        match self.repository.directory() {
-            Some(directory) => asks && directory.join("config").try_exists().is_ok_and(|exists| !exists),
-            None => asks && crate::cause::of(said) == palisade_client::jobs::Cause::Other,
-        }
+    /// Whether restic has failed because there is no repository.
+    fn is_missing(&self, ended: &Ended) -> bool {
+        let lacks_config =
+            |directory: &Path| directory.join("config").try_exists().is_ok_and(|exists| !exists);
+        !ended.status.success()
+            && failure_of(ended) == Failure::NotOpened
+            && self.repository.directory().is_none_or(lacks_config)
     }
 
     /// The tags by which a backup names this cluster and host.
@@ -166,16 +181,14 @@ impl Tool for Restic<'_> {
         struct Config {
             id: String,
         }
-        match run.ask(&mut self.command(&["cat", "config", "--no-lock"])?) {
-            Ok(answer) => match serde_json::from_str(&answer) {
-                Ok(Config { id }) => Ok(Identity::Id(id)),
-                Err(error) => {
-                    Err(format!("the answer of `restic cat config` cannot be read: {error}").into())
-                }
-            },
-            Err(Stopped::Failed(why)) if self.is_missing(&why) => Ok(Identity::Missing),
-            Err(Stopped::Failed(why)) => Err(self.with_way_out(&why).into()),
-            Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),
+        let (ended, answer) = self.try_to_ask(&mut self.command(&["cat", "config", "--no-lock"])?, run)?;
+        if self.is_missing(&ended) {
+            return Ok(Identity::Missing);
+        }
+        self.succeeded(&ended)?;
+        match serde_json::from_str(&answer) {
+            Ok(Config { id }) => Ok(Identity::Id(id)),
+            Err(error) => Err(format!("the answer of `restic cat config` cannot be read: {error}").into()),
         }
     }
 
@@ -191,7 +204,7 @@ impl Tool for Restic<'_> {
     }
 
     fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        run.ask(&mut self.command(&["init"])?).map(drop)
+        self.answer(&mut self.command(&["init"])?, run).map(drop)
     }
 
     fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
@@ -241,14 +254,20 @@ impl Tool for Restic<'_> {
             .map_or_else(|| "--read-data".to_owned(), |part| format!("--read-data-subset={part}/{PARTS}"));
         // With a lock, no backup could be made meanwhile.
         let ended = run.program(&mut self.command(&["check", "--no-lock", &data])?, &mut |_| {})?;
-        self.succeeded(&ended).map_err(|why| match why.contains("repository contains errors") {
-            true => format!(
-                "the repository is damaged: {why}, as \"Troubleshooting\" in restic's manual describes"
-            ),
+        self.succeeded(&ended).map_err(|why| match failure_of(&ended) == Failure::Damaged {
+            true => why.reworded(|why| {
+                format!(
+                    "the repository is damaged: {why}, as \"Troubleshooting\" in restic's manual describes"
+                )
+            }),
             false => why,
         })?;
         Ok(true)
     }
+}
+
+fn failure_of(ended: &Ended) -> Failure {
+    Failure::of(ended.status.code(), &ended.errors)
 }
 
 /// A line of restic's standard error without JSON, in which newer versions write some of them.

@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nix::unistd::{AccessFlags, access};
+use palisade_client::jobs::Cause;
 use palisade_core::config::{PartKind, Repository};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
@@ -108,12 +109,13 @@ impl<'a> VirtNbdBackup<'a> {
 
     /// No later increment builds on a file that a restore or a verification has found damaged.
     fn after_damage(&self, stopped: Stopped, advice: &str) -> Stopped {
-        let Stopped::Failed(why) = &stopped else { return stopped };
-        if !why.contains(stream::DAMAGED) {
-            return stopped;
+        match stopped {
+            Stopped::Failed(why) if why.cause == Cause::Corrupt => {
+                self.distrust();
+                why.and(advice.to_owned().into()).into()
+            }
+            Stopped::Failed(_) | Stopped::NotHere(_) => stopped,
         }
-        self.distrust();
-        format!("{why}. {advice}").into()
     }
 
     /// After a snapshot or a block copy, the running guest has other files than the XML from which it starts the next time.
@@ -224,14 +226,20 @@ impl Tool for VirtNbdBackup<'_> {
         let (chains, first) = (self.chains(), self.first());
         chains.remove_unfinished()?;
         chains.create()?;
-        let saved = match first.as_ref().and_then(|first| Some((first, self.to_copy(first, earlier, run)?))) {
-            Some((first, id)) => self.copy(first, &id, run),
-            None => self.save_guest(earlier, run),
-        };
-        match &saved {
+        let mut saved =
+            match first.as_ref().and_then(|first| Some((first, self.to_copy(first, earlier, run)?))) {
+                Some((first, id)) => self.copy(first, &id, run),
+                None => self.save_guest(earlier, run),
+            };
+        match &mut saved {
             Ok(saved) => drop(self.just_saved.replace(Some(saved.id.clone()).filter(|_| first.is_none()))),
             // The files of a backup that has filled the repository must not keep it full. The next backup tries again.
-            Err(Stopped::Failed(_)) => drop(chains.remove_unfinished()),
+            Err(Stopped::Failed(why)) => {
+                if why.cause == Cause::Other && save::is_full(&chains.root) {
+                    why.cause = Cause::Full;
+                }
+                drop(chains.remove_unfinished());
+            }
             // Another host may be saving already.
             Err(Stopped::NotHere(_)) => {}
         }

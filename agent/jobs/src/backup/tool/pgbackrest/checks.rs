@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use nix::unistd::User;
+use palisade_client::jobs::Cause;
 
 use super::PgBackRest;
 use super::stored::Stored;
@@ -63,7 +64,9 @@ impl PgBackRest<'_> {
                 backup.is_some() || line == "missing: 0, checksum invalid: 0, size invalid: 0, other: 0";
             damage.extend((!is_fine && damage.len() < LINES_MAX).then(|| line.to_owned()));
         };
-        run.program(&mut self.command(&["verify", "--output=text", "--verbose"])?, &mut read)?.succeeded()?;
+        self.succeeded(
+            &run.program(&mut self.command(&["verify", "--output=text", "--verbose"])?, &mut read)?,
+        )?;
         // Another host may have deleted a backup meanwhile.
         let after = self.info(run)?;
         damage.extend(unproven.iter().find(|label| after.named(label).is_some()).map(|label| {
@@ -73,8 +76,8 @@ impl PgBackRest<'_> {
         match is_ok {
             true => Ok(()),
             false => {
-                Err(format!("the repository is damaged: {}. Make a new full backup", damage.join(", "))
-                    .into())
+                let why = format!("the repository is damaged: {}. Make a new full backup", damage.join(", "));
+                Err(Stopped::failed(Cause::Corrupt, why))
             }
         }
     }
@@ -89,10 +92,13 @@ impl PgBackRest<'_> {
             let (Some(begin), Some(end)) = (backup.begin(), backup.end()) else { continue };
             let history = stored.timelines.history(end.timeline);
             if let Some(segment) = stored.lacks(&history, begin.position, end.position.saturating_sub(1)) {
-                return Err(format!(
-                    "the repository is damaged: backup {} cannot be restored without segment {segment} of the log, which is missing. Make a new full backup",
-                    backup.label
-                ).into());
+                return Err(Stopped::failed(
+                    Cause::Corrupt,
+                    format!(
+                        "the repository is damaged: backup {} cannot be restored without segment {segment} of the log, which is missing. Make a new full backup",
+                        backup.label
+                    ),
+                ));
             }
             newest = Some(end).filter(|end| present.passes(*end)).or(newest);
         }

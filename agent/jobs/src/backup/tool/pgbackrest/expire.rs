@@ -27,7 +27,7 @@ impl PgBackRest<'_> {
             .into());
         }
         for full in before.backup.iter().filter(|one| one.label == one.full() && is_outdated(&one.label)) {
-            run.does(&mut self.command(&["expire", &format!("--set={}", full.label)])?)?;
+            self.does(&mut self.command(&["expire", &format!("--set={}", full.label)])?, run)?;
         }
         // It ends with status 0 also if it has not found the backup.
         let after = self.info(run)?;
@@ -39,7 +39,7 @@ impl PgBackRest<'_> {
         let fulls: Vec<&str> =
             after.backup.iter().filter(|one| one.label == one.full()).map(|one| one.full()).collect();
         let with_log = fulls_with_log(&fulls, newest, &self.chains_that_need_log(&after, run)?);
-        run.does(&mut self.command(&["expire", &format!("--repo1-retention-archive={with_log}")])?)
+        self.does(&mut self.command(&["expire", &format!("--repo1-retention-archive={with_log}")])?, run)
     }
 
     /// The chains with a backup that is not ours, and the one from which the newest data is restored.

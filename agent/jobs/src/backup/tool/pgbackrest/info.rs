@@ -8,6 +8,7 @@ use palisade_core::config::Repository;
 use serde::Deserialize;
 
 use super::PgBackRest;
+use super::failure::Failure;
 use super::timelines::Point;
 use crate::backup::{Maker, Snapshot};
 use crate::job::Stopped;
@@ -114,7 +115,7 @@ impl PgBackRest<'_> {
     pub(super) fn info_if_there(&self, options: &[&str], run: &Run<'_>) -> Result<Option<Info>, Stopped> {
         const EMPTY: u32 = 2;
         const MISSING: [u32; 2] = [1, 3];
-        let answer = run.ask(self.command(&["info", "--output=json"])?.args(options))?;
+        let answer = self.ask(self.command(&["info", "--output=json"])?.args(options), run)?;
         let all: Vec<Info> = serde_json::from_str(&answer)
             .map_err(|error| format!("the answer of `pgbackrest info` cannot be read: {error}"))?;
         let info = all.into_iter().next().ok_or_else(|| "`pgbackrest info` has listed nothing".to_owned())?;
@@ -125,9 +126,11 @@ impl PgBackRest<'_> {
             code if MISSING.contains(&code) => Ok(None),
             _ => {
                 self.check_permissions(run)?;
+                let failure = Failure::of_info(message);
                 let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
                 let place = &self.repository.place;
-                Err(format!("pgbackrest: {message}. Check the repository {place} and its password").into())
+                let why = format!("pgbackrest: {message}. Check the repository {place} and its password");
+                Err(self.trouble(failure, why).into())
             }
         }
     }

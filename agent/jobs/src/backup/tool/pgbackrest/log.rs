@@ -136,7 +136,7 @@ impl PgBackRest<'_> {
             histories.cloned().chain(lacking.map(|one| live.size.name(*one))).collect();
         for name in &missing {
             // PostgreSQL may have removed the segment meanwhile, which the next listing shows.
-            let sent = run.ask(self.command(&["archive-push"])?.arg(log.join(name)));
+            let sent = self.ask(self.command(&["archive-push"])?.arg(log.join(name)), run);
             if log.join(name).exists() {
                 sent?;
             }

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use palisade_client::jobs::Cause;
 use serde::{Deserialize, Serialize};
 
 use super::PgBackRest;
@@ -15,12 +16,11 @@ use crate::at;
 use crate::backup::Snapshot;
 use crate::backup::database::quoted;
 use crate::job::Stopped;
+use crate::program::Limit;
 use crate::run::Run;
 
 /// A repository that needs longer for this small file is away. The other repository waits meanwhile.
 const ANSWER: Duration = Duration::from_secs(20);
-/// The most bytes of the file that are read (SAFE-12).
-const FILE_MAX: usize = 1 << 16;
 
 /// The content of the file.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,26 +41,19 @@ impl PgBackRest<'_> {
     /// `None`: version 0.3 has created the stanza, or the repository is missing.
     pub(super) fn owner(&self, run: &Run<'_>) -> Result<Option<Owner>, Stopped> {
         const MISSING: i32 = 1;
-        let (asked, file, mut text) = (Instant::now(), self.owner_file(), String::new());
-        let mut in_time = || match asked.elapsed() < ANSWER {
-            true => Ok(()),
-            false => Err(format!("pgbackrest: no answer within {} s", ANSWER.as_secs()).into()),
-        };
+        let file = self.owner_file();
         let mut get = self.command(&["repo-get", "--raw", "--ignore-missing", &file])?;
-        let ended = run.watched(
-            &mut get,
-            &mut |line| text.extend((text.len() < FILE_MAX).then_some(line)),
-            &mut in_time,
-        )?;
+        let (ended, text) = run.answer(Limit::Answer(ANSWER, Cause::Unreachable), &mut get)?;
         if ended.status.code() == Some(MISSING) {
             return Ok(None);
         }
-        ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
+        self.succeeded(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
         let owner: Owner = serde_json::from_str(&text).map_err(|error| {
-            format!(
+            let why = format!(
                 "the file {file} in the repository {} is damaged: {error}. Delete it, and run `palisade backup adopt {}`",
                 self.repository.place, self.backup.settings.name
-            )
+            );
+            Stopped::failed(Cause::Corrupt, why)
         })?;
         // So a standby is ready before it takes over.
         self.write_archiving(self.may_write(&owner).is_ok())?;
@@ -150,7 +143,7 @@ impl PgBackRest<'_> {
         let text = serde_json::to_string(&owner).map_err(|error| error.to_string())? + "\n";
         let mut put = self.command(&["repo-put", "--raw", &self.owner_file()])?;
         let (ended, _) = run.within(ANSWER, &mut put, text.as_bytes())?;
-        ended.succeeded().or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
+        self.succeeded(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
         // Another cluster may have written at the same time.
         Ok(self.may_write(&self.owner(run)?.ok_or_else(|| self.missing())?)?)
     }

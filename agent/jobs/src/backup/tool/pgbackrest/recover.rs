@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use palisade_client::copies::COPY_FILE;
+use palisade_client::jobs::Cause;
 
 use super::PgBackRest;
 use super::info::{Backup, Info};
@@ -17,6 +18,7 @@ use crate::backup::prove;
 use crate::backup::tool::{Fetch, Fetched};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::trouble::Trouble;
 use crate::{at, leftovers, time};
 
 /// Begins the lines that a restore adds to `postgresql.auto.conf`.
@@ -83,7 +85,7 @@ impl PgBackRest<'_> {
             let folder = copy.tablespaces.add(&tablespace.destination)?;
             restore.arg(format!("--tablespace-map={}={}", tablespace.oid, folder.display()));
         }
-        run.does(&mut restore).map_err(|stopped| self.explain(stopped))?;
+        self.does(&mut restore, run)?;
         let settings = data.join("postgresql.auto.conf");
         let text = read_file(&settings).map_err(at(&settings))?;
         Ok(write_as_postgres(&settings, text.split(RECOVERY_LINES).next().unwrap_or_default())?)
@@ -97,7 +99,7 @@ impl PgBackRest<'_> {
         backup: &Backup,
         copy: &mut Scratch<'_>,
         run: &Run<'_>,
-    ) -> Result<(SystemTime, Option<String>), Stopped> {
+    ) -> Result<(SystemTime, Option<Trouble>), Stopped> {
         let (label, data) = (&backup.label, fetch.target());
         let (begin, end) = backup.begin().zip(backup.end()).ok_or_else(|| {
             format!("backup {label} was made of a stopped server. Restore it with `pgbackrest restore`")
@@ -120,7 +122,10 @@ impl PgBackRest<'_> {
             begin.position,
             end.position.saturating_sub(1),
         ) {
-            return Err(format!("the repository is damaged: backup {label} cannot be restored without segment {segment} of the log, which is missing. Choose another backup").into());
+            let why = format!(
+                "the repository is damaged: backup {label} cannot be restored without segment {segment} of the log, which is missing. Choose another backup"
+            );
+            return Err(Stopped::failed(Cause::Corrupt, why));
         }
         let timeline = match history.timeline() {
             own if own == end.timeline => "current".to_owned(),
@@ -173,11 +178,16 @@ impl PgBackRest<'_> {
                     )
                 },
             );
-            format!("the log has a gap, so the restored data ends at {until}: {why}. {way_out}")
+            why.reworded(|why| {
+                format!("the log has a gap, so the restored data ends at {until}: {why}. {way_out}")
+            })
         });
         // The live data does not give way to another moment than the wanted one, which the other repository may have.
         if let Some(gap) = gap.as_ref().filter(|_| fetch.at.is_some() && is_live(fetch)) {
-            return Err(format!("{gap}. To restore the data before the gap, write --at {until}").into());
+            return Err(Stopped::failed(
+                gap.cause,
+                format!("{gap}. To restore the data before the gap, write --at {until}"),
+            ));
         }
         let short = || {
             match fetch.at {
@@ -193,7 +203,10 @@ impl PgBackRest<'_> {
         let other = self.backup.settings.repositories.iter().find(|one| one.place != self.repository.place);
         let other =
             other.map(|one| format!(". The repository {} may have more", one.place)).unwrap_or_default();
-        Ok((reached, gap.or_else(short).map(|gap| gap + &other)))
+        Ok((
+            reached,
+            gap.or_else(|| short().map(Trouble::from)).map(|gap| gap.reworded(|gap| format!("{gap}{other}"))),
+        ))
     }
 }
 

@@ -63,7 +63,8 @@ impl<'a> Stored<'a> {
         for timeline in self.timelines.stored.keys().rev().copied().collect::<Vec<_>>() {
             if self.timelines.fork(timeline).is_none() {
                 let file = format!("{}/{timeline:08X}.history", self.path);
-                self.timelines.read(timeline, &run.ask(&mut self.tool.command(&["repo-get", &file])?)?);
+                self.timelines
+                    .read(timeline, &self.tool.ask(&mut self.tool.command(&["repo-get", &file])?, run)?);
             }
         }
         let last: BTreeMap<u32, Point> = self.folders.iter().map(|one| (one.timeline, *one)).collect();
@@ -151,7 +152,7 @@ impl PgBackRest<'_> {
     }
 
     fn list(&self, folder: &str, run: &Run<'_>) -> Result<BTreeMap<String, Entry>, Stopped> {
-        let answer = run.ask(&mut self.command(&["repo-ls", "--output=json", folder])?)?;
+        let answer = self.ask(&mut self.command(&["repo-ls", "--output=json", folder])?, run)?;
         serde_json::from_str(&answer)
             .map_err(|error| format!("the answer of `pgbackrest repo-ls` cannot be read: {error}").into())
     }

@@ -4,12 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use palisade_client::jobs::Cause;
+
 use super::PgBackRest;
 use super::stored::Stored;
 use super::timelines::History;
 use crate::backup::database::{timeline_of, write_as_postgres};
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 /// Gives a scratch server the log of one history.
 pub(super) struct Supply<'a> {
@@ -20,7 +23,7 @@ pub(super) struct Supply<'a> {
     pub(super) used: u32,
     pub(super) data: &'a Path,
     /// Why a segment in the archive cannot be read.
-    pub(super) damage: Option<String>,
+    pub(super) damage: Option<Trouble>,
 }
 
 impl Supply<'_> {
@@ -49,7 +52,7 @@ impl Supply<'_> {
             .contains(checksum)
         {
             true => Ok(()),
-            false => Err(Stopped::Failed("its checksum is wrong".to_owned())),
+            false => Err(Stopped::failed(Cause::Corrupt, "its checksum is wrong".to_owned())),
         };
         let again = |stopped| match stopped {
             Stopped::Failed(_) => self.tool.info(run).map(|_| get()),
@@ -60,10 +63,9 @@ impl Supply<'_> {
             Ok(()) => Ok(true),
             Err(Stopped::Failed(why)) => {
                 self.tool.info(run)?;
-                self.damage = Some(format!(
-                    "segment {name} in the archive is damaged ({})",
-                    crate::one_line(&why, 200)
-                ));
+                let text =
+                    format!("segment {name} in the archive is damaged ({})", crate::one_line(&why.text, 200));
+                self.damage = Some(Trouble::new(Cause::Corrupt, text));
                 Ok(false)
             }
             Err(elsewhere @ Stopped::NotHere(_)) => Err(elsewhere),
@@ -74,11 +76,11 @@ impl Supply<'_> {
         drop(fs::remove_file(to));
         let mut get =
             self.tool.command(&["archive-get", &format!("--pg1-path={}", self.data.display()), name])?;
-        run.does(get.arg(to))
+        self.tool.does(get.arg(to), run)
     }
 
     /// Why the server has stopped at this position, if the archive goes on.
-    pub(super) fn gap(&self, position: u64) -> Option<String> {
+    pub(super) fn gap(&self, position: u64) -> Option<Trouble> {
         let last = self.stored.last(&self.history)?;
         let lacks = || {
             self.stored.lacks(&self.history, position, last).map(|name| {
@@ -91,6 +93,6 @@ impl Supply<'_> {
                 self.stored.size.name(self.history.segment(position, self.stored.size))
             )
         };
-        self.damage.clone().or_else(|| (position < last).then(|| lacks().unwrap_or_else(unread)))
+        self.damage.clone().or_else(|| (position < last).then(|| lacks().unwrap_or_else(unread).into()))
     }
 }

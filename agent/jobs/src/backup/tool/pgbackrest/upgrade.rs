@@ -43,7 +43,7 @@ impl PgBackRest<'_> {
             return Ok(());
         }
         self.claim(run)?;
-        run.ask(&mut self.command(&["stanza-upgrade"])?).map_err(|stopped| self.explain(stopped))?;
+        self.ask(&mut self.command(&["stanza-upgrade"])?, run)?;
         let live = self.live(run)?;
         if self.info(run)?.db.last().is_none_or(|system| system.identifier != live.identifier) {
             return Err("after `stanza-upgrade`, pgBackRest still names another database".to_owned().into());

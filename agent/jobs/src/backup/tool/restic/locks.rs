@@ -3,14 +3,15 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_client::jobs::Cause;
 use serde::Deserialize;
 
-use super::Restic;
+use super::{Failure, Restic, failure_of};
 use crate::job::Stopped;
 use crate::program::Ended;
 use crate::run::Run;
 
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The most locks that are read (SAFE-12).
 const LOCKS_MAX: usize = 16;
 
@@ -36,7 +37,7 @@ impl Restic<'_> {
         let mut last_attempt = false;
         loop {
             let ended = run.with_errors(command, line)?;
-            if ended.status.success() || !ended.errors.iter().any(|line| line.contains("already locked")) {
+            if ended.status.success() || failure_of(&ended) != Failure::Locked {
                 return Ok(ended);
             }
             // Removes the locks of dead processes of this host, and those that are older than 30 min.
@@ -47,12 +48,15 @@ impl Restic<'_> {
             match locks.iter().find(|lock| !is_dead(lock)) {
                 Some(Lock { time, hostname, pid }) if last_attempt => {
                     let time = crate::time::parse(time).map_or_else(|| time.clone(), crate::time::shown);
-                    return Err(format!(
-                        "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
-                    ).into());
+                    return Err(Stopped::failed(
+                        Cause::Locked,
+                        format!(
+                            "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
+                        ),
+                    ));
                 }
                 None if last_attempt => return Ok(ended),
-                Some(_) => run.pause(AGAIN)?,
+                Some(_) => run.pause(RETRY_DELAY)?,
                 None if locks.is_empty() => {}
                 None => drop(self.ask(&["unlock", "--remove-all"], run)?),
             }
@@ -63,9 +67,8 @@ impl Restic<'_> {
     fn locks(&self, run: &Run<'_>) -> Result<Vec<Lock>, Stopped> {
         let ids = self.ask(&["list", "locks", "--quiet"], run)?;
         if ids.lines().count() > LOCKS_MAX {
-            return Err(
-                format!("the repository is locked by more than {LOCKS_MAX} programs. Let them end").into()
-            );
+            let why = format!("the repository is locked by more than {LOCKS_MAX} programs. Let them end");
+            return Err(Stopped::failed(Cause::Locked, why));
         }
         // A lock that has ended since it was listed cannot be read.
         Ok(ids.lines().filter_map(|id| self.ask_json(&["cat", "lock", id], run).ok()).collect())

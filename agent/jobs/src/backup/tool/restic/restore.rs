@@ -49,7 +49,7 @@ impl Restic<'_> {
                 fetch.destination.display()
             )
         });
-        Ok(Fetched { gap, advice, ..fetch.done() })
+        Ok(Fetched { gap: gap.map(Into::into), advice, ..fetch.done() })
     }
 
     /// Runs restic, and lets `read` take its standard output as bytes.

@@ -41,12 +41,22 @@ enum Line {
         #[serde(default)]
         error: Value,
         #[serde(default)]
-        during: String,
+        during: Phase,
         #[serde(default)]
         item: String,
     },
     #[serde(other)]
     Other,
+}
+
+/// The part of a backup in which a file could not be read.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Phase {
+    Scan,
+    #[default]
+    #[serde(other)]
+    Archival,
 }
 
 #[derive(Deserialize)]
@@ -96,7 +106,7 @@ impl Restic<'_> {
                 Ok(Line::Status { bytes_done, total_bytes }) => run.count(SAVING, bytes_done, total_bytes),
                 Ok(Line::Summary(summary)) => saved = Some(summary),
                 // The scan only counts the bytes.
-                Ok(Line::Error { during, .. }) if during == "scan" => {}
+                Ok(Line::Error { during: Phase::Scan, .. }) => {}
                 Ok(Line::Error { error, item, .. }) if is_gone(&error, &item) => has_vanished = true,
                 Ok(Line::Error { error, item, .. }) => {
                     unread.extend((unread.len() < UNREAD_MAX).then(|| why_unread(&error, &item, line)))

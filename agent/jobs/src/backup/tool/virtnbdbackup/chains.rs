@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
@@ -15,12 +16,13 @@ use super::{blocks, names};
 use crate::backup::guest::description;
 use crate::backup::tool::Identity;
 use crate::backup::{Maker, Owner};
+use crate::trouble::Trouble;
 use crate::{at, time};
 
 /// Has the id of the repository.
 const IDENTITY: &str = "palisade-repository";
 const MAKER: &str = "palisade-maker";
-/// A note until it is complete.
+/// Release 0.3.0 may have left an incomplete note under this name.
 const NEW: &str = "palisade-new";
 /// By this file, release 0.3.0 has continued a chain.
 const GUEST: &str = "palisade-guest";
@@ -125,7 +127,7 @@ impl Chains<'_> {
         numbers_in(&listed(&self.folder(chain)).unwrap_or_default())
     }
 
-    pub(super) fn point(&self, chain: &str, number: u32) -> Result<Point, String> {
+    pub(super) fn point(&self, chain: &str, number: u32) -> Result<Point, Trouble> {
         Point::load(&self.folder(chain).join(note(number)))
     }
 
@@ -140,7 +142,7 @@ impl Chains<'_> {
     }
 
     /// A backup such as `CHAIN/2`, and its folder.
-    pub(super) fn named(&self, id: &str) -> Result<(PathBuf, Point), String> {
+    pub(super) fn named(&self, id: &str) -> Result<(PathBuf, Point), Trouble> {
         let (chain, number) = split(id).ok_or_else(|| format!("{id} is not the name of a backup"))?;
         Ok((self.folder(chain), self.point(chain, number)?))
     }
@@ -175,7 +177,8 @@ impl Chains<'_> {
         let checkpoints = listed(&folder.join(CHECKPOINTS)).unwrap_or_default().into_iter();
         let checkpoints =
             checkpoints.filter(|name| name.strip_suffix(".xml").and_then(names::number).is_some());
-        let others = [NEW, GUEST, blocks::FILE, MAKER].map(str::to_owned);
+        let temporary = names.iter().filter(|name| file::is_temporary(name)).cloned();
+        let others = temporary.chain([NEW, GUEST, blocks::FILE, MAKER].map(str::to_owned));
         let all = notes.chain(data.cloned()).chain(checkpoints.map(|name| format!("{CHECKPOINTS}/{name}")));
         all.chain(descriptions).chain(others).try_for_each(|name| remove_file(&folder.join(name)))?;
         // Both fail if other files are left.
@@ -232,15 +235,8 @@ fn remove_file(path: &Path) -> Result<(), String> {
 
 /// Writes a whole file or none, also if the host fails.
 fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
-    let (new, path) = (folder.join(NEW), folder.join(name));
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().map_err(at(&path)).inspect_err(|_| drop(fs::remove_file(&new)))
+    let path = folder.join(name);
+    file::replace(&path, content, Access::Umask, Survives::PowerFailure).map_err(at(&path))
 }
 
 fn random() -> Result<u128, String> {

@@ -58,9 +58,8 @@ impl VirtNbdBackup<'_> {
             fs::rename(&partial, &path).map_err(at(&path))?;
             if let Err(damage) = intact.check(&point, &folder, name, run)? {
                 first.distrust();
-                return Err(
-                    format!("the copy of {} has failed: {damage}", source.join(name).display()).into()
-                );
+                let effect = format!("the copy of {} has failed", source.join(name).display());
+                return Err(damage.beginning_with(&effect).into());
             }
         }
         for number in from

@@ -4,9 +4,10 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_os::program::Running;
 use serde_json::Value;
 
 use crate::job::Stopped;
@@ -16,7 +17,7 @@ use crate::run::Run;
 
 /// qemu-nbd starts and ends within this time.
 const START: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The last request flushes the whole image.
 const ANSWER: Duration = Duration::from_secs(3600);
 /// The length of a request has 32 bits.
@@ -39,14 +40,15 @@ pub(super) struct Image<'a> {
 }
 
 struct Server {
-    process: Child,
+    process: Running,
     socket: PathBuf,
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         // Usually both are gone.
-        drop((self.process.kill(), self.process.wait(), fs::remove_file(&self.socket)));
+        self.process.kill();
+        drop(fs::remove_file(&self.socket));
     }
 }
 
@@ -66,14 +68,12 @@ impl<'a> Image<'a> {
         leftovers::remove(&socket)?;
         let mut serve = Command::new("qemu-nbd");
         serve.args(["--discard=unmap", "--format", format, "--socket"]).arg(&socket).arg("--").arg(path);
-        let mut server = Server { process: program::spawn(run.marked(&mut serve), Stdio::null())?, socket };
+        let mut server = Server { process: program::start(run.marked(&mut serve))?, socket };
         let begun = Instant::now();
         let connection = loop {
             match UnixStream::connect(&server.socket) {
                 Ok(connection) => break connection,
-                Err(_) if begun.elapsed() < START && matches!(server.process.try_wait(), Ok(None)) => {
-                    run.pause(LOOK)?
-                }
+                Err(_) if begun.elapsed() < START && server.process.runs() => run.pause(POLL_INTERVAL)?,
                 Err(error) => {
                     return Err(format!("qemu-nbd has not opened {}: {error}", path.display()).into());
                 }
@@ -110,8 +110,8 @@ impl<'a> Image<'a> {
         self.request(FLUSH, 0, 0, &[])?;
         self.send(DISCONNECT, 0, 0, &[]).map_err(|error| self.failed(&error))?;
         let begun = Instant::now();
-        while begun.elapsed() < START && matches!(self.server.process.try_wait(), Ok(None)) {
-            run.pause(LOOK)?;
+        while begun.elapsed() < START && self.server.process.runs() {
+            run.pause(POLL_INTERVAL)?;
         }
         let mut ask = Command::new("qemu-img");
         let answer = run.ask(ask.args(["info", "--output=json", "-f", self.format, "--"]).arg(self.path))?;

@@ -14,6 +14,7 @@ use crate::at;
 use crate::backup::tool::PARTS;
 use crate::job::Stopped;
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 /// The step in which the files of the repository are read.
 const READING: &str = "reading the saved files";
@@ -38,7 +39,7 @@ impl Intact {
         folder: &Path,
         name: &str,
         run: &Run<'_>,
-    ) -> Result<Result<(), String>, Stopped> {
+    ) -> Result<Result<(), Trouble>, Stopped> {
         let path = folder.join(name);
         let noted = point.sums.get(name).and_then(|sum| state(&path, sum));
         if let Some(state) = noted.filter(|state| self.before.contains(state)) {
@@ -58,7 +59,7 @@ impl Intact {
         if let Some(ended) = ended {
             return Err(ended);
         }
-        let found = read.map_err(|why| why.to_string());
+        let found = read.map_err(Stopped::into_trouble);
         Ok(found.and_then(|sum| point.compare(folder, name, &sum).map(|()| self.add(&path, &sum))))
     }
 

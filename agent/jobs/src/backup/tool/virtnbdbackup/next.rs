@@ -53,7 +53,7 @@ impl Next {
             let (layer, target) = (names::layer(disk, self.number), &disk.target);
             let (path, bytes) = (folder.join(&layer.name), guest.sizes.get(target).copied().unwrap_or(0));
             let reader =
-                Reader::open(&path, &layer).map_err(|why| format!("the backup is incomplete: {why}"))?;
+                Reader::open(&path, &layer).map_err(|why| why.beginning_with("the backup is incomplete"))?;
             if reader.disk_bytes != bytes
                 || self.changed.get(target).is_some_and(|least| reader.data_bytes < *least)
             {

@@ -13,6 +13,7 @@ use crate::backup::guest::description::{self, Disk};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
+use crate::trouble::Trouble;
 
 /// A chain with more backups is not valid (SAFE-12). A backup each minute makes half as many in a year.
 const CHAIN_MAX: u32 = 1 << 20;
@@ -48,7 +49,7 @@ pub(super) struct LiveImage {
 }
 
 impl Point {
-    pub(super) fn load(path: &Path) -> Result<Self, String> {
+    pub(super) fn load(path: &Path) -> Result<Self, Trouble> {
         let text = fs::read(path).map_err(|error| damaged(path, &error.to_string()))?;
         // Its names become paths on this host.
         let is_sound = |point: &Self| {
@@ -99,7 +100,7 @@ impl Point {
     }
 
     /// Whether a file is there with its size. This reads none of it.
-    pub(super) fn check_size(&self, folder: &Path, name: &str) -> Result<(), String> {
+    pub(super) fn check_size(&self, folder: &Path, name: &str) -> Result<(), Trouble> {
         let path = folder.join(name);
         let found = fs::metadata(&path).map_err(|error| damaged(&path, &error.to_string()))?.len();
         match self.sums.get(name).filter(|sum| sum.bytes != found) {
@@ -116,7 +117,7 @@ impl Point {
     }
 
     /// Whether a file is as it was made.
-    pub(super) fn compare(&self, folder: &Path, name: &str, found: &Sum) -> Result<(), String> {
+    pub(super) fn compare(&self, folder: &Path, name: &str, found: &Sum) -> Result<(), Trouble> {
         match self.noted(folder, name) {
             Some(noted) if noted != found.sha256 => {
                 Err(damaged(&folder.join(name), "its checksum has changed"))

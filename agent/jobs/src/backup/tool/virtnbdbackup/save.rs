@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
+use palisade_client::jobs::Cause;
 
 use super::VirtNbdBackup;
 use super::blocks::Blocks;
@@ -25,6 +26,7 @@ use crate::disks::bytes_in;
 use crate::job::Stopped;
 use crate::one_line;
 use crate::run::Run;
+use crate::trouble::Trouble;
 
 /// From version 2.21 on, an increment leaves out the blocks that the guest has discarded or zeroed. A restore would bring back their old data.
 const ALL_CHANGES: &str = "--no-sparse-detection";
@@ -101,7 +103,7 @@ impl VirtNbdBackup<'_> {
         };
         for name in &next.point.files {
             if let Err(damage) = intact.check(&next.point, &self.chains().folder(&next.chain), name, run)? {
-                return Ok(Err(damage));
+                return Ok(Err(damage.text));
             }
         }
         Ok(Ok(next))
@@ -125,7 +127,7 @@ impl VirtNbdBackup<'_> {
                 "the last full backup is older than `full_every`, or the clock has changed".to_owned()
             );
         }
-        let (folder, point) = (chains.folder(chain), chains.point(chain, number)?);
+        let (folder, point) = (chains.folder(chain), chains.point(chain, number).map_err(|why| why.text)?);
         let files = guest.disks.iter().map(|disk| (&disk.target, &disk.file));
         let sizes = point.images.iter().map(|(target, image)| (target, &image.bytes));
         if files.collect::<BTreeMap<_, _>>().into_iter().ne(&point.disks) || sizes.ne(&guest.sizes) {
@@ -176,14 +178,20 @@ impl VirtNbdBackup<'_> {
             })?;
             Ok(ended.succeeded())
         })?
-        .map_err(|why| reason(folder).unwrap_or(why).into())
+        .map_err(|why| reason(folder).unwrap_or_else(|| why.into()).into())
     }
 }
 
-/// Why the tool has failed. The last lines of its output seldom tell.
-fn reason(folder: &Path) -> Option<String> {
-    if statvfs(folder).is_ok_and(|disk| disk.blocks_available() < FULL_BLOCKS) {
-        return Some(format!("no room in {}. Free some space, or keep fewer backups", folder.display()));
+/// Whether the disk of this folder has no room for a backup.
+pub(super) fn is_full(folder: &Path) -> bool {
+    statvfs(folder).is_ok_and(|disk| disk.blocks_available() < FULL_BLOCKS)
+}
+
+/// Why the tool has failed. Its exit status is 1 for every error, and the last lines of its output seldom tell.
+fn reason(folder: &Path) -> Option<Trouble> {
+    if is_full(folder) {
+        let text = format!("no room in {}. Free some space, or keep fewer backups", folder.display());
+        return Some(Trouble::new(Cause::Full, text));
     }
     let files = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
     let logs = files.filter(|file| file.extension().is_some_and(|end| end == "log"));
@@ -191,5 +199,10 @@ fn reason(folder: &Path) -> Option<String> {
         File::open(logs.max_by_key(|log| fs::metadata(log).and_then(|log| log.modified()).ok())?).ok()?;
     let mut lines = BufReader::new(log.take(LOG_MAX)).lines().map_while(Result::ok);
     let line = lines.find(|line| [" ERROR ", " CRITICAL "].iter().any(|level| line.contains(level)))?;
-    Some(format!("virtnbdbackup: {}", one_line(line.split_once("]: ")?.1, REASON_MAX)))
+    let error = line.split_once("]: ")?.1;
+    // Python writes an error of the system as `[Errno 122] Disk quota exceeded`, before the name of the file.
+    let errno = error.split_once("[Errno ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i32>().ok());
+    let has_no_room = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
+    let cause = if has_no_room { Cause::Full } else { Cause::Other };
+    Some(Trouble::new(cause, format!("virtnbdbackup: {}", one_line(error, REASON_MAX))))
 }

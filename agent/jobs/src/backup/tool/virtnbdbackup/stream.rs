@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
 
+use palisade_client::jobs::Cause;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::backup::guest::bitmaps::checkpoint;
 use crate::job::Stopped;
+use crate::trouble::Trouble;
 
-/// Each message about a damaged file has these words.
-pub(super) const DAMAGED: &str = "is damaged";
 /// So much data is read at a time.
 const PIECE: usize = 1 << 20;
 /// The header of a stream has about 400 bytes (SAFE-12).
@@ -71,13 +71,13 @@ pub(super) struct Reader<'a> {
     pub(super) data_bytes: u64,
 }
 
-pub(super) fn damaged(path: &Path, why: &str) -> String {
-    format!("{} {DAMAGED}: {why}", path.display())
+pub(super) fn damaged(path: &Path, why: &str) -> Trouble {
+    Trouble::new(Cause::Corrupt, format!("{} is damaged: {why}", path.display()))
 }
 
 impl<'a> Reader<'a> {
     /// Opens any file, such as a raw image.
-    pub(super) fn plain(path: &'a Path) -> Result<Self, String> {
+    pub(super) fn plain(path: &'a Path) -> Result<Self, Trouble> {
         let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (size, file) = opened.map_err(|error| damaged(path, &error.to_string()))?;
         let (file, hash) = (BufReader::new(file), Sha256::new());
@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Opens a file of a disk, and checks that its header fits its place in the chain.
-    pub(super) fn open(path: &'a Path, layer: &Layer) -> Result<Self, String> {
+    pub(super) fn open(path: &'a Path, layer: &Layer) -> Result<Self, Trouble> {
         let mut reader = Self::plain(path)?;
         if layer.is_raw {
             return Ok(reader);
@@ -103,7 +103,8 @@ impl<'a> Reader<'a> {
             let path = path.display();
             return Err(format!(
                 "{path} is compressed, or has an unknown format. Restore it with virtnbdrestore"
-            ));
+            )
+            .into());
         }
         let follows = |parent| {
             header.parent_checkpoint == checkpoint(parent)
@@ -173,7 +174,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a line such as `data 0000000000010000 0000000000020000`.
-    fn frame(&mut self) -> Result<([u8; 4], u64, u64), String> {
+    fn frame(&mut self) -> Result<([u8; 4], u64, u64), Trouble> {
         let (mut kind, mut numbers) = ([0; 4], [0; 2 * 17]);
         self.fill(&mut kind)?;
         self.fill(&mut numbers)?;
@@ -187,17 +188,17 @@ impl<'a> Reader<'a> {
             .ok_or_else(|| self.bad_frame())
     }
 
-    fn end_of_frame(&mut self) -> Result<(), String> {
+    fn end_of_frame(&mut self) -> Result<(), Trouble> {
         let mut end = [0; 2];
         self.fill(&mut end)?;
         if end == END { Ok(()) } else { Err(self.bad_frame()) }
     }
 
-    fn bad_frame(&self) -> String {
+    fn bad_frame(&self) -> Trouble {
         damaged(self.path, &format!("the frame before byte {} is not valid", self.bytes))
     }
 
-    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), String> {
+    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), Trouble> {
         self.file.read_exact(buffer).map_err(|error| match error.kind() == ErrorKind::UnexpectedEof {
             true => damaged(self.path, "its end is missing"),
             false => damaged(self.path, &error.to_string()),

@@ -33,8 +33,9 @@ const TIME_STEP_S: u64 = 2;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Node {
+    /// The line about the backup itself has none.
     #[serde(rename = "type")]
-    kind: String,
+    kind: Option<Kind>,
     /// Each byte that is not UTF-8 has become U+FFFD.
     pub(super) path: String,
     uid: u32,
@@ -45,6 +46,23 @@ pub(super) struct Node {
     ctime: String,
     /// Version 0.14 does not tell it.
     inode: u64,
+}
+
+/// The kinds of files, by restic's names.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Kind {
+    File,
+    Dir,
+    Symlink,
+    Fifo,
+    Dev,
+    Chardev,
+    /// restic does not restore a socket, nor a file whose kind it has not recognised.
+    #[serde(alias = "")]
+    Socket,
+    #[serde(other)]
+    Other,
 }
 
 pub(super) struct Listing {
@@ -132,14 +150,14 @@ impl Listing {
 impl Node {
     fn has_content_of(&self, found: &Metadata) -> bool {
         let kind = found.file_type();
-        match self.kind.as_str() {
-            "file" => kind.is_file() && found.len() == self.size,
-            "dir" => kind.is_dir(),
-            "symlink" => kind.is_symlink(),
-            "fifo" => kind.is_fifo(),
-            "dev" => kind.is_block_device(),
-            "chardev" => kind.is_char_device(),
-            _ => true,
+        match self.kind {
+            Some(Kind::File) => kind.is_file() && found.len() == self.size,
+            Some(Kind::Dir) => kind.is_dir(),
+            Some(Kind::Symlink) => kind.is_symlink(),
+            Some(Kind::Fifo) => kind.is_fifo(),
+            Some(Kind::Dev) => kind.is_block_device(),
+            Some(Kind::Chardev) => kind.is_char_device(),
+            Some(Kind::Socket | Kind::Other) | None => true,
         }
     }
 
@@ -186,7 +204,7 @@ fn each(
             if line.starts_with(b"{") {
                 let node: Node = serde_json::from_slice(&line).map_err(|error| unreadable(&error))?;
                 let is_wanted = !without.iter().any(|folder| node.path.starts_with(folder));
-                if is_wanted && !["", "socket"].contains(&node.kind.as_str()) {
+                if is_wanted && node.kind.is_some_and(|kind| kind != Kind::Socket) {
                     take(node)?;
                 }
             }
