@@ -230,7 +230,7 @@ pub(crate) fn back(path: &Path) -> Result<(), Failure> {
 }
 
 fn sync_folder(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all())
+    path.parent().map_or(Ok(()), palisade_os::file::sync_folder)
 }
 
 /// Removes the staged file, if there is one.

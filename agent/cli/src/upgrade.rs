@@ -7,7 +7,7 @@ mod data;
 mod places;
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use palisade_client::SOCKET;
 use palisade_client::copies::keeper_socket;
 use palisade_copies::upgrade::{is_usable, mark_empty, mark_outdated, may_have_writes};
 use palisade_jobs::backup::BackupHere;
+use palisade_os::file::{self, Access, Survives};
 use palisade_postgres::{Cluster, OWNER};
 use serde::{Deserialize, Serialize};
 
@@ -145,13 +146,8 @@ impl Record {
     fn write(&self) -> Result<(), String> {
         let path = Self::path(&self.upgrade.workload);
         let write = || {
-            let new = path.with_added_extension("new");
             fs::create_dir_all(RECORDS)?;
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(RECORDS)?.sync_all()
+            file::replace(&path, &serde_json::to_vec(self)?, Access::Umask, Survives::PowerFailure)
         };
         write().map_err(at(&path))
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -13,6 +13,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
 pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
+use palisade_os::file::{self, Access, Survives};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -193,11 +194,8 @@ impl JobFiles<'_> {
             return Ok(());
         }
         make_dir(RUNS)?;
-        // Several processes may do this at once.
-        let (own, path) =
-            (self.file(RUNS, &format!("shared.{}", std::process::id())), self.file(RUNS, "shared"));
-        replace(&own, &serde_json::to_vec(record)?, false)?;
-        fs::rename(own, &path).map_err(|error| at(&path, error))
+        let path = self.file(RUNS, "shared");
+        replace(&path, &serde_json::to_vec(record)?, Survives::Crash)
     }
 
     fn shared(&self) -> Option<JobRecord> {
@@ -218,7 +216,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn keep_plan(&self, plan: &JobPlan) -> io::Result<()> {
         make_dir(RUNS)?;
-        replace(&self.file(RUNS, "plan"), &serde_json::to_vec(plan)?, false)
+        replace(&self.file(RUNS, "plan"), &serde_json::to_vec(plan)?, Survives::Crash)
     }
 
     /// Replaces the record. After a crash, the file has the old content or the new one.
@@ -227,7 +225,7 @@ impl JobFiles<'_> {
     /// The disk does not take it.
     pub fn keep(&self, record: &JobRecord) -> io::Result<()> {
         make_dir(RESULTS)?;
-        replace(&self.file(RESULTS, "json"), &serde_json::to_vec(record)?, true)
+        replace(&self.file(RESULTS, "json"), &serde_json::to_vec(record)?, Survives::PowerFailure)
     }
 
     /// The job as people and its probe see it.
@@ -275,7 +273,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn tell(&self, progress: &Progress, counts: bool) -> io::Result<()> {
         let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
-        replace(&self.file(RUNS, "progress"), &serde_json::to_vec(&file)?, false)
+        replace(&self.file(RUNS, "progress"), &serde_json::to_vec(&file)?, Survives::Crash)
     }
 
     /// Notes that an operator wants the next run, so it does its work even if that is not due.
@@ -284,7 +282,7 @@ impl JobFiles<'_> {
     /// /run is full.
     pub fn ask(&self) -> io::Result<()> {
         make_dir(RUNS)?;
-        replace(&self.file(RUNS, "asked"), b"", false)
+        replace(&self.file(RUNS, "asked"), b"", Survives::Crash)
     }
 
     /// Whether a run is wanted that has not begun yet.
@@ -317,7 +315,7 @@ impl JobFiles<'_> {
         match leftovers {
             [] if !path.exists() => return Ok(()),
             [] => fs::remove_file(&path).map_err(|error| at(&path, error))?,
-            _ => replace(&path, &serde_json::to_vec(leftovers)?, true)?,
+            _ => replace(&path, &serde_json::to_vec(leftovers)?, Survives::PowerFailure)?,
         }
         File::open(RESULTS)?.sync_all()
     }
@@ -410,18 +408,8 @@ fn make_dir(dir: &str) -> io::Result<()> {
     builder.recursive(true).mode(0o700).create(dir).map_err(|error| at(Path::new(dir), error))
 }
 
-fn replace(path: &Path, content: &[u8], sync: bool) -> io::Result<()> {
-    let new = path.with_added_extension("new");
-    let write = || {
-        let mut options = OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(content)?;
-        if sync {
-            file.sync_all()?;
-        }
-        fs::rename(&new, path)
-    };
-    write().map_err(|error| at(path, error))
+fn replace(path: &Path, content: &[u8], survives: Survives) -> io::Result<()> {
+    file::replace(path, content, Access::Private, survives).map_err(|error| at(path, error))
 }
 
 fn at(path: &Path, error: io::Error) -> io::Error {

@@ -6,7 +6,7 @@ mod api;
 mod bus;
 mod counters;
 pub mod fences;
-pub mod files;
+mod files;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 pub mod health;

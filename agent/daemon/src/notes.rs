@@ -3,12 +3,13 @@
 //! Decides: whether a version replaces the one that is there. Never: what a note means, or when it is passed on to another host. Every call
 //! waits for the disk.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use palisade_client::notes::{Note, NoteHead};
+use palisade_os::file::{self, Access, Survives};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -117,12 +118,7 @@ impl Notes {
 
     fn write(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        let new = path.with_extension("new");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        File::open(&self.dir)?.sync_all()
+        file::replace(path, content, Access::Private, Survives::PowerFailure)
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -7,9 +7,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use palisade_os::file::{self, Access, Survives};
 use ring::digest;
 
-use crate::files;
 use crate::identity::BootId;
 
 /// The first line of the file. Another layout gets another number.
@@ -77,7 +77,7 @@ impl StandingFile {
                 format!("the agent's state is too large: {} bytes", content.len()),
             ));
         }
-        files::replace(&self.path, &self.whole(content))
+        file::replace(&self.path, &self.whole(content), Access::Private, Survives::Crash)
     }
 
     /// Nothing was ever saved.
@@ -197,7 +197,7 @@ mod tests {
         let dir = TempDir::new();
         let file = standing(&dir);
         file.save(b"old").unwrap();
-        std::fs::write(file.path.with_extension("new"), b"palisade stand").unwrap();
+        std::fs::write(file.path.with_file_name(".palisade-new-0-0"), b"palisade stand").unwrap();
         assert_eq!(file.load().unwrap().unwrap(), b"old");
         file.save(b"new").unwrap();
         assert_eq!(file.load().unwrap().unwrap(), b"new");

@@ -4,13 +4,13 @@
 //! The host's clock never makes it forget an order. An order is forgotten once a later order was made long enough after it, by the time of
 //! the signer.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use palisade_client::order::signed::Written;
+use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
 use super::judge::{AHEAD_MAX, Refusal};
@@ -119,11 +119,5 @@ fn read(path: &Path) -> Result<Content, String> {
 }
 
 fn write(path: &Path, content: &Content) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(&serde_json::to_vec(content)?)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    File::open(dir)?.sync_all()
+    file::replace(path, &serde_json::to_vec(content)?, Access::Private, Survives::PowerFailure)
 }

@@ -11,11 +11,12 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use palisade_journal::files::{Lines, numbered};
+use palisade_os::file::{self, Access, Survives};
 use ring::digest;
 
 use super::said;
 use super::spool_index::{Gap, Position, widen};
-use crate::files::{self, at};
+use crate::files::at;
 
 /// Digits of the check before each line: of the SHA-256 over what follows it.
 const CHECK_DIGITS: usize = 8;
@@ -214,7 +215,8 @@ impl Store for Disk {
 
     fn save(&mut self, position: &Position) -> io::Result<()> {
         let path = self.dir.join(POSITION);
-        files::replace(&path, &serde_json::to_vec(position)?).map_err(at(&path))
+        file::replace(&path, &serde_json::to_vec(position)?, Access::Private, Survives::Crash)
+            .map_err(at(&path))
     }
 }
 

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Watchdog};
-use palisade_agent::{files, identity};
+use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Ended, Failure, failed, print};
@@ -123,8 +124,7 @@ fn note(test: &Test) -> Result<(), Failure> {
     let path = Path::new(NOTE);
     let written = serde_json::to_vec(test).map_err(std::io::Error::other).and_then(|text| {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        files::replace(path, &text)?;
-        std::fs::File::open(path)?.sync_all()
+        file::replace(path, &text, Access::Private, Survives::PowerFailure)
     });
     written.map_err(|error| failed(NOTE, &error))
 }

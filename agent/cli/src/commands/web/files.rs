@@ -1,13 +1,14 @@
 //! The folder of the page's settings, and its unit. The page's user may read the folder, and only root may change it.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::Path;
 use std::process::Command;
 
 use nix::unistd::{User, geteuid};
 use palisade_client::tokens::{self, Tokens};
+use palisade_os::file::{self, Access, Survives};
 
 use crate::command::{Failure, failed};
 
@@ -19,7 +20,7 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// The folder. It is locked, so that two commands do not lose each other's changes.
 pub(super) struct Folder {
     user: User,
-    locked: File,
+    _lock: File,
 }
 
 impl Folder {
@@ -35,7 +36,7 @@ impl Folder {
             folder.set_permissions(fs::Permissions::from_mode(0o750))?;
             folder.lock().map(|()| folder)
         };
-        Ok(Self { locked: open().map_err(|error| failed(FOLDER, &error))?, user })
+        Ok(Self { _lock: open().map_err(|error| failed(FOLDER, &error))?, user })
     }
 
     pub(super) fn tokens(&self) -> Result<Tokens, Failure> {
@@ -59,14 +60,8 @@ impl Folder {
 
     /// A revoked token must stay revoked after a power failure.
     fn replace(&self, path: &Path, content: &[u8], owner: u32, mode: u32) -> io::Result<()> {
-        let new = path.with_added_extension("new");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(content)?;
-        fchown(&file, Some(owner), Some(self.user.gid.as_raw()))?;
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        self.locked.sync_all()
+        let access = Access::Owned { uid: owner, gid: self.user.gid.as_raw(), mode };
+        file::replace(path, content, access, Survives::PowerFailure)
     }
 }
 

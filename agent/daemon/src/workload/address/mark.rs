@@ -5,9 +5,9 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
-use crate::files;
 use crate::identity::boottime_ms;
 
 /// Both times by CLOCK_BOOTTIME.
@@ -39,7 +39,7 @@ impl Mark {
     }
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {
-        files::replace(&path(run_dir, ip), &serde_json::to_vec(&self)?)
+        file::replace(&path(run_dir, ip), &serde_json::to_vec(&self)?, Access::Private, Survives::Crash)
     }
 }
 
