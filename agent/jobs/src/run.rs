@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{Cause, JobFiles, JobMemory, Progress};
-use palisade_client::span;
+use palisade_client::{processes, span};
 use palisade_os::program::Stream;
 
 use crate::disks::Room;
@@ -187,7 +187,7 @@ impl<'a> Run<'a> {
 
     /// By this mark, the processes of an interrupted run are found.
     pub(crate) fn marked<'c>(&self, command: &'c mut Command) -> &'c mut Command {
-        command.env(leftovers::MARK, leftovers::mark(self.files.0))
+        command.env(processes::MARK, processes::mark(self.files.0))
     }
 
     /// Waits for something that tells nobody when it happens.
