@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::ADDRESS;
+use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
-use crate::files;
 use crate::identity::boottime_ms;
 
 /// Both times by CLOCK_BOOTTIME.
@@ -41,7 +41,7 @@ impl Mark {
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {
         ADDRESS.check_file(&path(run_dir, ip))?;
-        files::replace(&path(run_dir, ip), &ADDRESS.encode(&self)?)
+        file::replace(&path(run_dir, ip), &ADDRESS.encode(&self)?, Access::Private, Survives::Crash)
     }
 }
 
