@@ -9,7 +9,7 @@ use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
 use crate::status::{Prediction, Status};
-pub use alarms::ill_in_words;
+pub use alarms::unhealthy_probe_in_words;
 pub use outages::could_start_on;
 pub use reboot::Reboot;
 

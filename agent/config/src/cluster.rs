@@ -105,7 +105,7 @@ pub struct Cluster {
     pub reminders: Reminders,
     /// Whose signature counts under a statement that a host is dead; when there is one, nobody else's word does.
     pub operators: Vec<Operator>,
-    /// Whether orders from afar are taken, and how.
+    /// Whether remote orders are taken, and how.
     pub orders: Option<Orders>,
     pub(crate) health: Health,
     /// The probes of the file, then those that every host has.

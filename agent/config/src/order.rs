@@ -15,7 +15,7 @@ pub struct Declaration {
     /// How the journal says it; `{}` is the host or the workload.
     pub words: &'static str,
     /// Whether it can be signed and sent through a broker.
-    pub from_afar: bool,
+    pub is_remote_allowed: bool,
     /// Whether it lasts for a time that the operator names.
     pub lasts: bool,
     /// The warning before the order. `{}` is the host, whose name must then be typed.
@@ -89,7 +89,7 @@ pub struct Given {
 
 /// The usual: an order that may arrive through the broker, has no duration, and needs no warning.
 const fn plain(about: About) -> Declaration {
-    Declaration { name: "", path: "", words: "", from_afar: true, lasts: false, warning: None, about }
+    Declaration { name: "", path: "", words: "", is_remote_allowed: true, lasts: false, warning: None, about }
 }
 
 macro_rules! orders {
@@ -142,7 +142,7 @@ orders! {
         name: "confirm",
         path: "/v1/confirm",
         words: "confirm that {} is dead",
-        from_afar: false,
+        is_remote_allowed: false,
         warning: Some(
             "You state that host `{}` is dead: you have seen that it has no power, and it cannot get any.\n\
              Its workloads then start elsewhere, without any other check. If the host still runs, this destroys data.",
@@ -220,7 +220,7 @@ orders! {
         name: "workload-move",
         path: "/v1/workload/move",
         words: "move {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
             Request::Move { workload, to, reason, by }
         }))
@@ -230,7 +230,7 @@ orders! {
         name: "workload-accept-loss",
         path: "/v1/workload/accept-loss",
         words: "start {} with a copy that may lack acknowledged writes",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| {
             Request::AcceptLoss { workload, loss: 0, reason, by }
         }))
@@ -240,7 +240,7 @@ orders! {
         name: "copy-rebuild",
         path: "/v1/copy/rebuild",
         words: "copy all data of {} again",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
             Request::RebuildCopy { workload, on: to, reason, by }
         }))
@@ -322,7 +322,7 @@ orders! {
         name: "drill-exempt",
         path: "/v1/drill/exempt",
         words: "do not count a fence of {}",
-        from_afar: false,
+        is_remote_allowed: false,
         lasts: true,
         ..plain(About::Host(|host, Given { length, reason, by, .. }| Request::Exempt { host, length, reason, by }))
     }
@@ -331,7 +331,7 @@ orders! {
         name: "drill-exempt-off",
         path: "/v1/drill/exempt-off",
         words: "count fences of {} again",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Host(|host, Given { reason, by, .. }| Request::Exempt { host, length: Duration(0), reason, by }))
     }
     /// Kill a workload, which then starts again. Not through the broker: it is the fault of a drill.
@@ -339,7 +339,7 @@ orders! {
         name: "workload-kill",
         path: "/v1/workload/kill",
         words: "kill {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| Request::Kill { workload, reason, by }))
     }
     /// Drain all hosts of a site at once.
@@ -361,7 +361,7 @@ orders! {
         name: "copy-restart",
         path: "/v1/copy/restart",
         words: "restart the database server of {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, given| CopyTask::Restart.request(workload, given)))
     }
     /// Have it read its configuration files.
@@ -369,7 +369,7 @@ orders! {
         name: "copy-reload",
         path: "/v1/copy/reload",
         words: "reload the database server of {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, given| CopyTask::Reload.request(workload, given)))
     }
     /// Have it write its changed pages, so that it stops quickly.
@@ -377,7 +377,7 @@ orders! {
         name: "copy-checkpoint",
         path: "/v1/copy/checkpoint",
         words: "make a checkpoint of {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, given| CopyTask::Checkpoint.request(workload, given)))
     }
     /// Have the primary go on without a standby that is about to restart.
@@ -385,7 +385,7 @@ orders! {
         name: "copy-release",
         path: "/v1/copy/release",
         words: "do not wait for the copy of {}",
-        from_afar: false,
+        is_remote_allowed: false,
         ..plain(About::Workload(|workload, given| CopyTask::Release.request(workload, given)))
     }
 }
@@ -435,8 +435,8 @@ impl Verb {
 
     /// The orders that may arrive through the broker, by their names.
     #[must_use]
-    pub fn from_afar() -> Vec<(&'static str, Self)> {
-        Self::ALL.iter().filter(|verb| verb.from_afar).map(|verb| (verb.name, *verb)).collect()
+    pub fn allowed_remotely() -> Vec<(&'static str, Self)> {
+        Self::ALL.iter().filter(|verb| verb.is_remote_allowed).map(|verb| (verb.name, *verb)).collect()
     }
 }
 

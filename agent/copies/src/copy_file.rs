@@ -7,7 +7,7 @@ use std::path::Path;
 use palisade_client::copies::COPY_FILE as FILE;
 use palisade_client::format::COPY_FILE;
 use palisade_core::action::CopyReport;
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, LifeName};
 use serde::{Deserialize, Serialize};
 
@@ -21,11 +21,11 @@ pub(crate) struct CopyFile {
     pub(crate) state: CopyState,
     /// The files are complete, so the data program can start and read the rest of its log. A copy that is being made is not.
     pub(crate) is_made: bool,
-    pub(crate) register: CopyRegister,
+    pub(crate) register: SyncSet,
 }
 
 impl CopyFile {
-    pub(crate) fn new(host: HostId, state: CopyState, register: CopyRegister) -> Self {
+    pub(crate) fn new(host: HostId, state: CopyState, register: SyncSet) -> Self {
         Self { host, state, is_made: state == CopyState::Usable, register }
     }
 
@@ -34,14 +34,14 @@ impl CopyFile {
         // No life has this name: the register counts until the host becomes the primary.
         let origin = Incarnation { host, life: LifeName([0; 8]) };
         let complete = [origin].into_iter().collect();
-        Self::new(host, CopyState::Usable, CopyRegister { term: 1, complete, ..CopyRegister::default() })
+        Self::new(host, CopyState::Usable, SyncSet { term: 1, complete, ..SyncSet::default() })
     }
 
     /// Data without a file of this host counts as partial: it may have nothing to do with the data of the other hosts.
     /// A file of a later release is an error, because a copy that counted as partial would be made anew.
     pub(crate) fn read(folder: &Path, me: HostId, has_data: bool) -> Result<Self, String> {
         let read = COPY_FILE.read_if_intact::<Self>(&folder.join(FILE)).map_err(|error| error.to_string())?;
-        let unknown = |state| Self::new(me, state, CopyRegister::default());
+        let unknown = |state| Self::new(me, state, SyncSet::default());
         if !has_data {
             return Ok(unknown(CopyState::Absent));
         }

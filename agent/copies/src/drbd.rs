@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use palisade_client::copies::{CopyDetails, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
@@ -71,7 +71,7 @@ pub(crate) struct Drbd {
     has_tried: bool,
     is_remade: bool,
     /// The last report says that this copy cannot follow the primary.
-    asks_to_remake: bool,
+    asks_to_reinitialise: bool,
     /// An operator wants all data copied again.
     is_rebuilt: bool,
     details: CopyDetails,
@@ -107,7 +107,7 @@ impl Drbd {
             next_try: now,
             has_tried: false,
             is_remade: false,
-            asks_to_remake: false,
+            asks_to_reinitialise: false,
             is_rebuilt: false,
             details: CopyDetails::default(),
         }
@@ -153,7 +153,7 @@ impl Drbd {
         let me = self.settings()?.me;
         match &self.folder {
             Some(folder) => CopyFile::read(folder, me, true),
-            None => Ok(CopyFile::new(me, CopyState::Absent, CopyRegister::default())),
+            None => Ok(CopyFile::new(me, CopyState::Absent, SyncSet::default())),
         }
     }
 
@@ -264,11 +264,11 @@ impl Drbd {
         if state.is_complete() && state.peer_is_primary {
             self.has_missed_writes = false;
             self.is_remade = false;
-            self.asks_to_remake = false;
+            self.asks_to_reinitialise = false;
             self.details.problem = None;
             if self.file()?.state == CopyState::Partial {
                 let me = self.settings()?.me;
-                self.write(&CopyFile::new(me, CopyState::Usable, CopyRegister::default()))?;
+                self.write(&CopyFile::new(me, CopyState::Usable, SyncSet::default()))?;
             }
         }
         if self.following.is_none() {
@@ -292,20 +292,20 @@ impl Drbd {
         self.next_try = now + TRY_AGAIN;
         if self.has_tried {
             // DRBD has found writes on this disk that the primary lacks.
-            self.asks_to_remake = true;
+            self.asks_to_reinitialise = true;
             agent.report(CopyReport::CannotFollow);
             return Ok(());
         }
         self.has_tried = true;
         // From now on, DRBD may change the disk, so it is no longer what an old register says. The primary has left it out.
         let file = self.file()?;
-        self.write(&CopyFile { register: CopyRegister::default(), ..file })?;
+        self.write(&CopyFile { register: SyncSet::default(), ..file })?;
         self.resource.adm(&["connect"]).map(drop)
     }
 
     /// The primary goes on without this copy, so the writes that only this copy has may be lost.
-    fn remake(&mut self, keeps_old: bool) -> Result<(), String> {
-        if !std::mem::take(&mut self.asks_to_remake) {
+    fn reinitialise(&mut self, keeps_old: bool) -> Result<(), String> {
+        if !std::mem::take(&mut self.asks_to_reinitialise) {
             return Ok(());
         }
         let name = &self.resource.name;
@@ -325,7 +325,7 @@ impl Drbd {
         }
         self.is_remade = true;
         let me = self.settings()?.me;
-        self.write(&CopyFile::new(me, CopyState::Partial, CopyRegister::default()))?;
+        self.write(&CopyFile::new(me, CopyState::Partial, SyncSet::default()))?;
         // It may not be connected.
         drop(self.resource.adm(&["disconnect"]));
         if std::mem::take(&mut self.is_rebuilt) {
@@ -432,9 +432,9 @@ impl Store for Drbd {
                 self.following = Some(host);
                 self.has_tried = false;
             }
-            CopyOrder::Remake { keeps_old, .. } => {
+            CopyOrder::Reinitialise { keeps_old, .. } => {
                 self.found = None;
-                self.remake(keeps_old)?;
+                self.reinitialise(keeps_old)?;
             }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
@@ -444,7 +444,7 @@ impl Store for Drbd {
                 // It may not be connected.
                 drop(self.resource.adm(&["disconnect"]));
                 self.is_rebuilt = true;
-                self.asks_to_remake = true;
+                self.asks_to_reinitialise = true;
                 self.has_tried = true;
                 agent.report(CopyReport::CannotFollow);
             }

@@ -41,7 +41,7 @@ pub(crate) trait Store {
     fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String>;
 
     /// Orders are carried out one after the other. Reports about them may follow later. At [`CopyOrder::Rebuild`], the data program stops, and
-    /// the next [`CopyOrder::Remake`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
+    /// the next [`CopyOrder::Reinitialise`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
     /// so its state has to be reported again, even if the order fails or has no effect.
     fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String>;
 

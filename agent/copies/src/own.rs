@@ -14,7 +14,7 @@ use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::part::OwnCopy;
 use palisade_os::program::Running;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
@@ -54,7 +54,7 @@ pub(crate) struct Own {
     /// Why `follow` has failed, until it succeeds.
     failure: Option<String>,
     /// The last report says that this copy cannot follow the primary.
-    asks_to_remake: bool,
+    asks_to_reinitialise: bool,
     details: CopyDetails,
 }
 
@@ -74,7 +74,7 @@ impl Own {
             may_replace: false,
             keeps_old: false,
             failure: None,
-            asks_to_remake: false,
+            asks_to_reinitialise: false,
             details: CopyDetails::default(),
         })
     }
@@ -122,8 +122,8 @@ impl Own {
         }
     }
 
-    fn ask_to_remake(&mut self, agent: &Agent) {
-        self.asks_to_remake = true;
+    fn ask_to_reinitialise(&mut self, agent: &Agent) {
+        self.asks_to_reinitialise = true;
         agent.report(CopyReport::CannotFollow);
     }
 
@@ -141,7 +141,7 @@ impl Own {
         if !self.may_replace && (was_primary || file.state != CopyState::Usable) {
             // It may have writes that the new primary lacks, or have nothing to do with that primary's data.
             "waits until the data on this host may be replaced".clone_into(&mut self.details.does);
-            self.ask_to_remake(agent);
+            self.ask_to_reinitialise(agent);
             return Ok(());
         }
         let settings = self.settings()?;
@@ -186,7 +186,7 @@ impl Own {
                 self.next_follow = begun + every.unwrap_or(Duration::from_secs(365 * 24 * 3600));
                 (self.may_replace, self.keeps_old, self.failure) = (false, false, None);
                 if self.file()?.state != CopyState::Usable {
-                    self.write(&CopyFile::new(me, CopyState::Usable, CopyRegister::default()), agent)?;
+                    self.write(&CopyFile::new(me, CopyState::Usable, SyncSet::default()), agent)?;
                 }
                 if reports_age && every.is_some() {
                     self.report_age(millis(begun.elapsed()), agent);
@@ -194,7 +194,7 @@ impl Own {
                 Ok(())
             }
             DIFFERS => {
-                self.ask_to_remake(agent);
+                self.ask_to_reinitialise(agent);
                 Ok(())
             }
             status => Err(failed(&self.programs.follow, status)),
@@ -325,9 +325,9 @@ impl Store for Own {
             CopyOrder::Task(_) => {}
             CopyOrder::Rebuild => {
                 self.end_follow();
-                self.ask_to_remake(agent);
+                self.ask_to_reinitialise(agent);
             }
-            CopyOrder::Remake { keeps_old, .. } if std::mem::take(&mut self.asks_to_remake) => {
+            CopyOrder::Reinitialise { keeps_old, .. } if std::mem::take(&mut self.asks_to_reinitialise) => {
                 self.found = None;
                 // The register stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
@@ -338,7 +338,7 @@ impl Store for Own {
                 self.next_follow = Instant::now();
             }
             // The copy was made anew since it last asked for that.
-            CopyOrder::Remake { .. } => self.found = None,
+            CopyOrder::Reinitialise { .. } => self.found = None,
         }
         Ok(())
     }

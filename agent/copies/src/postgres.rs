@@ -13,7 +13,7 @@ mod primary;
 mod probe;
 mod problems;
 mod promotion;
-mod remake;
+mod reinitialise;
 mod replay;
 mod retention;
 mod server;
@@ -43,7 +43,7 @@ use monitor::Monitor;
 use primary::Primary;
 use probe::Health;
 use problems::{Problem, Problems};
-use remake::{Old, Source};
+use reinitialise::{Old, Source};
 use server::Server;
 use session::Session;
 use settings::WaitsFor;
@@ -76,7 +76,7 @@ pub(crate) struct Postgres {
     catch_order: Option<(HostId, u64)>,
     following: Option<HostId>,
     /// The copy is being made anew.
-    remaking: Option<Receiver<Result<(remake::Done, Source), String>>>,
+    remaking: Option<Receiver<Result<(reinitialise::Done, Source), String>>>,
     /// The source of a new copy that has not answered yet, and when to ask next whether that primary is still there.
     source: Option<(Source, Instant)>,
     /// An operator wants the old copy removed before a new one is made. The server stays stopped until then.
@@ -151,7 +151,7 @@ impl Postgres {
         agent.report(CopyReport::CannotFollow);
     }
 
-    fn begin_to_remake(&mut self, host: HostId, old: Old) -> Result<(), String> {
+    fn begin_to_reinitialise(&mut self, host: HostId, old: Old) -> Result<(), String> {
         self.following = Some(host);
         self.reported = None;
         // An order that comes late must not spoil the copy that was just made.
@@ -163,7 +163,9 @@ impl Postgres {
         let (sender, done) = channel();
         let (server, settings) = (self.server.clone(), self.settings()?.clone());
         // A copy of all data takes hours.
-        std::thread::spawn(move || drop(sender.send(remake::remake(&server, &settings, host, old))));
+        std::thread::spawn(move || {
+            drop(sender.send(reinitialise::reinitialise(&server, &settings, host, old)))
+        });
         (self.remaking, self.source) = (Some(done), None);
         self.session = None;
         self.details.does = format!("is made anew from {}", self.name(host));
@@ -374,14 +376,14 @@ impl Store for Postgres {
                     self.next_look = Instant::now();
                 }
             }
-            CopyOrder::Remake { from, keeps_old } => {
+            CopyOrder::Reinitialise { from, keeps_old } => {
                 let is_corrupt = self.server.config.join(CORRUPT_FILE).exists();
                 let old = match std::mem::take(&mut self.removes_old) {
                     _ if keeps_old || is_corrupt => Old::Keep,
                     true => Old::Remove,
                     false => Old::Rewind,
                 };
-                self.begin_to_remake(from, old)?;
+                self.begin_to_reinitialise(from, old)?;
             }
             // The keeper does that for every kind of data.
             CopyOrder::End => {}

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::{Maintenance, Wishes};
+use palisade_proto::message::{AdminOrders, Maintenance};
 use palisade_proto::wire::MAINTENANCE_VERSION;
 use palisade_proto::{Duration, HostId, Time};
 use serde::{Deserialize, Serialize};
@@ -36,10 +36,12 @@ pub struct AdminState {
 }
 
 impl AdminState {
-    /// The orders from the last [`Event::Wished`] in a journal after a boot, at `now`. It does not tell how much longer fencing is disarmed.
+    /// The orders from the last [`Event::AdminChange`] in a journal after a boot, at `now`. It does not tell how much longer fencing is disarmed.
     #[must_use]
     pub fn recorded(event: &Event, cluster: &Cluster, now: Time) -> Option<Self> {
-        let Event::Wished(record::Wished { version, drained, maintenance, .. }) = event else { return None };
+        let Event::AdminChange(record::AdminChange { version, drained, maintenance, .. }) = event else {
+            return None;
+        };
         let named = |name: &str| cluster.host_named(name).map(|host| host.id);
         Some(Self {
             version: *version,
@@ -62,10 +64,10 @@ impl AdminState {
         self.disarmed_until.filter(|until| now < *until).map_or(Duration(0), |until| until.since(now))
     }
 
-    pub(crate) fn told(&self, now: Time) -> Wishes {
+    pub(crate) fn told(&self, now: Time) -> AdminOrders {
         let maintenance =
             self.maintenance.iter().map(|(host, until)| Maintenance { host: *host, left: left(*until, now) });
-        Wishes {
+        AdminOrders {
             version: self.version,
             drained: self.drained,
             disarmed: self.disarmed_left(now),
@@ -74,7 +76,7 @@ impl AdminState {
     }
 
     /// Takes in what a peer tells, who reads wire version `speaks`. Whether it is news.
-    pub(crate) fn merge(&mut self, theirs: &Wishes, speaks: u8, now: Time) -> bool {
+    pub(crate) fn merge(&mut self, theirs: &AdminOrders, speaks: u8, now: Time) -> bool {
         let disarmed = theirs.disarmed.min(DISARM_MAX);
         let disarmed_until = (disarmed.0 > 0).then(|| now.after(disarmed));
         let maintenance: BTreeMap<HostId, Time> = if speaks < MAINTENANCE_VERSION {

@@ -26,8 +26,8 @@ pub use copies::{Copies, CopyChange};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};
 pub use health::{Alarm, AlarmCleared, Probe};
 pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Started};
-pub use operators::{Configuration, Desired, Job, Maintained, Operator, Wished};
-pub use quorum::{Lost, SelfFenced, Standing, View, Witness};
+pub use operators::{AdminChange, Configuration, Desired, Job, Maintained, Operator};
+pub use quorum::{Lost, Quorum, SelfFenced, View, Witness};
 pub use reason::{Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, WithheldStep};
 pub use workloads::{
     ClaimDropped, Claimed, DRAINED, Placed, StartIntended, Workload, WorkloadReason, WorkloadState,
@@ -54,13 +54,13 @@ pub trait Record: Any + fmt::Debug {
 
 /// Declares [`Event`] and `with_record!`. A variant and its struct have the same name.
 macro_rules! records {
-    ($dollar:tt $($kind:ident,)+) => {
+    ($dollar:tt $($(#[$stored:meta])* $kind:ident,)+) => {
         /// A record of any kind. Its sentences are for people. Programs compare the codes beside them, which the records of the first
         /// release do not have.
         #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(tag = "kind", rename_all = "snake_case")]
         pub enum Event {
-            $(#[doc = concat!("See [`struct@", stringify!($kind), "`].")] $kind($kind),)+
+            $(#[doc = concat!("See [`struct@", stringify!($kind), "`].")] $(#[$stored])* $kind($kind),)+
         }
 
         $(impl From<$kind> for Event {
@@ -86,7 +86,8 @@ records! { $
     Admitted,
     Electorate,
     View,
-    Standing,
+    #[serde(rename = "standing")]
+    Quorum,
     Witness,
     FenceDecided,
     OrderIntended,
@@ -106,7 +107,8 @@ records! { $
     Left,
     Away,
     Desired,
-    Wished,
+    #[serde(rename = "wished")]
+    AdminChange,
     Alarm,
     AlarmCleared,
     Configuration,

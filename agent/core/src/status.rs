@@ -89,7 +89,8 @@ pub struct Status {
     pub disarmed_ms: Option<u64>,
     /// Probes of this host that are not healthy.
     #[serde(default)]
-    pub ills: Vec<IllStatus>,
+    #[serde(rename = "ills")]
+    pub unhealthy_probes: Vec<UnhealthyProbeStatus>,
     /// The alarms, in words. Read them with [`Status::active_alarms`].
     pub alarms: Vec<String>,
     /// For programs: the code and the subject of each of these alarms, in their order.
@@ -377,7 +378,7 @@ impl FencePathStatus {
 
 /// A probe of this host that is not healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IllStatus {
+pub struct UnhealthyProbeStatus {
     /// The probe's name.
     pub probe: String,
     /// Its level.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Why an order from afar was not taken.
+/// Why a remote order was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OrderRefused {
     /// No order, or not a complete one, or another cluster's.
@@ -146,7 +146,7 @@ pub(crate) struct Counters {
     pub(crate) recording_bytes: Counter,
     /// Turns of the run loop: it lives as long as these rise.
     pub(crate) turns: Counter,
-    /// Orders from afar that were taken.
+    /// Remote orders that were taken.
     pub(crate) orders_taken: Counter,
     /// Requests of other hosts that were answered.
     pub(crate) peer_requests: Counter,
@@ -277,14 +277,14 @@ impl Counters {
         self.dropped.get(why as usize).map_or(0, |counter| counter.load(Relaxed))
     }
 
-    /// Counts one order from afar that was not taken.
+    /// Counts one remote order that was not taken.
     pub(crate) fn order_refused(&self, why: OrderRefused) {
         if let Some(counter) = self.orders_refused.get(why as usize) {
             counter.count();
         }
     }
 
-    /// How many orders from afar were not taken for this.
+    /// How many remote orders were not taken for this.
     pub(crate) fn refused_orders(&self, why: OrderRefused) -> u64 {
         self.orders_refused.get(why as usize).map_or(0, Counter::value)
     }
@@ -393,7 +393,7 @@ impl Counters {
             "palisade_recovery_seconds",
             "Time from the last packet of a lost host until this host runs its workload",
         );
-        let standing: [(&str, &str, &Gauge); 5] = [
+        let gauges: [(&str, &str, &Gauge); 5] = [
             (
                 "palisade_telemetry_connected",
                 "Whether this host is connected to the telemetry broker",
@@ -420,7 +420,7 @@ impl Counters {
                 &self.spool_failing,
             ),
         ];
-        for (name, help, gauge) in standing {
+        for (name, help, gauge) in gauges {
             head(&mut text, name, "gauge", help);
             let _ = writeln!(text, "{name} {}", gauge.value());
         }

@@ -5,8 +5,8 @@ pub use crate::api::fuzz::local_api;
 pub use crate::api::peers::fuzz::host_request;
 pub use crate::journal::fuzz::journal_file;
 pub use crate::link::fuzz::heartbeat_sealed;
-pub use crate::remote_orders::fuzz::order_from_afar;
-pub use crate::standing::fuzz::standing_file;
+pub use crate::remote_orders::fuzz::remote_order;
+pub use crate::state_file::fuzz::state_file;
 pub use crate::witness::fuzz::witness_answer;
 
 use std::sync::OnceLock;

@@ -21,7 +21,7 @@ pub mod recording;
 mod remote_orders;
 pub mod run;
 mod service_checks;
-mod standing;
+mod state_file;
 mod systemd;
 mod telemetry;
 #[cfg(any(test, feature = "testing"))]

@@ -1,4 +1,4 @@
-//! Orders from afar: an operator's signed word, over the telemetry broker, to the agent of one host.
+//! Remote orders: an operator's signed word, over the telemetry broker, to the agent of one host.
 //!
 //! The broker and whoever writes to it are believed nothing. What is authentic, fresh, not taken before and signed by as many as the
 //! policy asks is handed to the run loop, where it is what the same order on the local socket would be; the rest is counted, answered
@@ -17,7 +17,7 @@ use palisade_core::config::Cluster;
 use palisade_proto::Time;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::{ApiRequest, FromAfar, Outcome};
+use crate::api::{ApiRequest, Outcome, RemoteOrder};
 use crate::counters::{Counters, OrderRefused};
 use crate::identity::boottime_ms;
 use crate::order_deadline::ANSWER_TIMEOUT;
@@ -103,7 +103,7 @@ impl Orders {
             return self
                 .counted(crate::api::jobs::order(wanted.clone(), by, text, &self.requests).await, sound);
         }
-        let request = ApiRequest::FromAfar(FromAfar { wanted, by, order, text, given, reply });
+        let request = ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, text, given, reply });
         if self.requests.try_send(request).is_err() {
             if sound {
                 self.counters.order_refused(OrderRefused::Busy);

@@ -33,7 +33,7 @@ use palisade_core::Engine;
 use palisade_core::action::ExitKind;
 use palisade_core::config::Cluster;
 use palisade_core::persisted::Awakening;
-use palisade_devices::Standing;
+use palisade_devices::SendDeadline;
 use palisade_proto::{Time, WorkloadId};
 
 use crate::api::peers::Membership;
@@ -41,7 +41,7 @@ use crate::counters::Counters;
 use crate::journal::{Journal, Options};
 use crate::link::Links;
 use crate::recording::{self, Recorded, Recorder};
-use crate::standing::StandingFile;
+use crate::state_file::StateFile;
 use crate::witness::Transport;
 use crate::workload::address::Shared;
 use crate::{api, log, realtime, systemd, watchdog};
@@ -112,7 +112,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
     let (journal, durable) = Journal::open(options).map_err(|error| failed(error.to_string()))?;
     let recorder = Recorder::open(recording::Options::new(Path::new(start::JOURNAL_DIR)), counters.clone());
     let recorder = recorder.map_err(|error| failed(error.to_string()))?;
-    let quorum = Standing::new(0, clock::latest_us);
+    let quorum = SendDeadline::new(0, clock::latest_us);
     let addresses = Shared::default();
     let start = slow::Start {
         config: config.to_owned(),
@@ -154,7 +154,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             alarm: Alarm::new().map_err(|error| failed(error.to_string()))?,
             clock,
             links,
-            standing: born.standing,
+            state_file: born.state_file,
             journal,
             journal_trouble: None,
             journal_refused: None,
@@ -205,7 +205,7 @@ struct Agent {
     clock: Clock,
     alarm: Alarm,
     links: Links,
-    standing: StandingFile,
+    state_file: StateFile,
     journal: Journal,
     /// The last journal problem that the engine was told.
     journal_trouble: Option<String>,
@@ -222,7 +222,7 @@ struct Agent {
     orders: Orders,
     plan_steps: PlanSteps,
     /// Holds while this host has a quorum, and runs out by itself.
-    quorum: Standing,
+    quorum: SendDeadline,
     /// The alarms of the addresses of this host's workloads, and the facts about other hosts for them.
     addresses: Shared,
     streak: u32,

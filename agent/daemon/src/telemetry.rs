@@ -44,7 +44,7 @@ pub(crate) enum Tell {
     State(Box<Status>),
     /// An event of the spool, for this session.
     Spooled(Item, u64),
-    /// The answer to an order from afar.
+    /// The answer to a remote order.
     Order(Vec<u8>),
 }
 
@@ -98,7 +98,7 @@ struct Telling {
     event_topic: String,
     order_topic: String,
     command_topic: String,
-    /// To whom orders from afar go; absent where none are taken.
+    /// To whom remote orders go; absent where none are taken.
     orders: Option<mpsc::Sender<Vec<u8>>>,
     /// Of all four levels; each has one below it.
     health_topic: String,

@@ -54,7 +54,7 @@ impl Journal {
 
     pub fn stands(self, after_ms: u64, quorate: bool, votes: &[&str], needed: &str) -> Self {
         let (votes, needed) = (all(votes), format!("{needed} votes"));
-        self.says(after_ms, record::Standing { quorate, votes, witness: false, needed, counted: None })
+        self.says(after_ms, record::Quorum { quorate, votes, witness: false, needed, counted: None })
     }
 
     pub fn views(self, after_ms: u64, view: &[&str]) -> Self {

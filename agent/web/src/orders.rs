@@ -213,7 +213,7 @@ impl Order {
 
 /// The order of this name. Those that cannot be signed need a person on a host, and cannot be given here either.
 pub(crate) fn verb(name: &str) -> Result<Verb, Refusal> {
-    let known = Verb::from_afar();
+    let known = Verb::allowed_remotely();
     known.iter().find(|(known, _)| *known == name).map(|(_, verb)| *verb).ok_or_else(|| {
         let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
         Reason::NotValid.because(format!("`order` must be one of {}", known.join(", ")))

@@ -76,7 +76,7 @@ impl DeviceHandle {
     ///
     /// # Errors
     /// The device's failure; [`Failure::NoAnswer`] if the deadline passes while other commands go first;
-    /// [`Failure::Cancelled`] if standing ends before the command is sent.
+    /// [`Failure::Cancelled`] if the quorum ends before the command is sent.
     pub async fn run(&self, command: Command, warrant: impl Into<Warrant>) -> Result<Response, Failure> {
         let (started, warrant) = (Instant::now(), warrant.into());
         let deadline = warrant.deadline;
@@ -172,7 +172,7 @@ impl<D: Device> Actor<D> {
             return;
         }
         if !order.warrant.stands() {
-            // SAFE-2: what waited here until standing was lost is not begun.
+            // SAFE-2: what waited here until the quorum was lost is not begun.
             let _ = order.reply.send(Err(Failure::Cancelled));
             return;
         }

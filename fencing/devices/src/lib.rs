@@ -39,7 +39,7 @@ use tokio::time::Instant;
 pub use access::{Access, Surroundings};
 pub use actor::{DeviceHandle, PathHealth, Reprove, spawn};
 pub use secret::Secret;
-pub use warrant::{Standing, Warrant};
+pub use warrant::{SendDeadline, Warrant};
 
 /// One device that can fence one host.
 pub trait Device: Send {

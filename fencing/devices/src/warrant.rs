@@ -14,12 +14,12 @@ pub(crate) const DATAGRAM_LIFE: Duration = Duration::from_secs(2);
 /// Until when whoever gave an order may still give it, on their own clock. Clones share one instant: the giver moves it
 /// while the order is under way, and the driver looks at it right before each copy that it sends.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub struct SendDeadline {
     until_us: Arc<AtomicU64>,
     now_us: fn() -> u64,
 }
 
-impl Standing {
+impl SendDeadline {
     /// Holds until `until_us`, as `now_us` counts.
     #[must_use]
     pub fn new(until_us: u64, now_us: fn() -> u64) -> Self {
@@ -49,7 +49,7 @@ pub struct Warrant {
     /// When to give up.
     pub deadline: Instant,
     /// A power order is put on the wire only while this holds. A reading needs none; nor does an order given by hand.
-    pub standing: Option<Standing>,
+    pub send_deadline: Option<SendDeadline>,
     /// The life that an order is about, for devices that tell lives apart.
     pub whom: Option<Incarnation>,
     /// Whether other hosts of the cluster are members already, and use what is shared.
@@ -58,7 +58,7 @@ pub struct Warrant {
 
 impl From<Instant> for Warrant {
     fn from(deadline: Instant) -> Self {
-        Self { deadline, standing: None, whom: None, others_run: false }
+        Self { deadline, send_deadline: None, whom: None, others_run: false }
     }
 }
 
@@ -67,7 +67,7 @@ impl Warrant {
     /// an old answer before it sees that its time is over.
     #[must_use]
     pub fn holds(&self) -> bool {
-        // SAFE-2: neither past the deadline nor without standing.
+        // SAFE-2: neither past the deadline nor without a quorum.
         Instant::now() < self.deadline && self.stands()
     }
 
@@ -96,7 +96,7 @@ impl Warrant {
 
     /// Whether the order may still be given, whatever its deadline.
     pub(crate) fn stands(&self) -> bool {
-        self.standing.as_ref().is_none_or(Standing::holds)
+        self.send_deadline.as_ref().is_none_or(SendDeadline::holds)
     }
 }
 
@@ -115,18 +115,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn safe_2_a_warrant_ends_with_its_deadline_and_with_standing_and_is_renewed_from_outside() {
-        let standing = Standing::new(1001, || 1000);
+    async fn safe_2_a_warrant_ends_with_its_deadline_and_with_the_quorum_and_is_renewed_from_outside() {
+        let send_deadline = SendDeadline::new(1001, || 1000);
         let deadline = Instant::now() + Duration::from_secs(1);
-        let warrant = Warrant { deadline, standing: Some(standing.clone()), whom: None, others_run: false };
+        let warrant =
+            Warrant { deadline, send_deadline: Some(send_deadline.clone()), whom: None, others_run: false };
         assert!(warrant.holds());
-        standing.set(1000);
+        send_deadline.set(1000);
         assert!(!warrant.holds(), "exactly at its end it is over");
-        standing.set(2000);
+        send_deadline.set(2000);
         assert!(warrant.holds());
-        standing.end();
+        send_deadline.end();
         assert!(!warrant.holds());
-        standing.set(u64::MAX);
+        send_deadline.set(u64::MAX);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(!warrant.holds(), "the deadline ends it, standing or not");
         assert!(!Warrant::from(deadline).holds());

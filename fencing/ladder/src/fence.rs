@@ -162,7 +162,7 @@ impl Fence {
         }
     }
 
-    /// The next command to carry out now, if any: poll until `None`. The caller makes the intent durable, checks its standing
+    /// The next command to carry out now, if any: poll until `None`. The caller makes the intent durable, checks its quorum
     /// and sends it, or withdraws it (SAFE-2, SAFE-5).
     pub fn poll_order(&mut self, now: Time) -> Option<Order> {
         self.handle_time(now);

@@ -22,7 +22,7 @@ const STEPS_MS: [u64; 7] = [0, 1, 10, 50, 200, 1000, 5000];
 const FROZEN_MS: u64 = 60_000;
 
 /// Whatever is said: every input ends in a bounded number of actions, time goes on, what is sent fits a packet, and nothing
-/// acts before its intent is durable or without standing (see [`Bench::drain`]).
+/// acts before its intent is durable or without a quorum (see [`Bench::drain`]).
 pub(crate) fn target(bytes: &[u8]) {
     let mut bytes = Bytes::new(bytes);
     let mut bench = Bench::new(&mut bytes);
@@ -154,7 +154,7 @@ fn own_state(bench: &mut Bench, bytes: &mut Bytes<'_>) {
     match bytes.byte() % 6 {
         5 => {
             let verdicts = [Health::Healthy, Health::Degraded, Health::Failed, Health::Unknown];
-            let ills = (0..bytes.below(3)).map(|_| {
+            let unhealthy_probes = (0..bytes.below(3)).map(|_| {
                 let (verdict, last) = (verdicts[bytes.below(4)], verdicts[bytes.below(4)]);
                 UnhealthyProbe {
                     probe: ProbeId(bench.probe(bytes)),
@@ -164,8 +164,8 @@ fn own_state(bench: &mut Bench, bytes: &mut Bytes<'_>) {
                     why: "no".to_owned(),
                 }
             });
-            let ills = ills.collect();
-            bench.engine.handle_ills(ills, now);
+            let unhealthy_probes = unhealthy_probes.collect();
+            bench.engine.handle_unhealthy_probes(unhealthy_probes, now);
         }
         0 => bench.engine.handle_journal(bad, now),
         1 => bench.engine.handle_unfit(bad.into_iter().collect(), now),

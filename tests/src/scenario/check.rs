@@ -156,10 +156,13 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
         }
         Condition::Finds(host, probe, verdict) => {
             let status = api::status(lab.machine(host)?)?;
-            let ills = status.get("ills").and_then(Value::as_array).cloned().unwrap_or_default();
-            let ill = ills.iter().find(|ill| ill.get("probe").and_then(Value::as_str) == Some(probe));
-            let found = ill.map_or(Some("healthy"), |ill| ill.get("verdict").and_then(Value::as_str));
-            demand(found == Some(verdict), || format!("{host} finds {probe} {found:?}: {ill:?}"))
+            let unhealthy_probes = status.get("ills").and_then(Value::as_array).cloned().unwrap_or_default();
+            let unhealthy = unhealthy_probes
+                .iter()
+                .find(|unhealthy| unhealthy.get("probe").and_then(Value::as_str) == Some(probe));
+            let found = unhealthy
+                .map_or(Some("healthy"), |unhealthy| unhealthy.get("verdict").and_then(Value::as_str));
+            demand(found == Some(verdict), || format!("{host} finds {probe} {found:?}: {unhealthy:?}"))
         }
         Condition::Reboots(host) => {
             demand(told_to_reboot(lab, host)?, || format!("{host} has not told its kernel to reboot"))

@@ -17,7 +17,7 @@ pub const MAX_COPIED: usize = 8;
 /// Names the lives whose copies of a workload's data hold every acknowledged write. The host that runs the workload, or that is about to,
 /// writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyRegister {
+pub struct SyncSet {
     /// Each loss of writes that an operator or the configuration has accepted, in rising order. The upper half of such a number counts
     /// them, and the lower half is random.
     pub losses: Vec<u64, MAX_LOSSES>,
@@ -57,7 +57,7 @@ impl FromIterator<HostId> for Successors {
     }
 }
 
-impl CopyRegister {
+impl SyncSet {
     /// Whether this register was written after `other`. An accepted loss counts more than a term.
     #[must_use]
     pub fn is_newer(&self, other: &Self) -> bool {
@@ -109,7 +109,7 @@ pub struct CopyNotice {
     /// The workload.
     pub workload: WorkloadId,
     /// The newest register that this life knows.
-    pub register: CopyRegister,
+    pub register: SyncSet,
     /// The copy on its disk.
     pub state: CopyState,
     /// The copy has every write that was acknowledged this long ago or earlier. `None`: this is not known.

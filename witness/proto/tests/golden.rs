@@ -4,9 +4,9 @@
 mod common;
 
 use common::{bare, full, name};
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, Successors};
+use palisade_proto::copies::{CopyNotice, CopyState, Successors, SyncSet};
 use palisade_proto::message::{
-    Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence, Wishes,
+    AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence,
 };
 use palisade_proto::wire::{
     MAX_DATAGRAM, decode_answer, decode_ask, decode_heartbeat, encode_answer, encode_ask, encode_heartbeat,
@@ -74,13 +74,15 @@ fn heartbeats() {
     let (left, full) = (Heartbeat { presence: Presence::Left, ..bare(name(5, 0x50), 77) }, full(32, 32));
     let walls = [name(1, 0xb1), name(2, 0xc1)].into_iter().collect();
     let walls = Heartbeat { walls, walled: [name(1, 0xb1)].into_iter().collect(), ..heartbeat() };
-    let wishes = Wishes { version: 300, drained: 2, disarmed: Duration::secs(3600), ..Wishes::default() };
-    let ails = [0x0102_0304, 0xdead_beef].into_iter().collect();
-    let ails = Heartbeat { ails, wishes, ..walls.clone() };
+    let admin_orders =
+        AdminOrders { version: 300, drained: 2, disarmed: Duration::secs(3600), ..AdminOrders::default() };
+    let failed_probes = [0x0102_0304, 0xdead_beef].into_iter().collect();
+    let failed_probes = Heartbeat { failed_probes, admin_orders, ..walls.clone() };
     let maintained = [(0, 0), (3, 14_400)]
         .map(|(id, left)| Maintenance { host: HostId::new(id).unwrap(), left: Duration::secs(left) });
-    let wishes = Wishes { maintenance: maintained.into_iter().collect(), ..ails.wishes.clone() };
-    let maintenance = Heartbeat { wishes, ..ails.clone() };
+    let admin_orders =
+        AdminOrders { maintenance: maintained.into_iter().collect(), ..failed_probes.admin_orders.clone() };
+    let maintenance = Heartbeat { admin_orders, ..failed_probes.clone() };
     let knows = [0, 7].map(WorkloadId).into_iter().collect();
     let knows = Heartbeat { knows, ..maintenance.clone() };
     let fenced_ago = knows.fenced.iter().map(|_| 431).collect();
@@ -91,7 +93,7 @@ fn heartbeats() {
     let neighbour = Heartbeat { neighbour, ..fenced_ago.clone() };
     let copy = CopyNotice {
         workload: WorkloadId(9),
-        register: CopyRegister {
+        register: SyncSet {
             losses: [0x0102_0304_0506_0708].into_iter().collect(),
             term: 300,
             version: 2,
@@ -111,7 +113,7 @@ fn heartbeats() {
         (left, include_str!("golden/heartbeat-left.hex")),
         (full, include_str!("golden/heartbeat-full.hex")),
         (walls, include_str!("golden/heartbeat-walls.hex")),
-        (ails, include_str!("golden/heartbeat-ails.hex")),
+        (failed_probes, include_str!("golden/heartbeat-ails.hex")),
         (maintenance, include_str!("golden/heartbeat-maintenance.hex")),
         (knows, include_str!("golden/heartbeat-knows.hex")),
         (fenced_ago, include_str!("golden/heartbeat-fenced-ago.hex")),

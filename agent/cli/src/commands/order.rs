@@ -1,4 +1,4 @@
-//! `palisade order make`, `sign` and `send`: an operator's order from afar.
+//! `palisade order make`, `sign` and `send`: an operator's remote order.
 
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};
@@ -287,11 +287,11 @@ fn read(file: &Path) -> Result<(String, Written), Failure> {
 
 /// The names of the orders that can be signed.
 fn known() -> String {
-    Verb::from_afar().iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    Verb::allowed_remotely().iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
 }
 
 fn verb(name: &str) -> Result<Verb, Failure> {
-    let found = Verb::from_afar().into_iter().find(|(known, _)| *known == name);
+    let found = Verb::allowed_remotely().into_iter().find(|(known, _)| *known == name);
     found.map(|(_, verb)| verb).ok_or_else(|| {
         Failure::usage(format!("`{name}` cannot be sent as a signed order. Valid orders: {}", known()))
     })

@@ -11,7 +11,9 @@ use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{
     CheckState, Departure, FencePathStatus, HostState, HostStatus, Prediction, Status, WorkloadStatus,
 };
-use palisade_client::verdict::{Condition, Problem, Reboot, Verdict, could_start_on, ill_in_words, outlook};
+use palisade_client::verdict::{
+    Condition, Problem, Reboot, Verdict, could_start_on, outlook, unhealthy_probe_in_words,
+};
 use palisade_client::{SOCKET, routes};
 use palisade_core::health::Verdict as Grade;
 
@@ -140,8 +142,8 @@ fn render(status: &Status, predictions: &[Prediction], now: SystemTime) -> Strin
     text.push_str(&witness(status));
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
-    let unconfirmed = status.ills.iter().filter(|ill| ill.verdict == Grade::Healthy);
-    unconfirmed.for_each(|ill| text.push_str(&format!("{}\n", ill_in_words(ill))));
+    let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
+    unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", unhealthy_probe_in_words(unhealthy))));
     text
 }
 
@@ -446,14 +448,14 @@ witness: NO ANSWER for 1 min
         });
         let condition = |status: &Value| Verdict::of(&read(status.clone())).condition;
         assert_eq!(condition(&well), Condition::Well);
-        let ill = json!({ "probe": "gateway", "level": "l2", "verdict": "degraded", "policy": "drain", "why": "no echo" });
+        let unhealthy = json!({ "probe": "gateway", "level": "l2", "verdict": "degraded", "policy": "drain", "why": "no echo" });
         for (at, value, expected) in [
             ("/quorate", json!(false), Condition::Down),
             ("/journal/ok", json!(false), Condition::Alarm),
             ("/not_armed", json!(["an enabled unit"]), Condition::Alarm),
             ("/alarms", json!(["look at this"]), Condition::Alarm),
             ("/fence_paths", json!([]), Condition::Alarm),
-            ("/ills", json!([ill]), Condition::Alarm),
+            ("/ills", json!([unhealthy]), Condition::Alarm),
             ("/hosts/0/health", json!("degraded"), Condition::Alarm),
             ("/hosts/1/health", json!("failed"), Condition::Alarm),
             ("/hosts/1/state", json!("dead"), Condition::Alarm),

@@ -77,7 +77,8 @@ impl Written {
         let at = at.map(str::parse).transpose().map_err(|_| 11_usize)?;
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
         let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
-        let (_, verb) = Verb::from_afar().into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
+        let (_, verb) =
+            Verb::allowed_remotely().into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
         let length_ms = match length.as_str() {
             NONE => 0,
             length => humantime::parse_duration(length)

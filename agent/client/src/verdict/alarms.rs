@@ -6,7 +6,9 @@ use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
 use super::{Problem, Topic};
-use crate::status::{ActiveAlarm, CheckState, HostHealth, HostState, HostStatus, IllStatus, Status};
+use crate::status::{
+    ActiveAlarm, CheckState, HostHealth, HostState, HostStatus, Status, UnhealthyProbeStatus,
+};
 use crate::words::{all_of, span};
 
 /// All that no outage tells already. What operators wanted comes last.
@@ -16,7 +18,9 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let (mut problems, mut wanted) = (Vec::new(), Vec::new());
     for alarm in status.active_alarms().filter(|alarm| !is_told(alarm)) {
         let probe = alarm.about.probe.as_ref();
-        if alarm.code == AlarmCode::ProbeFailed && status.ills.iter().any(|ill| Some(&ill.probe) == probe) {
+        if alarm.code == AlarmCode::ProbeFailed
+            && status.unhealthy_probes.iter().any(|unhealthy| Some(&unhealthy.probe) == probe)
+        {
             continue;
         }
         let mut problem = Problem::alarm(alarm.what);
@@ -34,13 +38,12 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     problems.extend(silent(status, &has));
     problems.extend(hosts(status, outages));
     // A single failed look at a probe does not count as a problem: the next one may succeed.
-    let ills = status.ills.iter().filter(|ill| ill.verdict != Grade::Healthy);
-    problems.extend(
-        ills.map(|ill| Problem {
-            topic: Topic::Probe(ill.probe.clone()),
-            ..Problem::alarm(ill_in_words(ill))
-        }),
-    );
+    let unhealthy_probes =
+        status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict != Grade::Healthy);
+    problems.extend(unhealthy_probes.map(|unhealthy| Problem {
+        topic: Topic::Probe(unhealthy.probe.clone()),
+        ..Problem::alarm(unhealthy_probe_in_words(unhealthy))
+    }));
     let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
     if let Some(itself) = itself.filter(|_| problems.is_empty() && outages.is_empty()) {
         // Its own probes and alarms say why. Without any of them its agent was held up.
@@ -142,10 +145,10 @@ fn policy(policy: Policy) -> &'static str {
 }
 
 /// The sentence about a failing probe of this host. A verdict changes only after several looks, so the last look may already be better.
-pub fn ill_in_words(ill: &IllStatus) -> String {
-    let (level, why) = (ill.level.name(), &ill.why);
+pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
+    let (level, why) = (unhealthy.level.name(), &unhealthy.why);
     // An agent of an earlier version does not tell the last look.
-    let found = match (ill.verdict, ill.last.unwrap_or(ill.verdict)) {
+    let found = match (unhealthy.verdict, unhealthy.last.unwrap_or(unhealthy.verdict)) {
         (verdict, Grade::Healthy) if why.is_empty() => format!("{verdict}, but healthy at the last check"),
         (Grade::Healthy, _) => {
             format!("not healthy at the last check, but not yet confirmed by further checks: {why}")
@@ -153,5 +156,5 @@ pub fn ill_in_words(ill: &IllStatus) -> String {
         (verdict, last) if verdict == last => format!("{verdict}, {why}"),
         (verdict, last) => format!("{verdict}, and {last} at the last check: {why}"),
     };
-    format!("probe {} ({level}, on failure: {}): {found}", ill.probe, policy(ill.policy))
+    format!("probe {} ({level}, on failure: {}): {found}", unhealthy.probe, policy(unhealthy.policy))
 }

@@ -3,7 +3,9 @@ use palisade_core::health::Verdict as Grade;
 use palisade_core::record::{AlarmCode, Subject};
 
 use super::*;
-use crate::status::{AlarmStatus, FencePathStatus, HostStatus, IllStatus, JournalStatus, WorkloadStatus};
+use crate::status::{
+    AlarmStatus, FencePathStatus, HostStatus, JournalStatus, UnhealthyProbeStatus, WorkloadStatus,
+};
 
 const MINUTE: u64 = 60_000;
 
@@ -161,7 +163,14 @@ fn a_failing_look_is_never_called_healthy() {
     let words = |verdict, last, why: &str| {
         let (probe, why) = ("gate".to_owned(), why.to_owned());
         let (level, policy) = (Level::L2, Policy::Drain);
-        ill_in_words(&IllStatus { probe, level, verdict, policy, why, last: Some(last) })
+        unhealthy_probe_in_words(&UnhealthyProbeStatus {
+            probe,
+            level,
+            verdict,
+            policy,
+            why,
+            last: Some(last),
+        })
     };
     for (verdict, last, why, expected) in [
         (

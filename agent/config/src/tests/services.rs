@@ -53,9 +53,9 @@ fn monitoring_is_answered_where_it_is_said_and_nowhere_else() {
     assert!(error.contains("9753"), "{error}");
 }
 
-/// Nobody's order counts from afar unless the file says whose, by which broker, and who has to agree.
+/// Nobody's order counts remotely unless the file says whose, by which broker, and who has to agree.
 #[test]
-fn orders_from_afar_are_taken_where_the_file_says_so() {
+fn remote_orders_are_taken_where_the_file_says_so() {
     let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT";
     let other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f";
     let anna = format!("[[operator]]\nname = \"anna\"\nkey = \"{key}\"\n");

@@ -13,7 +13,7 @@ use palisade_postgres::is_used;
 
 use super::old_copy::{self, NEW, OldCopy, remove};
 use super::probe::ROOM;
-use super::remake::{Done, Old};
+use super::reinitialise::{Done, Old};
 use super::server::{Server, standby_name};
 use super::session::ask_there;
 use super::tablespaces::Tablespaces;

@@ -8,7 +8,7 @@ use palisade_client::copies::CopySettings;
 use palisade_core::action::CopyReport;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 
 use super::problems::Problem;
 use super::replay::{Hold, QUICKEST_TAKEOVER, Reading, Replay};
@@ -300,8 +300,7 @@ impl Postgres {
         }
         if file.state == CopyState::Partial {
             // It answers, so it has all that it needs for a start.
-            CopyFile::new(settings.me, CopyState::Usable, CopyRegister::default())
-                .write(&self.server.data)?;
+            CopyFile::new(settings.me, CopyState::Usable, SyncSet::default()).write(&self.server.data)?;
             self.report(settings.me, agent)?;
         }
         Ok(())

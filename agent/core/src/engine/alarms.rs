@@ -89,7 +89,7 @@ impl<A: Into<About>> From<(A, AlarmCode)> for Key {
 /// The alarms that stand.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Alarms {
-    standing: BTreeMap<Key, String>,
+    raised: BTreeMap<Key, String>,
     /// Those of them that are neither recorded nor shown, because the alarm about their site says enough.
     #[serde(default)]
     covered: BTreeSet<Key>,
@@ -103,7 +103,7 @@ pub(crate) struct Alarms {
 impl Alarms {
     /// None yet. `me` is the host that raises them.
     pub(crate) fn new(cluster: Arc<Cluster>, me: HostId) -> Self {
-        Self { standing: BTreeMap::new(), covered: BTreeSet::new(), cluster, me: Some(me) }
+        Self { raised: BTreeMap::new(), covered: BTreeSet::new(), cluster, me: Some(me) }
     }
 
     /// Those of a snapshot, which has no names.
@@ -114,13 +114,13 @@ impl Alarms {
     /// Raises an alarm; other words under the same key replace the old ones without another record.
     pub(crate) fn raise_for(&mut self, actions: &mut VecDeque<Action>, key: impl Into<Key>, what: String) {
         let key = key.into();
-        let full = self.standing.len() >= MAX_ALARMS
+        let full = self.raised.len() >= MAX_ALARMS
             && !matches!(key.1, AlarmCode::StateUnknown | AlarmCode::HostStaysOff);
-        match self.standing.get_mut(&key) {
-            Some(standing) => *standing = what,
+        match self.raised.get_mut(&key) {
+            Some(raised) => *raised = what,
             None if full => {}
             None => {
-                self.standing.insert(key, what.clone());
+                self.raised.insert(key, what.clone());
                 if self.is_covered(key) {
                     self.covered.insert(key);
                     return;
@@ -169,7 +169,7 @@ impl Alarms {
     /// A site is back. A fence path that failed meanwhile counts only if it fails again.
     fn uncover(&mut self, actions: &mut VecDeque<Action>) {
         for key in std::mem::take(&mut self.covered) {
-            if let Some(what) = self.standing.remove(&key).filter(|_| key.1 != AlarmCode::FencePathFailed) {
+            if let Some(what) = self.raised.remove(&key).filter(|_| key.1 != AlarmCode::FencePathFailed) {
                 self.raise_for(actions, key, what);
             }
         }
@@ -177,7 +177,7 @@ impl Alarms {
 
     pub(crate) fn clear(&mut self, actions: &mut VecDeque<Action>, key: impl Into<Key>) {
         let key = key.into();
-        if let Some(what) = self.standing.remove(&key).filter(|_| !self.covered.remove(&key)) {
+        if let Some(what) = self.raised.remove(&key).filter(|_| !self.covered.remove(&key)) {
             let (code, about) = (Some(key.1), self.subject(key));
             let event = Box::new(Event::AlarmCleared(record::AlarmCleared { what, code, about }));
             actions.push_back(Action::Record { ticket: None, event });
@@ -253,17 +253,17 @@ impl Alarms {
             }
             About::Storage(at) => old.storages.get(at) != new.storages.get(at),
         };
-        let keys: Vec<Key> = self.standing.keys().filter(|Key(about, _)| gone(*about)).copied().collect();
+        let keys: Vec<Key> = self.raised.keys().filter(|Key(about, _)| gone(*about)).copied().collect();
         keys.into_iter().for_each(|key| self.clear(actions, key));
         self.cluster = Arc::clone(new);
     }
 
     pub(crate) fn stands(&self, key: impl Into<Key>) -> bool {
-        self.standing.contains_key(&key.into())
+        self.raised.contains_key(&key.into())
     }
 
     pub(crate) fn any(&self) -> bool {
-        !self.standing.is_empty()
+        !self.raised.is_empty()
     }
 
     /// All that stand, in words and for programs.
@@ -276,7 +276,7 @@ impl Alarms {
     }
 
     fn shown(&self) -> impl Iterator<Item = (&Key, &String)> {
-        self.standing.iter().filter(|(key, _)| !self.covered.contains(key))
+        self.raised.iter().filter(|(key, _)| !self.covered.contains(key))
     }
 
     /// Whether one stands that the other hosts do not have as well.

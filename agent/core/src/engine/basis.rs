@@ -17,7 +17,7 @@ impl Engine {
                 devices: readings.iter().map(|reading| self.device_name(reading.device)).collect(),
                 was_off: !cut,
             },
-            Evidence::Left => Basis::Left { ails: self.ails_of(proof.victim()) },
+            Evidence::Left => Basis::Left { failed_probes: self.ails_of(proof.victim()) },
             Evidence::Reborn { .. } => Basis::Reborn,
             Evidence::WatchdogExpired { silent, bound } => {
                 Basis::Watchdog { silent_ms: silent.0, bound_ms: bound.0 }
@@ -35,8 +35,11 @@ impl Engine {
         let said = self.heartbeat_of(who).filter(|said| said.health != HealthClass::Healthy);
         let Some(said) = said else { return Vec::new() };
         let probes = &self.cluster.probes;
-        let ails = said.ails.iter().filter_map(|ail| probes.iter().find(|probe| probe.told_as.0 == *ail));
-        ails.map(|probe| probe.cause.as_deref().unwrap_or(&probe.name).to_owned()).collect()
+        let failed_probes = said
+            .failed_probes
+            .iter()
+            .filter_map(|failed_probe| probes.iter().find(|probe| probe.told_as.0 == *failed_probe));
+        failed_probes.map(|probe| probe.cause.as_deref().unwrap_or(&probe.name).to_owned()).collect()
     }
 
     /// Why the coordinator fences a host, in words and by its code.

@@ -11,7 +11,7 @@ use crate::engine::workloads::LocalWorkload;
 use crate::record::AlarmCode;
 use crate::status::{
     AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState, HostStatus,
-    IllStatus, JournalStatus, LocalState, Status, WitnessStatus, WorkloadStatus,
+    JournalStatus, LocalState, Status, UnhealthyProbeStatus, WitnessStatus, WorkloadStatus,
 };
 
 /// A host that is no member after so long deserves a look.
@@ -170,9 +170,9 @@ impl Engine {
             }
             Evidence::Left => match self.ails_of(proof.victim()).as_slice() {
                 [] => "the host itself reported that it left the cluster".to_owned(),
-                ails => format!(
+                failed_probes => format!(
                     "the host itself reported that it left the cluster, with unhealthy probes: {}",
-                    ails.join(", ")
+                    failed_probes.join(", ")
                 ),
             },
             Evidence::Reborn { by } => format!(
@@ -250,15 +250,15 @@ impl Engine {
                 error: self.health.journal_failing().cloned(),
             },
             disarmed_ms: self.disarmed_for(now).map(|left| left.0),
-            ills: self
-                .ills()
-                .map(|(probe, ill)| IllStatus {
+            unhealthy_probes: self
+                .unhealthy_probes()
+                .map(|(probe, unhealthy)| UnhealthyProbeStatus {
                     probe: probe.name.clone(),
                     level: probe.level,
-                    verdict: ill.verdict,
+                    verdict: unhealthy.verdict,
                     policy: probe.on_failure,
-                    why: ill.why.clone(),
-                    last: Some(ill.last),
+                    why: unhealthy.why.clone(),
+                    last: Some(unhealthy.last),
                 })
                 .collect(),
             alarms,
@@ -377,7 +377,7 @@ impl Engine {
             needs_attention: if mine {
                 self.needs_attention()
             } else {
-                heard.is_some_and(|said| !said.ails.is_empty())
+                heard.is_some_and(|said| !said.failed_probes.is_empty())
             },
         }
     }

@@ -20,7 +20,7 @@ impl Engine {
 
     /// The same after these hosts are drained too.
     pub(super) fn is_away_with(&self, site: &Site, hosts: &[HostId]) -> bool {
-        hosts.iter().fold(self.admin.wished().drained, |drained, host| drained | bit(*host)) & site.hosts
+        hosts.iter().fold(self.admin.admin_state().drained, |drained, host| drained | bit(*host)) & site.hosts
             == site.hosts
     }
 

@@ -94,7 +94,7 @@ impl Board {
         self.watched.values().map(|watched| &watched.probe)
     }
 
-    /// Takes a sample. True if what [`Self::ills`] says has changed by it.
+    /// Takes a sample. True if what [`Self::unhealthy_probes`] says has changed by it.
     pub fn take(&mut self, id: ProbeId, sample: &Sample, now: Time) -> bool {
         let Some(watched) = self.watched.get_mut(&id) else { return false };
         let verdict = watched.course.verdict();
@@ -166,15 +166,15 @@ impl Board {
 
     /// The probes that are not healthy, or were not healthy in their last sample, for the engine.
     #[must_use]
-    pub fn ills(&self) -> Vec<UnhealthyProbe> {
-        let ill = |(id, watched): (&ProbeId, &Watched)| {
+    pub fn unhealthy_probes(&self) -> Vec<UnhealthyProbe> {
+        let unhealthy = |(id, watched): (&ProbeId, &Watched)| {
             let (verdict, last) = (watched.course.verdict(), watched.last.grade);
             let why = watched.last.why.clone();
             let well = verdict == Verdict::Healthy && last == Verdict::Healthy;
             let looked = watched.seen.is_some();
             (!well).then_some(UnhealthyProbe { probe: *id, verdict, last, looked, why })
         };
-        self.watched.iter().filter_map(ill).collect()
+        self.watched.iter().filter_map(unhealthy).collect()
     }
 
     /// The four levels.
@@ -277,23 +277,35 @@ mod tests {
     #[test]
     fn the_first_failure_is_told_and_then_the_verdict_and_then_its_end() {
         let (mut board, gateway) = (board(""), ProbeId::of("gateway"));
-        let of = |board: &Board| board.ills().into_iter().find(|ill| ill.probe == gateway);
-        let ill = of(&board).unwrap();
-        assert_eq!((ill.verdict, ill.ails()), (Verdict::Unknown, true), "nobody may rely on it yet");
+        let of =
+            |board: &Board| board.unhealthy_probes().into_iter().find(|unhealthy| unhealthy.probe == gateway);
+        let unhealthy = of(&board).unwrap();
+        assert_eq!(
+            (unhealthy.verdict, unhealthy.is_failing()),
+            (Verdict::Unknown, true),
+            "nobody may rely on it yet"
+        );
         let yes = Sample::Answered { took_us: 5 };
         assert!(board.take(gateway, &yes, Time(0)));
         assert_eq!(of(&board), None);
         assert!(board.take(gateway, &no(), Time(1)), "peers are told of the first failure");
-        let ill = of(&board).unwrap();
-        assert_eq!((ill.verdict, ill.ails(), ill.why.as_str()), (Verdict::Healthy, true, "no echo"));
+        let unhealthy = of(&board).unwrap();
+        assert_eq!(
+            (unhealthy.verdict, unhealthy.is_failing(), unhealthy.why.as_str()),
+            (Verdict::Healthy, true, "no echo")
+        );
         assert!(!board.take(gateway, &no(), Time(2)));
         assert!(board.take(gateway, &no(), Time(3)));
         assert_eq!(of(&board).unwrap().verdict, Verdict::Failed);
         assert!(board.take(gateway, &Sample::Refused("no route".to_owned()), Time(3)));
         assert_eq!(of(&board).unwrap().why, "no route", "another reason is told");
         assert!(board.take(gateway, &yes, Time(4)) && !board.take(gateway, &yes, Time(5)));
-        let ill = of(&board).unwrap();
-        assert_eq!((ill.last, ill.ails()), (Verdict::Healthy, true), "until the verdict is taken back");
+        let unhealthy = of(&board).unwrap();
+        assert_eq!(
+            (unhealthy.last, unhealthy.is_failing()),
+            (Verdict::Healthy, true),
+            "until the verdict is taken back"
+        );
         assert!(board.take(gateway, &yes, Time(6)));
         assert_eq!(of(&board), None);
         assert!(!board.take(ProbeId::of("of-b"), &no(), Time(7)), "another host's");

@@ -42,7 +42,7 @@ impl UnhealthyProbe {
     /// Whether nobody may take it for good: the peers are told. A first failure is enough, and so is that nothing is known: a cause
     /// common to half of them shows before anybody's verdict stands.
     #[must_use]
-    pub fn ails(&self) -> bool {
+    pub fn is_failing(&self) -> bool {
         match (self.verdict, self.last) {
             (Verdict::Failed, _) | (_, Verdict::Failed | Verdict::Unknown) => true,
             (

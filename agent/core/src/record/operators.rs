@@ -27,7 +27,7 @@ impl Record for Desired {
 
 /// The lasting orders of operators for hosts changed. After a boot, the last record of this kind in the journal is in force.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wished {
+pub struct AdminChange {
     /// Rises with each change.
     pub version: u64,
     /// The names of the drained hosts, which are to run no workloads.
@@ -50,7 +50,7 @@ pub struct Maintained {
     pub left_ms: u64,
 }
 
-impl Record for Wished {
+impl Record for AdminChange {
     fn sentence(&self) -> String {
         let Self { drained, disarmed_ms, by, maintenance, .. } = self;
         let fencing = match disarmed_ms {

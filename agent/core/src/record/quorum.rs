@@ -42,7 +42,7 @@ impl Record for View {
 
 /// This host gained or lost its quorum, or its votes changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct Quorum {
     /// Whether this host has a quorum.
     pub quorate: bool,
     /// The hosts that support this host's view.
@@ -56,7 +56,7 @@ pub struct Standing {
     pub counted: Option<usize>,
 }
 
-impl Record for Standing {
+impl Record for Quorum {
     fn sentence(&self) -> String {
         let a_quorum = if self.quorate { "a quorum" } else { "NO quorum" };
         let witness = if self.witness { " and the witness" } else { "" };

@@ -94,7 +94,8 @@ pub enum Basis {
     Left {
         /// The failing probes of the host.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        ails: Vec<String>,
+        #[serde(rename = "ails")]
+        failed_probes: Vec<String>,
     },
     /// Its machine speaks as another life.
     Reborn,

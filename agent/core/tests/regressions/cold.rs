@@ -416,7 +416,8 @@ fn a_disarmed_cold_start_switches_nobody_off() {
         let length = palisade_proto::Duration::secs(if disarmed { 90 } else { 0 });
         word.seq += 1;
         word.speaks = 3;
-        word.wishes = palisade_proto::message::Wishes { version: 1, disarmed: length, ..Default::default() };
+        word.admin_orders =
+            palisade_proto::message::AdminOrders { version: 1, disarmed: length, ..Default::default() };
         bench.hear(word);
         let consent = |bench: &mut Bench, seconds: u64| {
             for _ in 0..seconds {
@@ -443,8 +444,8 @@ fn a_cold_start_switches_off_nobody_in_maintenance() {
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
         let left = palisade_proto::Duration::secs(3600);
         let c = palisade_proto::message::Maintenance { host: life(2, 1).host, left };
-        (word.seq, word.speaks, word.wishes.version) = (word.seq + 1, 4, 1);
-        word.wishes.maintenance = [c].into_iter().filter(|_| maintenance).collect();
+        (word.seq, word.speaks, word.admin_orders.version) = (word.seq + 1, 4, 1);
+        word.admin_orders.maintenance = [c].into_iter().filter(|_| maintenance).collect();
         bench.hear(word);
         for _ in 0..120 {
             pass(&mut bench, 1_000, &[b], Some(Reading::On));

@@ -6,7 +6,7 @@ use palisade_core::action::{
     Action, CopyOrder, CopyReport, Request, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, Successors};
+use palisade_proto::copies::{CopyNotice, CopyState, Successors, SyncSet};
 use palisade_proto::message::{Grant, Presence};
 use palisade_proto::wire::{HEARTBEAT_VERSION, MACS_VERSION, encode_heartbeat};
 use palisade_proto::{Founding, HostId, Incarnation, Time, WorkloadId};
@@ -31,9 +31,9 @@ fn bench(extra: &str, admitted: bool) -> Bench {
     Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
 }
 
-fn register(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> CopyRegister {
+fn register(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let complete = complete.iter().copied().collect();
-    CopyRegister { term, version, by: Some(by), complete, ..CopyRegister::default() }
+    SyncSet { term, version, by: Some(by), complete, ..SyncSet::default() }
 }
 
 fn report(bench: &mut Bench, report: CopyReport) {
@@ -41,12 +41,12 @@ fn report(bench: &mut Bench, report: CopyReport) {
     bench.drain();
 }
 
-fn found(bench: &mut Bench, register: &CopyRegister) {
+fn found(bench: &mut Bench, register: &SyncSet) {
     report(bench, CopyReport::Found { state: CopyState::Usable, register: register.clone() });
 }
 
 /// Host b tells this register for a while, and runs the workload under it or not. Host c has no copy.
-fn live(bench: &mut Bench, ms: u64, register: &CopyRegister, runs: bool) {
+fn live(bench: &mut Bench, ms: u64, register: &SyncSet, runs: bool) {
     live_with(bench, ms, &[life(1, 1), life(2, 1)], Some(&notice(register, runs)));
 }
 
@@ -73,7 +73,7 @@ fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Opt
     }
 }
 
-fn notice(register: &CopyRegister, in_force: bool) -> CopyNotice {
+fn notice(register: &SyncSet, in_force: bool) -> CopyNotice {
     let state = CopyState::Usable;
     CopyNotice { workload: SHOP, register: register.clone(), state, behind: None, in_force }
 }
@@ -89,7 +89,7 @@ fn accept_loss(bench: &mut Bench) {
     bench.drain();
 }
 
-fn told(bench: &Bench) -> CopyRegister {
+fn told(bench: &Bench) -> SyncSet {
     bench.told().copies.first().expect("a notice").register.clone()
 }
 
@@ -219,8 +219,8 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
     let (old, b) = (life(0, 9), life(1, 1));
     let (own, both) = (register(3, 0, old, &[old]), register(3, 0, old, &[old, life(1, 9)]));
     let newer = register(4, 0, life(1, 9), &[life(1, 9)]);
-    let disk = |register: &CopyRegister, state| Some(CopyNotice { state, ..notice(register, false) });
-    let with_successor = CopyRegister { successors: Successors(0b11), ..own.clone() };
+    let disk = |register: &SyncSet, state| Some(CopyNotice { state, ..notice(register, false) });
+    let with_successor = SyncSet { successors: Successors(0b11), ..own.clone() };
     for (why, extra, stored, other, may_start) in [
         ("only this copy counted", "", &own, None, true),
         ("b may have gone on", "", &both, None, false),
@@ -228,13 +228,13 @@ pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
             "b may have gone on, and lost its disk",
             "",
             &both,
-            disk(&CopyRegister::default(), CopyState::Absent),
+            disk(&SyncSet::default(), CopyState::Absent),
             false,
         ),
         (
             "this copy was made anew, so a newer register than that of b may be forgotten",
             "",
-            &CopyRegister::default(),
+            &SyncSet::default(),
             disk(&both, CopyState::Usable),
             false,
         ),
@@ -261,7 +261,7 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
     {
         let mut bench = bench("max_loss = \"1min\"\n", true);
         let b = life(1, 1);
-        let alone = CopyRegister { successors: Successors(successors), ..register(3, 1, b, &[b]) };
+        let alone = SyncSet { successors: Successors(successors), ..register(3, 1, b, &[b]) };
         found(&mut bench, &register(2, 0, b, &[b]));
         live(&mut bench, 500, &alone, true);
         report(&mut bench, CopyReport::Behind { ms: behind });
@@ -282,7 +282,7 @@ pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let (me, b) = (before.me(), life(1, 1));
     let saved = SavedState::Found(Box::new(before.saved.clone()));
     let mut bench = Bench::start_unseen(Arc::clone(&before.cluster), saved, before.now);
-    let with_c = CopyRegister { successors: Successors(0b111), ..register(3, 1, me, &[me]) };
+    let with_c = SyncSet { successors: Successors(0b111), ..register(3, 1, me, &[me]) };
     found(&mut bench, &with_c);
     bench.report(WorkloadReport::Seen(RunState::Running));
     live_with(&mut bench, 1500, &[b], Some(&notice(&with_c, false)));
@@ -344,11 +344,12 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
     found(&mut bench, &both);
     live(&mut bench, 500, &both, true);
     report(&mut bench, CopyReport::CannotFollow);
-    let remakes = |bench: &Bench| orders(bench, |order| matches!(order, CopyOrder::Remake { .. }));
+    let reinitialises =
+        |bench: &Bench| orders(bench, |order| matches!(order, CopyOrder::Reinitialise { .. }));
     live(&mut bench, 500, &both, true);
-    assert_eq!(remakes(&bench), 0);
+    assert_eq!(reinitialises(&bench), 0);
     live(&mut bench, 500, &register(3, 1, b, &[b]), true);
-    assert_eq!(remakes(&bench), 1);
+    assert_eq!(reinitialises(&bench), 1);
 }
 
 /// Two hosts have written apart from each other, each after a loss was accepted there.
@@ -356,8 +357,7 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
 fn safe_13_after_two_accepted_losses_an_operator_chooses() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let after =
-        |loss: u64, by| CopyRegister { losses: [loss].into_iter().collect(), ..register(4, 0, by, &[by]) };
+    let after = |loss: u64, by| SyncSet { losses: [loss].into_iter().collect(), ..register(4, 0, by, &[by]) };
     let (own, other) = (after(1 << 32 | 7, me), after(1 << 32 | 8, b));
     found(&mut bench, &own);
     live(&mut bench, 3000, &other, false);

@@ -6,7 +6,7 @@ use palisade_core::action::{
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::{AlarmCode, CopyChange, Event};
 use palisade_core::status::CopiesStatus;
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState};
+use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
 use palisade_proto::message::Grant;
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Duration, Founding, HostId, Incarnation, Time, WorkloadId};
@@ -25,20 +25,20 @@ fn c() -> Incarnation {
     life(2, 1)
 }
 
-fn register(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> CopyRegister {
+fn register(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
-    CopyRegister { losses, term: 2, version, by: Some(by), complete, ..CopyRegister::default() }
+    SyncSet { losses, term: 2, version, by: Some(by), complete, ..SyncSet::default() }
 }
 
 /// Host a with a copy, in a cluster with b, which has the other copy, and c.
 struct Shop(Bench);
 
 impl Shop {
-    fn new(register: CopyRegister) -> Self {
+    fn new(register: SyncSet) -> Self {
         Self::of(WORKLOAD, register)
     }
 
-    fn of(workload: &str, register: CopyRegister) -> Self {
+    fn of(workload: &str, register: SyncSet) -> Self {
         let cluster = parsed(&(text(3, "", &[]) + workload));
         let mut saved = Saved::new(0);
         (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
@@ -46,7 +46,7 @@ impl Shop {
         saved.electorate = [b(), c(), me].into_iter().collect();
         let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
         bench.report(WorkloadReport::Seen(RunState::Stopped));
-        bench.engine.handle_ills(Vec::new(), Time(BEGIN));
+        bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
         let mut shop = Self(bench);
         shop.report(CopyReport::Found { state: CopyState::Usable, register });
         shop
@@ -152,13 +152,13 @@ impl Shop {
     }
 }
 
-fn notice(register: CopyRegister, state: CopyState, in_force: bool) -> CopyNotice {
+fn notice(register: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
     CopyNotice { workload: SHOP, register, state, behind: None, in_force }
 }
 
 #[test]
 fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_loss() {
-    let mut shop = Shop::new(CopyRegister::default());
+    let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
         notice(register(&[], version, b(), complete), CopyState::Usable, true)
@@ -200,8 +200,8 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
 }
 
 /// The data on a was there before it was copied.
-fn origin() -> CopyRegister {
-    CopyRegister { by: None, ..register(&[], 0, life(0, 0), &[life(0, 0)]) }
+fn origin() -> SyncSet {
+    SyncSet { by: None, ..register(&[], 0, life(0, 0), &[life(0, 0)]) }
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
 
 #[test]
 fn an_operator_has_a_standby_made_anew_on_its_own_host() {
-    let mut shop = Shop::new(CopyRegister::default());
+    let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
         notice(register(&[], version, b(), complete), CopyState::Usable, true)
@@ -266,7 +266,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let (reason, by) = ("no room".to_owned(), "root".to_owned());
     let on_b = Request::RebuildCopy { workload: SHOP, on: Some(b().host), reason, by };
-    assert_eq!(shop.0.engine.taker(&on_b, Time(shop.0.now)), Some(b().host));
+    assert_eq!(shop.0.engine.executing_host(&on_b, Time(shop.0.now)), Some(b().host));
     assert_eq!(
         shop.0.engine.losses(
             &Request::RebuildCopy { workload: SHOP, on: None, reason: String::new(), by: String::new() },
@@ -307,7 +307,7 @@ fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
     let only_b = register(&[], 1, life(1, 8), &[life(1, 8)]);
     for (hosts, way_out) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
         let mut shop = Shop::of(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
-        shop.report(CopyReport::Found { state: CopyState::Partial, register: CopyRegister::default() });
+        shop.report(CopyReport::Found { state: CopyState::Partial, register: SyncSet::default() });
         shop.live(15_000, Some(&notice(only_b.clone(), CopyState::Usable, false)));
         let waits = shop.copies().waits.unwrap();
         assert!(waits.contains(way_out), "{waits}");

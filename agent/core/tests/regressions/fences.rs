@@ -8,7 +8,7 @@ use palisade_proto::message::{Names, Presence};
 
 use crate::common::{Bench, WITNESS, life};
 
-/// SAFE-2: "standing is checked immediately before each device command", and each copy of an order is one: an order under way
+/// SAFE-2: "the quorum is checked immediately before each device command", and each copy of an order is one: an order under way
 /// is renewed while this host may still give it, and not after.
 #[test]
 fn safe_2_an_off_under_way_stands_only_as_long_as_the_quorum() {
@@ -17,13 +17,13 @@ fn safe_2_an_off_under_way_stands_only_as_long_as_the_quorum() {
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
     let look = *bench.orders.last().expect("a look");
-    assert_eq!((look.command, look.standing_until), (Command::Read, None), "reading needs no standing");
+    assert_eq!((look.command, look.send_until), (Command::Read, None), "reading needs no standing");
     bench.answer(&look, Response::Reads(Reading::On));
     let off = *bench.orders.last().unwrap();
     assert_eq!(off.command, Command::Off);
-    assert!(off.standing_until.is_some() && off.standing_until == bench.engine.quorum_until());
+    assert!(off.send_until.is_some() && off.send_until == bench.engine.quorum_until());
     bench.live(500, &[b]);
-    assert!(bench.engine.order_stands_until(off.id) > off.standing_until, "renewed with the quorum");
+    assert!(bench.engine.order_stands_until(off.id) > off.send_until, "renewed with the quorum");
     bench.wait(1_500);
     assert_eq!(bench.engine.order_stands_until(off.id), None);
     bench.live(1_500, &[b]);

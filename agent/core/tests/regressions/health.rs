@@ -46,27 +46,27 @@ fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut Saved)) -> Bench {
     change(&mut saved);
     let mut bench = Bench::start_unseen(cluster, SavedState::Found(Box::new(saved)), BEGIN);
     bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
-    bench.ill(&[]);
+    bench.unhealthy(&[]);
     bench.live_with(2_500, &[]);
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.acts.is_empty());
     bench
 }
 
 impl Bench {
-    fn ill(&mut self, ills: &[(&str, Verdict, Verdict)]) {
-        let ill = |(name, verdict, last): &(&str, Verdict, Verdict)| UnhealthyProbe {
+    fn unhealthy(&mut self, unhealthy_probes: &[(&str, Verdict, Verdict)]) {
+        let unhealthy = |(name, verdict, last): &(&str, Verdict, Verdict)| UnhealthyProbe {
             probe: ProbeId::of(name),
             verdict: *verdict,
             last: *last,
             looked: true,
             why: "no answer".to_owned(),
         };
-        self.engine.handle_ills(ills.iter().map(ill).collect(), Time(self.now));
+        self.engine.handle_unhealthy_probes(unhealthy_probes.iter().map(unhealthy).collect(), Time(self.now));
         self.drain();
     }
 
     fn fails(&mut self, name: &str) {
-        self.ill(&[(name, Verdict::Failed, Verdict::Failed)]);
+        self.unhealthy(&[(name, Verdict::Failed, Verdict::Failed)]);
     }
 
     /// b and c live; each of b's words is changed so.
@@ -88,10 +88,10 @@ impl Bench {
         }
     }
 
-    /// b ails so.
-    fn live_with(&mut self, ms: u64, ails: &[&str]) {
-        let ails: Vec<u32> = ails.iter().map(|name| ProbeId::of(name).0).collect();
-        self.live_changed(ms, |word| word.ails = ails.iter().copied().collect());
+    /// These probes have failed on b.
+    fn live_with(&mut self, ms: u64, failed_probes: &[&str]) {
+        let failed_probes: Vec<u32> = failed_probes.iter().map(|name| ProbeId::of(name).0).collect();
+        self.live_changed(ms, |word| word.failed_probes = failed_probes.iter().copied().collect());
     }
 
     fn reboots(&self) -> bool {
@@ -102,9 +102,9 @@ impl Bench {
 #[test]
 fn a_host_that_cannot_serve_gives_its_workloads_away() {
     let mut bench = runs("");
-    bench.ill(&[("gate", Verdict::Healthy, Verdict::Failed)]);
+    bench.unhealthy(&[("gate", Verdict::Healthy, Verdict::Failed)]);
     bench.live_with(500, &[]);
-    assert_eq!(bench.told().ails.as_slice(), [ProbeId::of("gate").0], "a first failure is told");
+    assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::of("gate").0], "a first failure is told");
     assert_eq!((bench.told().health, bench.acts.len()), (HealthClass::Healthy, 0), "and is no verdict");
     bench.fails("gate");
     bench.live_with(HOLD_MS - 50, &[]);
@@ -120,10 +120,12 @@ fn a_host_that_cannot_serve_gives_its_workloads_away() {
     bench.live_with(500, &[]);
     assert!(!bench.told().place.is_empty() && bench.told().place.iter().all(|place| place.on == life(1, 1)));
     assert!(!bench.reboots() && bench.has_alarm("probe gate has failed on a: no answer"));
-    bench.ill(&[]);
+    bench.unhealthy(&[]);
     bench.live_with(100, &[]);
     assert_eq!(bench.told().health, HealthClass::Healthy);
-    assert!(!bench.has_alarm("gate") && bench.told().ails.is_empty() && bench.told().refused.is_empty());
+    assert!(
+        !bench.has_alarm("gate") && bench.told().failed_probes.is_empty() && bench.told().refused.is_empty()
+    );
 }
 
 #[test]
@@ -179,7 +181,7 @@ fn safe_8_probes_of_one_cause_fail_as_one() {
         bench.fails("array-a");
         if !cause.is_empty() {
             bench.live_with(300, &[]);
-            assert_eq!(bench.told().ails.as_slice(), [ProbeId::of("array").0]);
+            assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::of("array").0]);
             let waits = if every_of_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
             bench.live_with(HOLD_MS + waits - 350, &["array"]);
             assert!(bench.acts.is_empty() && !bench.reboots());
@@ -200,10 +202,14 @@ fn a_failure_that_is_seen_no_more_moves_nothing() {
     let mut bench = runs("");
     bench.fails("core");
     bench.live_with(900, &[]);
-    bench.ill(&[("core", Verdict::Failed, Verdict::Healthy)]);
+    bench.unhealthy(&[("core", Verdict::Failed, Verdict::Healthy)]);
     bench.live_with(5_000, &[]);
     assert!(bench.acts.is_empty() && !bench.reboots());
-    assert_eq!(bench.told().ails.as_slice(), [ProbeId::of("core").0], "the peers do not rely on it yet");
+    assert_eq!(
+        bench.told().failed_probes.as_slice(),
+        [ProbeId::of("core").0],
+        "the peers do not rely on it yet"
+    );
 }
 
 /// A process that has not looked yet vouches for nothing: a peer that fails must not take it for well.
@@ -213,14 +219,14 @@ fn who_has_not_looked_yet_ails() {
     let mut bench = Bench::start(cluster(""), SavedState::Absent, BEGIN);
     bench.wait(400);
     bench.live_with(400, &[]);
-    assert_eq!(bench.told().ails.len(), 3, "what leads to nothing is not told");
-    bench.ill(&[]);
+    assert_eq!(bench.told().failed_probes.len(), 3, "what leads to nothing is not told");
+    bench.unhealthy(&[]);
     bench.live_with(400, &[]);
-    assert!(bench.told().ails.is_empty());
+    assert!(bench.told().failed_probes.is_empty());
     // Nobody is told what he could not read.
     bench.fails("gate");
     bench.live(400, &[b, c]);
-    assert!(bench.told().ails.is_empty());
+    assert!(bench.told().failed_probes.is_empty());
 }
 
 /// SAFE-8: a peer that may not look at it, that had no room to name it, or that could not be told, vouches for nothing.
@@ -231,7 +237,7 @@ fn safe_8_who_cannot_say_is_not_taken_for_well() {
         bench.fails("core");
         bench.live_changed(5_000, |word| match untold {
             "another configuration" => word.digest = [0; 8],
-            "no room" => word.ails = (1..=8).collect(),
+            "no room" => word.failed_probes = (1..=8).collect(),
             _ => word.speaks = 2,
         });
         assert!(bench.acts.is_empty() && !bench.reboots(), "{untold}");
@@ -244,7 +250,7 @@ fn safe_8_who_cannot_say_is_not_taken_for_well() {
 #[test]
 fn safe_8_a_verdict_that_came_quickly_waits_for_the_others() {
     let mut bench = runs("");
-    bench.ill(&[("core", Verdict::Unknown, Verdict::Failed)]);
+    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Failed)]);
     bench.live_with(100, &[]);
     bench.fails("core");
     bench.live_with(3 * 500 + HOLD_MS - 50, &[]);
@@ -328,7 +334,7 @@ fn who_leaves_ill_is_recorded_with_what_ailed_it() {
         let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
         word.presence = palisade_proto::message::Presence::Left;
         word.health = health;
-        word.ails.push(ProbeId::of("core").0).unwrap();
+        word.failed_probes.push(ProbeId::of("core").0).unwrap();
         bench.hear(word);
         let told = |event: &Event| matches!(event, Event::Dead(record::Dead { evidence: told, .. }) if told == evidence);
         assert_eq!(bench.recorded(told), 1, "{evidence}");
@@ -364,11 +370,11 @@ fn a_host_whom_the_others_need_for_their_quorum_does_not_fence_itself() {
 #[test]
 fn what_may_have_to_be_given_away_is_not_taken() {
     let mut bench = runs("");
-    bench.ill(&[("core", Verdict::Unknown, Verdict::Failed)]);
+    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Failed)]);
     bench.live_with(300, &[]);
     assert!(bench.told().refused.contains(WorkloadId(0)) && bench.acts.is_empty());
     // A missing tool is no reason.
-    bench.ill(&[("core", Verdict::Unknown, Verdict::Unknown)]);
+    bench.unhealthy(&[("core", Verdict::Unknown, Verdict::Unknown)]);
     bench.live_with(300, &[]);
     assert!(bench.told().refused.is_empty(), "{:?}", bench.told().refused);
     assert!(
@@ -530,8 +536,8 @@ fn a_report_is_a_report() {
     assert_eq!(bench.recorded(|event| matches!(event, Event::Probe { .. })), 1);
     // The reason may become another one while the verdict stands.
     let (verdict, why) = (Verdict::Failed, "no route".to_owned());
-    let ill = UnhealthyProbe { probe: ProbeId::of("rack"), verdict, last: verdict, looked: true, why };
-    bench.engine.handle_ills(vec![ill], Time(bench.now));
+    let unhealthy = UnhealthyProbe { probe: ProbeId::of("rack"), verdict, last: verdict, looked: true, why };
+    bench.engine.handle_unhealthy_probes(vec![unhealthy], Time(bench.now));
     assert!(bench.has_alarm("probe rack has failed on a: no route") && !bench.has_alarm("no answer"));
 }
 
@@ -578,11 +584,14 @@ fn a_host_that_was_not_served_ranks_itself_lower_for_a_while() {
 #[test]
 fn a_reload_forgets_probes_that_are_gone() {
     let mut bench = runs("");
-    bench.ill(&[("rack", Verdict::Failed, Verdict::Failed), ("gate", Verdict::Degraded, Verdict::Degraded)]);
+    bench.unhealthy(&[
+        ("rack", Verdict::Failed, Verdict::Failed),
+        ("gate", Verdict::Degraded, Verdict::Degraded),
+    ]);
     let without = parsed(&text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
     bench.engine.handle_cluster(without, Time(bench.now)).unwrap();
     bench.drain();
     bench.live_with(200, &[]);
-    assert_eq!(bench.engine.status(Time(bench.now)).ills, []);
+    assert_eq!(bench.engine.status(Time(bench.now)).unhealthy_probes, []);
     assert!(!bench.has_alarm("rack"));
 }

@@ -522,7 +522,7 @@ fn a_life_opens_its_own_paths_before_it_is_taken_in_and_never_again() {
     bench.live(300, &[]);
     let order = bench.last(OWN).unwrap();
     assert_eq!(order.command, Command::On);
-    assert!(order.standing_until.is_some_and(|until| until > order.deadline), "it needs nobody's leave");
+    assert!(order.send_until.is_some_and(|until| until > order.deadline), "it needs nobody's leave");
     assert_eq!(bench.engine.order_whom(order.id), Some(bench.me()), "for this very life");
     // Until then it is nobody's candidate, and joins nobody.
     bench.live(3_000, &[b, c]);

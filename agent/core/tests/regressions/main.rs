@@ -9,6 +9,7 @@
 )]
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 
+mod admin_orders;
 mod alarms;
 mod answering;
 mod budget;
@@ -19,6 +20,7 @@ mod copies;
 mod copies_told;
 mod counterexamples;
 mod drills;
+mod executing_host;
 mod fences;
 mod forecast;
 mod growth;
@@ -33,14 +35,12 @@ mod neighbours;
 mod packets;
 mod parts;
 mod power;
+mod quorum;
 mod reload;
 mod replay;
 mod retries;
 mod sites;
-mod standing;
-mod taker;
 mod timing;
 mod walls;
-mod wishes;
 mod witness;
 mod workloads;

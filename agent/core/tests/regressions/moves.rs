@@ -54,7 +54,7 @@ fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&m
         bench.engine.handle_workload(id, WorkloadReport::Seen(seen), Time(BEGIN));
     }
     bench.drain();
-    bench.engine.handle_ills(Vec::new(), Time(BEGIN));
+    bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
     bench.live_saying(2_500, change);
     bench
 }
@@ -83,9 +83,9 @@ impl Bench {
     }
 
     /// The other host that has to carry out a move.
-    fn taker(&self) -> Option<HostId> {
+    fn executing_host(&self) -> Option<HostId> {
         let (reason, by) = ("a new board".to_owned(), "root".to_owned());
-        self.engine.taker(&Request::Move { workload: W, to: None, reason, by }, Time(self.now))
+        self.engine.executing_host(&Request::Move { workload: W, to: None, reason, by }, Time(self.now))
     }
 
     fn placed(&self) -> Vec<Incarnation> {
@@ -132,7 +132,7 @@ fn without_a_name_it_goes_where_it_would_be_placed() {
 }
 
 #[test]
-fn a_coordinator_follows_the_wish_of_whoever_gives_it_away_and_of_nobody_else() {
+fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away() {
     for refuses in [true, false] {
         let mut bench = runs_beside(&anywhere(), &[], busy_on(1));
         assert!(bench.placed().is_empty());
@@ -154,11 +154,11 @@ fn nothing_is_stopped_that_nobody_can_take() {
     let mut bench = runs_beside(&anywhere(), &[], busy_on(1));
     let on = "b".to_owned();
     assert_eq!(bench.moves(None), Err(RequestRefused::NotHere { on }), "it is moved from where it runs");
-    assert_eq!(bench.taker(), Some(life(1, 1).host), "and so b gets the order");
+    assert_eq!(bench.executing_host(), Some(life(1, 1).host), "and so b gets the order");
     let mut bench = runs(&anywhere(), &[W]);
-    assert_eq!(bench.taker(), None);
+    assert_eq!(bench.executing_host(), None);
     let not_moved = |bench: &mut Bench, to: Option<u8>, why: &str| {
-        assert_eq!(bench.moves(to), Err(RequestRefused::NoTaker { why: why.to_owned() }));
+        assert_eq!(bench.moves(to), Err(RequestRefused::NoDestination { why: why.to_owned() }));
     };
     not_moved(&mut bench, Some(0), "workload db already runs on a");
     let refuses = |host: u8| {

@@ -275,9 +275,10 @@ pub(crate) fn hosts_that_a_power_failure_has_taken_come_back_if_the_configuratio
         let mut bench = Bench::new(3, &extra, &[b, c]);
         let ups = |bench: &mut Bench, why: &str| {
             let (probe, verdict) = (ProbeId::of("ups"), Verdict::Degraded);
-            let ill = UnhealthyProbe { probe, verdict, last: verdict, looked: true, why: why.to_owned() };
-            let ills = if why.is_empty() { vec![] } else { vec![ill] };
-            bench.engine.handle_ills(ills, Time(bench.now));
+            let unhealthy =
+                UnhealthyProbe { probe, verdict, last: verdict, looked: true, why: why.to_owned() };
+            let unhealthy_probes = if why.is_empty() { vec![] } else { vec![unhealthy] };
+            bench.engine.handle_unhealthy_probes(unhealthy_probes, Time(bench.now));
             bench.drain();
         };
         ups(&mut bench, "");

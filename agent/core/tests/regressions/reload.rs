@@ -164,8 +164,8 @@ fn alarms_about_a_host_end_with_its_place_in_the_configuration() {
     }
     bench.engine.handle_links(HostId::new(3).unwrap(), 1, Time(bench.now));
     bench.drain();
-    for standing in ["bmc-b", "bmc-d", "d is unreachable on link 1"] {
-        assert!(bench.has_alarm(standing), "{standing}");
+    for raised in ["bmc-b", "bmc-d", "d is unreachable on link 1"] {
+        assert!(bench.has_alarm(raised), "{raised}");
     }
     bench.engine.handle_cluster(parsed(&text(3, "", &[0])), Time(bench.now)).unwrap();
     bench.drain();

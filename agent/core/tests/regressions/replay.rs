@@ -190,7 +190,7 @@ fn with_a_longer_suspect_the_fence_never_comes_and_the_quorum_stays() {
     let lines = flight.with("suspect=2s");
     assert!(when(&lines, false, is_fence).is_some());
     assert_eq!(when(&lines, true, is_fence), None);
-    let lost = |event: &Event| matches!(event, Event::Standing(record::Standing { quorate: false, .. }));
+    let lost = |event: &Event| matches!(event, Event::Quorum(record::Quorum { quorate: false, .. }));
     assert_eq!(when(&lines, true, lost), None, "the peers' grants are for what it would have asked");
 }
 
@@ -247,7 +247,7 @@ fn every_input() -> Vec<Input> {
         Input::Storage(0, StorageHealth::Failed("read-only".into())),
         Input::Health(HealthClass::Degraded, 250),
         Input::Unfit(vec!["autostart".into()]),
-        Input::Ills(vec![UnhealthyProbe {
+        Input::UnhealthyProbes(vec![UnhealthyProbe {
             probe: ProbeId(7),
             verdict: health::Verdict::Failed,
             last: health::Verdict::Unknown,

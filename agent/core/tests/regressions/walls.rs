@@ -103,7 +103,7 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     // SAFE-2: no longer than the quorum lasts.
     assert!(
         order
-            .standing_until
+            .send_until
             .is_some_and(|until| until > Time(bench.now) && Some(until) <= bench.engine.quorum_until())
     );
     let before = bench.last_seq();

@@ -137,12 +137,12 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
             ApiRequest::Status { reply } => drop(reply),
             ApiRequest::Prediction { reply, .. } => drop(reply),
             ApiRequest::Record(_) => assert_eq!(uid, 0, "the API took a record from a user other than root"),
-            ApiRequest::Taker { reply, .. } => drop(reply.send(None)),
+            ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
             ApiRequest::Losses { reply, .. } => {
                 assert_eq!(uid, 0, "the API took an order from a user other than root");
                 drop(reply);
             }
-            ApiRequest::FromAfar(order) => {
+            ApiRequest::RemoteOrder(order) => {
                 panic!("the API accepted a signed order, which only the broker may deliver: {order:?}")
             }
             ApiRequest::Reload { reply, .. } => {

@@ -77,14 +77,14 @@ pub(crate) enum ApiRequest {
         reply: oneshot::Sender<Vec<String>>,
     },
     /// An operator gives an order, and another host may have to carry it out.
-    Taker {
+    ExecutingHost {
         /// The order.
         wanted: Wanted,
         /// Where the answer goes: the name of that host, or nothing if this host decides about the order.
         reply: oneshot::Sender<Option<String>>,
     },
-    /// The same from afar, or something that is not taken.
-    FromAfar(FromAfar),
+    /// The same remotely, or something that is not taken.
+    RemoteOrder(RemoteOrder),
     /// What happens if hosts go.
     Prediction {
         /// Which hosts, and how.
@@ -129,9 +129,9 @@ pub(crate) struct Order {
     pub(crate) reply: oneshot::Sender<Outcome>,
 }
 
-/// An order from afar, as far as everything but the engine has judged it.
+/// A remote order, as far as everything but the engine has judged it.
 #[derive(Debug)]
-pub(crate) struct FromAfar {
+pub(crate) struct RemoteOrder {
     /// The order, or the reason why it is refused.
     pub(crate) wanted: Result<Wanted, String>,
     /// Who signed it.

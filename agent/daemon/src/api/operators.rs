@@ -51,7 +51,7 @@ fn operators(
     now: SystemTime,
 ) -> Result<String, Refusal> {
     let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
-    if !verb.from_afar {
+    if !verb.is_remote_allowed {
         return Err(forbidden(format!("only root on a host may give the order `{}`", verb.name)));
     }
     let mut names: Vec<&str> = Vec::new();

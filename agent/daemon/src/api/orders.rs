@@ -72,7 +72,7 @@ pub(super) async fn order(
     if by.from.is_none() {
         // One hop: an order of another host is carried out here or refused.
         let (reply, answer) = oneshot::channel();
-        let request = ApiRequest::Taker { wanted: wanted.clone(), reply };
+        let request = ApiRequest::ExecutingHost { wanted: wanted.clone(), reply };
         if let Some(host) = ask(shared, request, answer).await? {
             return match asks_losses {
                 true => Ok(forward::losses(&host, path, by, &bytes, shared).await),

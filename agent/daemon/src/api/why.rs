@@ -98,9 +98,9 @@ mod tests {
     #[test]
     fn the_story_of_a_split_tells_what_became_of_the_teller() {
         let event = |event: &Event| serde_json::to_value(event).unwrap();
-        let standing = |quorate| {
+        let quorum = |quorate| {
             let needed = "2 of 2".to_owned();
-            event(&Event::Standing(record::Standing {
+            event(&Event::Quorum(record::Quorum {
                 quorate,
                 votes: Vec::new(),
                 witness: false,
@@ -110,13 +110,13 @@ mod tests {
         };
         let lost = vec![Lost { who: who("b"), silent_ms: 1021 }];
         let dir = journal(&[
-            standing(true),
+            quorum(true),
             event(&Event::View(record::View { view: vec![who("a")], lost })),
-            standing(false),
+            quorum(false),
             json!({ "kind": "started", "text": "nothing to do with it" }),
             event(&Event::SelfFenced(record::SelfFenced { why: "no quorum".into() })),
             event(&Event::View(record::View { view: vec![who("a"), who("b")], lost: Vec::new() })),
-            standing(true),
+            quorum(true),
         ]);
         let story = read(dir.path(), Some("b"), None, 10).unwrap();
         assert_eq!(kinds(&story), ["view", "standing", "self_fenced", "view"]);

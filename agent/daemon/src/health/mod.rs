@@ -102,8 +102,8 @@ pub(crate) async fn run(
         drop(samples);
         // The first state of each storage is always reported, because the engine may know another one from the previous configuration.
         let mut storages: Vec<Option<StorageHealth>> = vec![None; cluster.storages.len()];
-        let ills = health.board().ills();
-        if findings.send(Input::Ills(ills)).await.is_err() {
+        let unhealthy_probes = health.board().unhealthy_probes();
+        if findings.send(Input::UnhealthyProbes(unhealthy_probes)).await.is_err() {
             return;
         }
         loop {
@@ -120,7 +120,7 @@ pub(crate) async fn run(
             };
             let mut news = Vec::new();
             if health.board().take(id, &sample, Health::now()) {
-                news.push(Input::Ills(health.board().ills()));
+                news.push(Input::UnhealthyProbes(health.board().unhealthy_probes()));
             }
             if let Sample::Job(sample) = &sample {
                 let (name, job) = (sample.job.name.clone(), (*sample.job).clone());

@@ -17,7 +17,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (21, "Alarms", 1),
     (20, "Admin", 2),
     (20, "Saved", 22),
-    (19, "CopyRegister", 5),
+    (19, "SyncSet", 5),
     (19, "LocalCopy", 20),
     (18, "Workloads", 10),
     (18, "Heartbeat", 35),

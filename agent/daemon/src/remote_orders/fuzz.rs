@@ -42,7 +42,7 @@ fn cluster() -> &'static Cluster {
 }
 
 /// SAFE-7: nothing is an order but what an operator signed, word by word; and no refusal acts on a terminal.
-pub fn order_from_afar(bytes: &[u8]) {
+pub fn remote_order(bytes: &[u8]) {
     let now = humantime::parse_rfc3339("2026-11-01T07:01:00Z").unwrap();
     let message = std::str::from_utf8(bytes).unwrap_or_default();
     let (text, _) = split(message);

@@ -280,7 +280,7 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
         }
         drop(send);
         let run_loop = async {
-            while let Some(ApiRequest::FromAfar(FromAfar { wanted, by, order, given, reply, .. })) =
+            while let Some(ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, given, reply, .. })) =
                 asked.recv().await
             {
                 let outcome = match &wanted {

@@ -8,11 +8,11 @@ use palisade_core::config::{Cluster, Written};
 use super::Setup;
 use super::start::{RUN_DIR, left_behind};
 use crate::identity;
-use crate::standing::StandingFile;
+use crate::state_file::StateFile;
 
 const FILE: &str = "configuration";
 
-pub(super) struct Accepted(StandingFile);
+pub(super) struct Accepted(StateFile);
 
 /// The configuration that this host's agent uses. The file may have been edited since.
 pub fn in_force() -> Option<Written> {
@@ -22,7 +22,7 @@ pub fn in_force() -> Option<Written> {
 impl Accepted {
     pub(super) fn new() -> Result<Self, String> {
         let boot = identity::boot_id().map_err(|error| error.to_string())?;
-        Ok(Self(StandingFile::new(&Path::new(RUN_DIR).join(FILE), &boot)))
+        Ok(Self(StateFile::new(&Path::new(RUN_DIR).join(FILE), &boot)))
     }
 
     /// The configuration from `config`. If the file has a fault, the one that was in force in this boot, with an alarm about the fault.

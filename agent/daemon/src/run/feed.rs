@@ -13,7 +13,7 @@ use palisade_proto::Time;
 use super::input::{Asked, Input};
 use super::slow::Control;
 use super::{Agent, copies};
-use crate::api::{ApiRequest, FromAfar, Order, Outcome, Question, Stated};
+use crate::api::{ApiRequest, Order, Outcome, Question, RemoteOrder, Stated};
 use crate::fences;
 use crate::identity::boottime_ms;
 use crate::journal::JournalHealth;
@@ -110,10 +110,11 @@ impl Agent {
                 });
                 drop(reply.send(losses.unwrap_or_default()));
             }
-            ApiRequest::Taker { wanted, reply } => {
+            ApiRequest::ExecutingHost { wanted, reply } => {
                 let request = wanted.request(&self.cluster, String::new()).ok();
-                let taker = request.and_then(|request| self.engine.taker(&request, now));
-                let name = taker.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
+                let executing_host = request.and_then(|request| self.engine.executing_host(&request, now));
+                let name =
+                    executing_host.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
                 drop(reply.send(name));
             }
             ApiRequest::Prediction { question: Question::EachMember, reports, reply } => {
@@ -141,12 +142,12 @@ impl Agent {
                 }
                 Err(message) => drop(reply.send(Outcome::refused(message))),
             },
-            ApiRequest::FromAfar(FromAfar { wanted, by, order, text, given, reply }) => {
+            ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, text, given, reply }) => {
                 let wanted = wanted.and_then(|wanted| in_time(given, Time(boottime_ms())).map(|()| wanted));
                 let request = wanted
                     .and_then(|wanted| wanted.request(&self.cluster, by.clone()).map_err(Outcome::message));
-                let order = palisade_core::action::FromAfar { request, by, order, text };
-                let outcome = self.outcome(palisade_core::Input::FromAfar(order), now);
+                let order = palisade_core::action::RemoteOrder { request, by, order, text };
+                let outcome = self.outcome(palisade_core::Input::RemoteOrder(order), now);
                 drop(reply.send(outcome));
             }
         }
@@ -322,7 +323,7 @@ impl Agent {
             .filter_map(|who| self.cluster.host(who.host))
             .map(|host| host.name.as_str())
             .collect();
-        let standing = if self.engine.is_quorate(now) { "quorate" } else { "not quorate" };
-        systemd::status(&format!("{standing}; connected hosts: {}", view.join(", ")));
+        let quorum = if self.engine.is_quorate(now) { "quorate" } else { "not quorate" };
+        systemd::status(&format!("{quorum}; connected hosts: {}", view.join(", ")));
     }
 }

@@ -6,21 +6,21 @@ use std::path::Path;
 use palisade_core::status::{Since, Status};
 use palisade_proto::Time;
 
-use crate::standing::StandingFile;
+use crate::state_file::StateFile;
 
-/// Beside the standing, with the same care for a `/run` that outlives a boot.
+/// Beside the state, with the same care for a `/run` that outlives a boot.
 const PATH: &str = "/run/palisade/since";
 
 /// The memory and its file.
 pub(super) struct SinceFile {
     since: Since,
-    file: Option<StandingFile>,
+    file: Option<StateFile>,
 }
 
 impl SinceFile {
     /// As the previous process of this boot left it.
     pub(super) fn open(now: Time) -> Self {
-        let file = crate::identity::boot_id().ok().map(|boot| StandingFile::new(Path::new(PATH), &boot));
+        let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(PATH), &boot));
         let content = file.as_ref().and_then(|file| file.load().ok().flatten());
         let since = content.and_then(|content| serde_json::from_slice::<Since>(&content).ok());
         Self { since: since.map(|since| since.resumed(now)).unwrap_or_default(), file }

@@ -11,7 +11,7 @@ use palisade_broker::Session;
 use palisade_client::notes::NoteHead;
 use palisade_core::Input;
 use palisade_core::config::Cluster;
-use palisade_devices::Standing;
+use palisade_devices::SendDeadline;
 use palisade_devices::scsi::Me;
 use palisade_proto::Incarnation;
 use tokio::net::UnixListener;
@@ -116,7 +116,7 @@ pub(crate) struct Start {
     pub(crate) devices: Vec<Known>,
     pub(crate) run_dir: &'static Path,
     /// While this host has a quorum.
-    pub(crate) quorum: Standing,
+    pub(crate) quorum: SendDeadline,
     pub(crate) addresses: Shared,
     pub(crate) journal_dir: &'static Path,
     pub(crate) spool_dir: &'static Path,
@@ -272,7 +272,7 @@ struct Controller {
     spool: Spooling,
     listening: Listening,
     peers: Listeners,
-    /// For orders from afar.
+    /// For remote orders.
     requests: mpsc::Sender<ApiRequest>,
     orders_taken: Arc<Mutex<remote_orders::Used>>,
 }

@@ -15,20 +15,20 @@ use palisade_proto::{Time, WorkloadId};
 
 use super::setup::Setup;
 use crate::identity::{self, BootId};
-use crate::standing::StandingFile;
+use crate::state_file::StateFile;
 use crate::systemd::Passed;
 
 /// This boot's own directory; systemd keeps it across restarts of the service (RuntimeDirectoryPreserve=yes).
 pub const RUN_DIR: &str = "/run/palisade";
-/// Where the standing lies.
-const STANDING: &str = "/run/palisade/standing";
+/// Where the state lies.
+const STATE_FILE: &str = "/run/palisade/standing";
 /// Where the journal lies.
 pub(super) const JOURNAL_DIR: &str = "/var/lib/palisade/journal";
 /// Where events wait for the telemetry broker.
 pub(super) const SPOOL_DIR: &str = "/var/lib/palisade/spool";
 /// The notes of `palisade-jobs`.
 pub(super) const NOTES_DIR: &str = "/var/lib/palisade/notes";
-/// Which orders from afar were taken.
+/// Which remote orders were taken.
 pub(super) const ORDERS_TAKEN: &str = "/var/lib/palisade/orders";
 /// Lives of one boot that are recognised in the journal: each ends by a leave of the agent, so this is a thousand of them.
 const LIVES_MAX: u64 = 1024;
@@ -37,7 +37,7 @@ const LIVES_MAX: u64 = 1024;
 pub(super) struct Born {
     pub(super) birth: Birth,
     pub(super) awakening: Awakening,
-    pub(super) standing: StandingFile,
+    pub(super) state_file: StateFile,
 }
 
 /// The descriptor that systemd kept for us under `name`, if any.
@@ -55,7 +55,7 @@ pub(super) fn passed(name: &str) -> Option<OwnedFd> {
 /// The state of an earlier process of this boot, if it can be read.
 pub(super) fn left_behind() -> Option<Saved> {
     let boot = identity::boot_id().ok()?;
-    let content = StandingFile::new(Path::new(STANDING), &boot).load().ok()??;
+    let content = StateFile::new(Path::new(STATE_FILE), &boot).load().ok()??;
     serde_json::from_slice(&content).ok()
 }
 
@@ -64,16 +64,16 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
     make_run_dir()?;
     let boot = identity::boot_id().map_err(|error| error.to_string())?;
     let boot_bytes = bytes(&boot).ok_or_else(|| format!("boot id {boot} is not a UUID"))?;
-    let standing = StandingFile::new(Path::new(STANDING), &boot);
-    let saved = match standing.load() {
+    let state_file = StateFile::new(Path::new(STATE_FILE), &boot);
+    let saved = match state_file.load() {
         Ok(None) => SavedState::Absent,
         Ok(Some(content)) => match serde_json::from_slice::<Saved>(&content) {
             Ok(saved) => SavedState::Found(Box::new(saved)),
-            Err(error) => SavedState::Unreadable(format!("{STANDING}: {error}")),
+            Err(error) => SavedState::Unreadable(format!("{STATE_FILE}: {error}")),
         },
         Err(error) => SavedState::Unreadable(error.to_string()),
     };
-    // Only where the standing is lost does the journal matter; reading it takes time.
+    // Only where the state is lost does the journal matter; reading it takes time.
     let journal_says_admitted = match &saved {
         SavedState::Found(_) => false,
         SavedState::Absent | SavedState::Unreadable(_) => was_admitted(Path::new(JOURNAL_DIR), boot_bytes)?,
@@ -92,9 +92,9 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         (saved.desired_version, saved.stopped) = last_desired(Path::new(JOURNAL_DIR))?;
         // And what they drained or keep out stays so.
         let now = Time(birth.first_seq / 1000);
-        saved.wished = last_wished(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
+        saved.admin_state = last_admin_state(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
     }
-    Ok(Born { birth, awakening, standing })
+    Ok(Born { birth, awakening, state_file })
 }
 
 fn make_run_dir() -> Result<(), String> {
@@ -124,7 +124,7 @@ fn last_desired(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
 }
 
 /// The lasting orders of operators for hosts, from the last such record in the journal. Without a record, there are none.
-fn last_wished(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
+fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
     let event = last_orders(dir, "wished")?;
     Ok(event.and_then(|event| AdminState::recorded(&event, cluster, now)).unwrap_or_default())
 }

@@ -60,7 +60,7 @@ impl WatchdogHandle {
         self.adopted.take().map(Input::Watchdog)
     }
 
-    /// Opens and first feeds it: standing was checked a moment ago.
+    /// Opens and first feeds it: the quorum was checked a moment ago.
     pub(super) fn arm(&mut self) -> Option<Input> {
         if let Err(error) = self.may_prove(&self.device.as_ref()?.0) {
             // One that the process before us had armed would bite.
@@ -89,7 +89,7 @@ impl WatchdogHandle {
         self.proves.map_or(Ok(()), |never_paused| watchdog::runs_while_frozen(path, never_paused))
     }
 
-    /// Feeds it: standing was checked a moment ago.
+    /// Feeds it: the quorum was checked a moment ago.
     pub(super) fn feed(&mut self) -> Option<Input> {
         match &self.open {
             Some(open) => match open.feed() {

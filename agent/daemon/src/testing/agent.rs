@@ -21,8 +21,8 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
                 ApiRequest::Status { reply } => drop(reply.send(status())),
                 ApiRequest::Prediction { reply, .. } => drop(reply.send(Vec::new())),
                 ApiRequest::Record(event) => drop(told.send(event.to_string())),
-                ApiRequest::FromAfar(order) => drop(order.reply),
-                ApiRequest::Taker { reply, .. } => drop(reply.send(None)),
+                ApiRequest::RemoteOrder(order) => drop(order.reply),
+                ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
                 ApiRequest::Losses { wanted, reply, .. } => {
                     let last = wanted.verb == Verb::Drain && wanted.name == "c";
                     drop(reply.send(last.then(|| "db stays on c".to_owned()).into_iter().collect()));

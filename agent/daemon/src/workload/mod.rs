@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use palisade_core::config::{Part, PartKind, Workload};
-use palisade_devices::Standing;
+use palisade_devices::SendDeadline;
 use palisade_proto::WorkloadId;
 
 pub use autostart::{Autostart, obstacles, unguarded};
@@ -161,7 +161,7 @@ pub struct Options {
     /// The libvirt to connect to, such as `qemu:///system`.
     pub(crate) libvirt_uri: String,
     /// While this host has a quorum, it announces the addresses of its workloads.
-    pub(crate) quorum: Standing,
+    pub(crate) quorum: SendDeadline,
     /// The alarms about addresses, and the other hosts' use of them.
     pub(crate) addresses: address::Shared,
 }
@@ -169,7 +169,7 @@ pub struct Options {
 impl Options {
     /// The options of an installed agent, on a host without a quorum.
     pub fn new(run_dir: PathBuf) -> Self {
-        let quorum = Standing::new(0, || 0);
+        let quorum = SendDeadline::new(0, || 0);
         let addresses = address::Shared::default();
         Self { run_dir, libvirt_uri: "qemu:///system".to_owned(), quorum, addresses }
     }

@@ -189,12 +189,13 @@ fn is_told_as_lost(seen: &Seen, notices: &Notices) -> bool {
 
 /// The problems of the cluster and of each member, with the time for which each has to last.
 fn problems(status: &Status) -> Vec<(Seen, Duration)> {
-    let ails = |name: &&String| {
+    let failed_probes = |name: &&String| {
         status
             .host_named(name)
             .is_some_and(|host| host.needs_attention || host.health != Some(HostHealth::Healthy))
     };
-    let others = status.view.iter().filter(|name| **name != status.host && status.quorate).filter(ails);
+    let others =
+        status.view.iter().filter(|name| **name != status.host && status.quorate).filter(failed_probes);
     let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();
     let of_cluster = Verdict::of_cluster(status, |name| others.iter().any(|other| other.host == name));
     let verdicts =

@@ -225,9 +225,9 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
     assert!(found.line == 2 && found.to_string().contains("anna"), "{found}");
 }
 
-/// An order from afar stands in the record as its signers signed it.
+/// A remote order stands in the record as its signers signed it.
 #[test]
-fn an_order_from_afar_is_held_against_its_signatures() {
+fn a_remote_order_is_held_against_its_signatures() {
     let dir = TempDir::new();
     let operators =
         ["anna", "bert"].map(|name| Operator::of(name, &keys::key(&dir, name, "ed25519")).unwrap());

@@ -36,7 +36,10 @@ fn is_on_again(journal: Journal) -> Journal {
 
 fn drains(journal: Journal, hosts: &[&str]) -> Journal {
     let (drained, by) = (hosts.iter().map(|host| (*host).to_owned()).collect(), "b".to_owned());
-    journal.says(HOUR_MS, record::Wished { version: 1, drained, disarmed_ms: 0, by, maintenance: Vec::new() })
+    journal.says(
+        HOUR_MS,
+        record::AdminChange { version: 1, drained, disarmed_ms: 0, by, maintenance: Vec::new() },
+    )
 }
 
 fn db(journal: Journal, state: WorkloadState, reason: WorkloadReason) -> Journal {

@@ -1,8 +1,8 @@
 //! The first line: what it was, in one sentence.
 
 use palisade_core::record::{
-    Alarm, AlarmCode, Basis, DRAINED, Dead, Event, FenceDecided, Hindrance, Isolated, Operator, Started,
-    Verb, View, Wished, Withheld, WithheldStep,
+    AdminChange, Alarm, AlarmCode, Basis, DRAINED, Dead, Event, FenceDecided, Hindrance, Isolated, Operator,
+    Started, Verb, View, Withheld, WithheldStep,
 };
 use serde::Serialize;
 
@@ -119,7 +119,7 @@ fn dead(facts: &Facts<'_>, death: &Fact<'_, Dead>) -> (Cause, String) {
     let recovered = |from| recovery(facts, from, at.ms);
     match death.basis.as_ref().unwrap_or(&Basis::Other) {
         Basis::Devices { devices, was_off } => powered_off(facts, at, devices, *was_off),
-        Basis::Left { ails } => left(facts, at, ails),
+        Basis::Left { failed_probes } => left(facts, at, failed_probes),
         Basis::Reborn => {
             let cut = facts.isolation().map(|cut| words::cut_before(&cut));
             (Cause::Reborn, line(words::reborn(host, at), [tried(facts), cut, recovered(from)]))
@@ -183,13 +183,13 @@ fn counted_from(facts: &Facts<'_>) -> Option<i64> {
 }
 
 /// It left by itself, `at` the latest.
-fn left(facts: &Facts<'_>, at: &Moment, ails: &[String]) -> (Cause, String) {
+fn left(facts: &Facts<'_>, at: &Moment, failed_probes: &[String]) -> (Cause, String) {
     let maintenance = facts.alarm(AlarmCode::HostInMaintenance).is_some()
         || facts.each::<Operator>().any(|one| one.is_granted(Verb::MaintenanceOn));
-    let ails = (!ails.is_empty()).then(|| not_healthy(ails));
+    let failed_probes = (!failed_probes.is_empty()).then(|| not_healthy(failed_probes));
     let leave = facts.leave();
     let why = leave.map(|leave| leave.record.why.as_str());
-    let why = why.or(maintenance.then_some(words::FOR_MAINTENANCE)).or(ails.as_deref());
+    let why = why.or(maintenance.then_some(words::FOR_MAINTENANCE)).or(failed_probes.as_deref());
     // A workload that stopped early may run elsewhere before the host has left.
     let ordered =
         facts.each::<Operator>().rfind(|one| one.is_granted(Verb::MaintenanceOn)).map(|one| one.at.ms);
@@ -313,7 +313,7 @@ fn lesser(facts: &Facts<'_>) -> (Cause, String) {
 
 /// An operator keeps workloads away from the host, and this journal tells no more.
 fn kept_out(facts: &Facts<'_>) -> Option<(Cause, String)> {
-    let at = facts.each::<Wished>().next()?.at;
+    let at = facts.each::<AdminChange>().next()?.at;
     let ordered = |kept_out, why| Some((facts.ordered(kept_out, at)?, why));
     let drained = ordered(KeptOut::Drained, words::DRAINED);
     let (order, why) = drained.or_else(|| ordered(KeptOut::InMaintenance, words::FOR_MAINTENANCE))?;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_core::record::{Event, OrderAnswered, OrderIntended, Standing, Subject};
+use palisade_core::record::{Event, OrderAnswered, OrderIntended, Quorum, Subject};
 use palisade_core::with_record;
 
 use super::facts::OUTAGE_MS;
@@ -17,7 +17,7 @@ pub(super) const AFTERMATH_MS: i64 = 60_000;
 const WARNING_MS: i64 = 1_000;
 /// A host that was reachable so lately did not fall silent: it announced that it goes, or another host's word changed the view.
 pub(super) const SILENT_MS: i64 = 500;
-/// How far before its own loss of standing the host's lost peers are looked for.
+/// How far before its own loss of the quorum the host's lost peers are looked for.
 const PRELUDE_MS: i64 = 5_000;
 const PRELUDE_RECORDS: usize = 64;
 /// The life of an order that is about a host, whichever life it has (a cold start's).
@@ -126,11 +126,11 @@ fn outages(moments: &[Moment], host: &str) -> BTreeSet<usize> {
     let own = moments.iter().enumerate().filter(|(_, moment)| moment.writer() == host);
     for (at, moment) in own {
         let ended = match moment.event.as_ref() {
-            Some(Event::Standing(Standing { quorate: false, .. })) => {
+            Some(Event::Quorum(Quorum { quorate: false, .. })) => {
                 since.get_or_insert((at, moment.ms));
                 continue;
             }
-            Some(Event::Standing(_) | Event::Started(_)) => since.take(),
+            Some(Event::Quorum(_) | Event::Started(_)) => since.take(),
             // A host that killed its workloads for want of a quorum had none.
             Some(Event::SelfFenced(_)) => {
                 outages.extend(since.map(|(at, _)| at));

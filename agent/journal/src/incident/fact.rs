@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use palisade_core::record::{
-    Alarm, AlarmCleared, Event, FenceDecided, FenceReason, Operator, Record, Standing, Verb, Wished,
+    AdminChange, Alarm, AlarmCleared, Event, FenceDecided, FenceReason, Operator, Quorum, Record, Verb,
 };
 
 use super::Moment;
@@ -86,10 +86,10 @@ impl KeptOut {
         }
     }
 
-    fn holds(self, host: &str, wished: &Wished) -> bool {
+    fn holds(self, host: &str, change: &AdminChange) -> bool {
         match self {
-            Self::Drained => wished.drained.iter().any(|name| name == host),
-            Self::InMaintenance => wished.maintenance.iter().any(|one| one.host == host),
+            Self::Drained => change.drained.iter().any(|name| name == host),
+            Self::InMaintenance => change.maintenance.iter().any(|one| one.host == host),
         }
     }
 }
@@ -103,7 +103,7 @@ pub(super) enum HostOrder<'a> {
     /// The order itself.
     Order(Fact<'a, Operator>),
     /// Another host has taken the order, and reports it.
-    Reported(Fact<'a, Wished>),
+    Reported(Fact<'a, AdminChange>),
 }
 
 impl<'a> HostOrder<'a> {
@@ -128,8 +128,8 @@ impl<'a> HostOrder<'a> {
             return Some(Self::Order(order));
         }
         // Of the newest records that say so, the oldest: the others repeat it.
-        let wishes = before().filter_map(Fact::<Wished>::of);
-        let reported = wishes.take_while(|wished| kept_out.holds(host, wished)).last()?;
+        let admin_orders = before().filter_map(Fact::<AdminChange>::of);
+        let reported = admin_orders.take_while(|change| kept_out.holds(host, change)).last()?;
         // By the clock of the host that took it, an order can be later than its effect on another host.
         let mut after =
             all.iter().filter(|moment| (at.ms..=reported.at.ms + CLOCKS_DIFFER_MS).contains(&moment.ms));
@@ -140,7 +140,7 @@ impl<'a> HostOrder<'a> {
     pub(super) fn at(&self) -> &'a Moment {
         match self {
             Self::Order(order) => order.at,
-            Self::Reported(wished) => wished.at,
+            Self::Reported(change) => change.at,
         }
     }
 }
@@ -156,14 +156,14 @@ pub(super) struct Loss<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum Votes<'a> {
     /// The votes that the host has counted.
-    Counted(&'a Standing),
+    Counted(&'a Quorum),
     /// The host had just started.
     Started,
 }
 
 impl Votes<'_> {
     pub(super) fn are_a_quorum(&self) -> bool {
-        matches!(self, Self::Counted(Standing { quorate: true, .. }))
+        matches!(self, Self::Counted(Quorum { quorate: true, .. }))
     }
 }
 

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use palisade_core::health::Verdict;
 use palisade_core::record::{
-    Admitted, Alarm, AlarmCode, Basis, Dead, Electorate, Event, FenceDecided, FenceFailed, Isolated, Left,
-    Operator, OrderAnswered, OrderIntended, Probe, Reboots, Record, SelfFenced, Standing, Started, Verb,
-    View, Wished, Workload, WorkloadReason,
+    AdminChange, Admitted, Alarm, AlarmCode, Basis, Dead, Electorate, Event, FenceDecided, FenceFailed,
+    Isolated, Left, Operator, OrderAnswered, OrderIntended, Probe, Quorum, Reboots, Record, SelfFenced,
+    Started, Verb, View, Workload, WorkloadReason,
 };
 use palisade_ladder::Command;
 
@@ -21,7 +21,7 @@ use super::fact::{Fact, FailedProbe, HostOrder, KeptOut, Loss, Moved, Votes};
 use super::places::{Places, placed};
 use super::{Moment, Names};
 
-/// A standing that lasted so long was more than a change of the view.
+/// A state of the quorum that lasted so long was more than a change of the view.
 const SETTLED_MS: i64 = 100;
 /// A host that has no quorum for a shorter time changed its view, and nothing more: less than it takes to kill anything.
 pub(crate) const OUTAGE_MS: i64 = 2_000;
@@ -49,7 +49,7 @@ struct Before<'a> {
     /// The alarms about the host that stood.
     alarms: Vec<Fact<'a, Alarm>>,
     /// The host's probes that were not healthy.
-    ills: BTreeMap<&'a str, &'a Moment>,
+    unhealthy_probes: BTreeMap<&'a str, &'a Moment>,
     ran: Places<'a>,
 }
 
@@ -65,7 +65,7 @@ impl<'a> Facts<'a> {
         let mut before = Before::of(all.get(..first).unwrap_or_default(), host, names);
         if workload.is_some() {
             // What troubled the host before may have nothing to do with the workload.
-            (before.alarms, before.ills) = Default::default();
+            (before.alarms, before.unhealthy_probes) = Default::default();
         }
         Self {
             host,
@@ -81,7 +81,7 @@ impl<'a> Facts<'a> {
     /// The problems of the host when the incident began: alarms about it, and its failing probes.
     pub(crate) fn stood(&self) -> impl Iterator<Item = &'a Moment> {
         let alarms = self.before.alarms.iter().map(|alarm| alarm.at);
-        alarms.chain(self.before.ills.values().copied())
+        alarms.chain(self.before.unhealthy_probes.values().copied())
     }
 
     /// The incident's known events, oldest first.
@@ -162,7 +162,7 @@ impl<'a> Facts<'a> {
         };
         let mut before = self.all.iter().rev().filter(|moment| moment.writer() == writer && !later(moment));
         before.find_map(|moment| match &moment.event {
-            Some(Event::Standing(standing)) => Some(Votes::Counted(standing)),
+            Some(Event::Quorum(quorum)) => Some(Votes::Counted(quorum)),
             // The votes of an earlier life of that host do not count.
             Some(Event::Started(Started { resumed: false, .. })) => Some(Votes::Started),
             Some(_) | None => None,
@@ -179,20 +179,21 @@ impl<'a> Facts<'a> {
 
     /// The votes of the writer between two instants that lasted: in a change of the view it has no quorum for an instant.
     pub(super) fn settled_votes(&self, writer: &str, from: i64, until: i64) -> Option<Votes<'a>> {
-        let all = self.all.iter().filter_map(Fact::<Standing>::of);
-        let standings: Vec<_> =
-            all.filter(|standing| standing.at.writer() == writer && standing.at.ms >= from).collect();
-        let ends = standings.iter().skip(1).map(|next| next.at.ms).chain([i64::MAX]);
-        let lasting = standings.iter().zip(ends).filter(|(standing, end)| {
-            standing.at.ms <= until && end.saturating_sub(standing.at.ms) >= SETTLED_MS
-        });
-        lasting.last().map(|(standing, _)| Votes::Counted(standing.record))
+        let all = self.all.iter().filter_map(Fact::<Quorum>::of);
+        let quorums: Vec<_> =
+            all.filter(|quorum| quorum.at.writer() == writer && quorum.at.ms >= from).collect();
+        let ends = quorums.iter().skip(1).map(|next| next.at.ms).chain([i64::MAX]);
+        let lasting = quorums
+            .iter()
+            .zip(ends)
+            .filter(|(quorum, end)| quorum.at.ms <= until && end.saturating_sub(quorum.at.ms) >= SETTLED_MS);
+        lasting.last().map(|(quorum, _)| Votes::Counted(quorum.record))
     }
 
     /// When the host itself had no quorum for a while, and when it had one again.
     pub(crate) fn outage(&self) -> Option<(&'a Moment, Option<i64>)> {
         let mut since: Option<&Moment> = None;
-        for Fact { at, record } in self.each::<Standing>().filter(|standing| self.own(standing.at)) {
+        for Fact { at, record } in self.each::<Quorum>().filter(|quorum| self.own(quorum.at)) {
             if !record.quorate {
                 since.get_or_insert(at);
             } else if let Some(from) = since.take().filter(|from| at.ms - from.ms >= OUTAGE_MS) {
@@ -281,12 +282,12 @@ impl<'a> Facts<'a> {
 
     /// Whether an operator's order is known only from another host.
     pub(super) fn is_hearsay(&self) -> bool {
-        let reported = |wished: Fact<'_, Wished>| {
+        let reported = |change: Fact<'_, AdminChange>| {
             let ordered =
-                [KeptOut::Drained, KeptOut::InMaintenance].map(|kept_out| self.ordered(kept_out, wished.at));
+                [KeptOut::Drained, KeptOut::InMaintenance].map(|kept_out| self.ordered(kept_out, change.at));
             ordered.iter().flatten().any(|order| matches!(order, HostOrder::Reported(_)))
         };
-        self.each::<Wished>().any(reported)
+        self.each::<AdminChange>().any(reported)
     }
 
     /// An alarm that the host has not come back since the incident, which may have been raised long after it.
@@ -359,7 +360,7 @@ impl<'a> Facts<'a> {
 
 impl<'a> Before<'a> {
     fn of(records: &'a [Moment], host: &str, names: &Names) -> Self {
-        let Self { mut alarms, mut ills, mut ran } = Self::default();
+        let Self { mut alarms, mut unhealthy_probes, mut ran } = Self::default();
         for (at, event) in records.iter().filter_map(|moment| Some((moment, moment.event.as_ref()?))) {
             let own = at.writer() == host;
             ran.note(at, event);
@@ -370,16 +371,16 @@ impl<'a> Before<'a> {
                 Event::AlarmCleared(_) | Event::Started(_) => alarms.retain(|alarm| !alarm.ends_with(at)),
                 Event::Probe(probe) if own => match probe.verdict {
                     Verdict::Failed | Verdict::Degraded => {
-                        ills.insert(&probe.probe, at);
+                        unhealthy_probes.insert(&probe.probe, at);
                     }
                     // That one is healthy after nothing was known of it is not on record.
                     Verdict::Healthy | Verdict::Unknown => {
-                        ills.remove(probe.probe.as_str());
+                        unhealthy_probes.remove(probe.probe.as_str());
                     }
                 },
                 _ => {}
             }
         }
-        Self { alarms, ills, ran }
+        Self { alarms, unhealthy_probes, ran }
     }
 }

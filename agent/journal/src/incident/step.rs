@@ -12,7 +12,7 @@ use super::facts::Facts;
 use super::records::InStory as _;
 use super::{Moment, words};
 
-/// Changes of standing so close together are one: each change of the view asks for every vote anew.
+/// Changes of the quorum so close together are one: each change of the view asks for every vote anew.
 const BURST_MS: i64 = 100;
 /// The most workloads that a small screen names: the first ones and the last.
 const RUNS: usize = 4;
@@ -86,15 +86,15 @@ fn new(by: &str, n: Option<u64>, text: String, weight: u8) -> Step {
     Step { at_ms: 0, after_ms: 0, by: by.to_owned(), n, text: plain(&text), times: 1, weight }
 }
 
-/// A standing that another one follows at once.
+/// A state of the quorum that another one follows at once.
 fn is_passing(facts: &Facts<'_>, at: usize, moment: &Moment) -> bool {
-    if !matches!(moment.event, Some(Event::Standing { .. })) {
+    if !matches!(moment.event, Some(Event::Quorum { .. })) {
         return false;
     }
     let later = facts.moments.iter().skip(at + 1).take_while(|later| later.ms - moment.ms <= BURST_MS);
     later
         .into_iter()
-        .any(|later| later.writer() == moment.writer() && matches!(later.event, Some(Event::Standing { .. })))
+        .any(|later| later.writer() == moment.writer() && matches!(later.event, Some(Event::Quorum { .. })))
 }
 
 /// The facts on which the weight of a record depends.

@@ -1,9 +1,7 @@
 //! The actions that were not done, and why. They are as important as those that were done.
 
 use palisade_client::plain;
-use palisade_core::record::{
-    Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Operator, Standing, Withheld,
-};
+use palisade_core::record::{Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Operator, Quorum, Withheld};
 
 use super::fact::Fact;
 use super::facts::Facts;
@@ -45,11 +43,10 @@ pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
     if let Some(loss) = facts.loss()
         && facts.decision().is_none()
         && facts.death().is_none()
-        && let Some(standing) = facts
-            .each::<Standing>()
-            .rfind(|standing| standing.at.writer() == loss.at.writer() && !standing.quorate)
+        && let Some(quorum) =
+            facts.each::<Quorum>().rfind(|quorum| quorum.at.writer() == loss.at.writer() && !quorum.quorate)
     {
-        add(words::no_quorum(facts.host, &standing));
+        add(words::no_quorum(facts.host, &quorum));
     }
     told.into_iter().map(|(text, times)| words::times(&text, times)).collect()
 }

@@ -138,7 +138,7 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
                 (*code, *about) = (Some(found), subject);
             }
         }
-        Event::Standing(record::Standing { needed, counted: counted @ None, .. }) => *counted = votes(needed),
+        Event::Quorum(record::Quorum { needed, counted: counted @ None, .. }) => *counted = votes(needed),
         Event::FenceDecided(record::FenceDecided { because, reason: reason @ None, .. }) => {
             *reason = Some(fence_reason(because))
         }
@@ -163,7 +163,7 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
         Event::Workload(record::Workload { detail, reason: reason @ None, .. }) => {
             *reason = workload_reason(detail)
         }
-        // An order from afar that was not valid has no code either.
+        // A remote order that was not valid has no code either.
         Event::Operator(record::Operator { asked, outcome, order: order @ None, refused, about, .. }) => {
             let found = ORDERS.iter().find_map(|(begins, names, order)| {
                 let name = asked.strip_prefix(begins)?.split(' ').next()?;
@@ -284,8 +284,9 @@ fn basis_of(proof: &str, evidence: &str) -> Basis {
         let devices = read.unwrap_or(evidence).split(", ").filter_map(|device| device.split(' ').next());
         Basis::Devices { devices: devices.map(str::to_owned).collect(), was_off: read.is_some() }
     } else if of(ProofKind::Left) {
-        let ails = evidence.split_once("; not healthy there: ").map(|(_, ails)| ails.split(", "));
-        Basis::Left { ails: ails.into_iter().flatten().map(str::to_owned).collect() }
+        let failed_probes =
+            evidence.split_once("; not healthy there: ").map(|(_, failed_probes)| failed_probes.split(", "));
+        Basis::Left { failed_probes: failed_probes.into_iter().flatten().map(str::to_owned).collect() }
     } else if of(ProofKind::Reborn) {
         Basis::Reborn
     } else if let Some((by, statement)) =

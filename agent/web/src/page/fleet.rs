@@ -25,7 +25,7 @@ pub(super) struct Filter {
 pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
     let (clusters, now) = (locked(&visit.app.clusters), Instant::now());
     let views = clusters.views(&filter.name, now);
-    let (ill, well) = views.split_at(views.partition_point(|view| view.state != State::Well));
+    let (unhealthy, well) = views.split_at(views.partition_point(|view| view.state != State::Well));
     let count = |state| views.iter().filter(|view| view.state == state).count();
     let worst = views.first().map_or(State::Unknown, |view| view.state);
     let of_all = format!("{} of {} clusters", count(worst), views.len());
@@ -62,9 +62,9 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
             input #name name="name" type="search" value=(filter.name) autocomplete="off" spellcheck="false";
         }
         section {
-            @if !ill.is_empty() {
+            @if !unhealthy.is_empty() {
                 ul.fleet aria-label="Clusters that are not well, the worst first" {
-                    @for view in ill.iter().take(LINES_MAX) {
+                    @for view in unhealthy.iter().take(LINES_MAX) {
                         li {
                             span { (value(true, &label(view.state, word(view.state)))) }
                             a href={ "/?cluster=" (view.name) } { (view.name) }
@@ -74,7 +74,7 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
                     }
                 }
             }
-            @if ill.len() > LINES_MAX { p { (ill.len() - LINES_MAX) " more clusters are not well. To find one, type a part of its name." } }
+            @if unhealthy.len() > LINES_MAX { p { (unhealthy.len() - LINES_MAX) " more clusters are not well. To find one, type a part of its name." } }
         }
         @if !well.is_empty() {
             details open[!filter.name.is_empty()] {

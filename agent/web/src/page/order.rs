@@ -86,7 +86,7 @@ fn choice(visit: &Visit, view: &View<'_>, status: &Status) -> Markup {
             p.hint #hint { "The next page says what the order does, and asks you." }
             select #order name="order" required aria-describedby="hint" {
                 option value="" { "Choose an order" }
-                @for (name, verb) in Verb::from_afar() {
+                @for (name, verb) in Verb::allowed_remotely() {
                     @for subject in subjects(verb) { option value={ (name) " " (subject) } { (verb.words.replace("{}", subject)) } }
                 }
             }

@@ -52,7 +52,7 @@ impl HaProxy {
             }
             Command::Off if reads == Reading::Off => Ok(Response::AlreadySo),
             Command::On if reads == Reading::On => Ok(Response::AlreadySo),
-            // Both in one breath: what is begun must not be left half done because standing ended in between. New sessions first.
+            // Both in one breath: what is begun must not be left half done because the quorum ended in between. New sessions first.
             Command::Off => {
                 let orders = format!("set server {name} state maint;shutdown sessions server {name}");
                 self.order(&orders, warrant).await

@@ -83,7 +83,7 @@ impl Monitor {
         self.order(["system_reset", "cont"], warrant).await
     }
 
-    /// Both commands in one breath: what may be begun must not be left half done because standing ended in between.
+    /// Both commands in one breath: what may be begun must not be left half done because the quorum ended in between.
     async fn order(&mut self, commands: [&str; 2], warrant: &Warrant) -> Result<(), Failure> {
         let requests = commands.map(|command| self.request(command, "{}"));
         warrant.check()?; // SAFE-2

@@ -30,7 +30,7 @@ const LOGIN_WAIT: Duration = Duration::from_secs(10);
 /// How long a service that had no session to give is not asked for one again.
 const WITHOUT_SESSION: Duration = Duration::from_secs(60);
 
-/// One login's standing with the service.
+/// One login's state at the service.
 pub(super) struct Identification {
     config: Arc<RedfishConfig>,
     session: Option<Session>,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use palisade_devices::fault::{Fault, Faulty};
-use palisade_devices::{Device, Reprove, Standing, Warrant, spawn};
+use palisade_devices::{Device, Reprove, SendDeadline, Warrant, spawn};
 use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
 use tokio::time::Instant;
 
@@ -273,19 +273,19 @@ async fn faults_are_injected_and_end_by_the_deadline() {
     assert_eq!(log.lock().unwrap().len(), 3, "a lie orders nothing");
 }
 
-/// An order that waits behind another one until standing is lost is never begun; a reading needs no standing.
+/// An order that waits behind another one until the quorum is lost is never begun; a reading needs no quorum.
 #[tokio::test(start_paused = true)]
-async fn safe_2_an_order_that_waited_until_standing_was_lost_is_not_begun() {
+async fn safe_2_an_order_that_waited_until_the_quorum_was_lost_is_not_begun() {
     let log = Log::default();
     let device = Scripted { off_takes: Duration::from_secs(2), ..Scripted::new(&log) };
     let handle = spawn(device, None);
-    let standing = Standing::new(2, || 1);
-    let warrant = || Warrant { standing: Some(standing.clone()), ..soon().into() };
+    let send_deadline = SendDeadline::new(2, || 1);
+    let warrant = || Warrant { send_deadline: Some(send_deadline.clone()), ..soon().into() };
     let first = handle.run(Command::Off, warrant());
     let waiting = handle.run(Command::Off, warrant());
     let lost = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        standing.end();
+        send_deadline.end();
     };
     let (first, waiting, ()) = tokio::join!(first, waiting, lost);
     assert_eq!(first, Ok(Response::Acknowledged), "sent while it stood: its answer counts");

@@ -19,7 +19,7 @@ use common::{Bmc, PASSWORD, USER};
 use outcome::within;
 use palisade_config::{DeviceKind, SecretRef};
 use palisade_devices::agent::{AgentConfig, Driver};
-use palisade_devices::{Device as _, Secret, Standing, Warrant};
+use palisade_devices::{Device as _, Secret, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
@@ -247,12 +247,12 @@ async fn an_agent_that_hangs_is_killed_with_what_it_started() {
 }
 
 #[tokio::test]
-async fn safe_2_an_order_without_standing_is_not_given() {
+async fn safe_2_an_order_without_a_quorum_is_not_given() {
     let folder = tempfile::tempdir().unwrap();
     let mut device = agent(&fake(folder.path(), "echo \"$action\" >>done"), &[], "");
-    let standing = Standing::new(u64::MAX, || 1);
-    standing.end();
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() };
+    let send_deadline = SendDeadline::new(u64::MAX, || 1);
+    send_deadline.end();
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(Command::Off, warrant).await, Err(Failure::Cancelled));
     assert!(!folder.path().join("done").exists());
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use haproxy_peers::{Balancer, DEADLINE, HOST_B, HOST_C, balancer, device, device_of, free_port};
 use outcome::within;
 use palisade_devices::haproxy::HaProxy;
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -31,11 +31,11 @@ thread_local! {
     static LOOKS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Standing that is lost after so many looks at it.
+/// A quorum that is lost after so many looks at it.
 fn holds_for(looks: u64) -> Warrant {
     LOOKS.set(0);
-    let standing = Standing::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() }
+    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
+    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
 async fn reads(device: &mut HaProxy) -> Reading {
@@ -158,7 +158,7 @@ async fn a_disabled_server_can_be_given_back() {
 
 /// SAFE-4, SAFE-2
 #[tokio::test]
-async fn another_server_and_an_order_without_standing_are_left_alone() {
+async fn another_server_and_an_order_without_a_quorum_are_left_alone() {
     let balancer = balancer().await;
     let mut stranger = balancer.device("b", HOST_C);
     for command in [Command::Prove, Command::Off, Command::On, Command::Read] {

@@ -17,7 +17,7 @@ use hypervisor_peers::{
     DEADLINE, HYPHENATED, UUID, at_libvirt, domain, libvirt, monitored, qemu, qemu_with, switched_off, virsh,
 };
 use palisade_devices::hypervisor::Hypervisor;
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -33,11 +33,11 @@ thread_local! {
     static LOOKS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Standing that is lost after so many looks at it.
+/// A quorum that is lost after so many looks at it.
 fn holds_for(looks: u64) -> Warrant {
     LOOKS.set(0);
-    let standing = Standing::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() }
+    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
+    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
 async fn reads(device: &mut Hypervisor) -> Reading {
@@ -103,7 +103,7 @@ async fn safe_4_a_paused_machine_is_on_until_its_life_is_ended() {
 
 /// SAFE-4, SAFE-2
 #[tokio::test]
-async fn another_machine_and_an_order_without_standing_are_left_alone() {
+async fn another_machine_and_an_order_without_a_quorum_are_left_alone() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
     let mut stranger = monitored(&socket, OTHER);

@@ -247,7 +247,7 @@ async fn safe_4_a_write_under_way_keeps_the_reading_from_off() {
 
 /// SAFE-2
 #[tokio::test]
-async fn safe_2_an_order_without_standing_changes_nothing() {
+async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);
     let mut device = lun(&lab.ssh(), "tgt", B);

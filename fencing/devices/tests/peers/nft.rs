@@ -108,7 +108,7 @@ async fn safe_4_a_table_that_was_changed_by_hand_is_not_off() {
 
 /// SAFE-2
 #[tokio::test]
-async fn safe_2_an_order_without_standing_changes_nothing() {
+async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = Lab::new();
     let mut device = victims(&lab);
     for (command, before, looks) in

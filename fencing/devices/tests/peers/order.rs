@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use outcome::within;
 use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::ipmi::Ipmi;
-use palisade_devices::{Device, Standing, Warrant};
+use palisade_devices::{Device, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tokio::time::Instant;
 
@@ -252,13 +252,13 @@ async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
     assert!(bmc.power_is_on());
 }
 
-/// What happens to standing while the first copy of an off is on its way. That copy is lost.
-async fn first_copy_lost(and_then: fn(&Standing)) -> (Bmc, Result<Response, Failure>, Ipmi, Proxy) {
+/// What happens to the quorum while the first copy of an off is on its way. That copy is lost.
+async fn first_copy_lost(and_then: fn(&SendDeadline)) -> (Bmc, Result<Response, Failure>, Ipmi, Proxy) {
     let bmc = Bmc::sim();
     let lose = Arc::new(Mutex::new(false));
     let lose_here = Arc::clone(&lose);
-    let standing = Standing::new(2, || 1);
-    let moved = standing.clone();
+    let send_deadline = SendDeadline::new(2, || 1);
+    let moved = send_deadline.clone();
     let rule = move |way: Direction, datagram: &[u8]| {
         if way == Direction::ToBmc && std::mem::take(&mut *lose_here.lock().unwrap()) {
             and_then(&moved);
@@ -277,36 +277,36 @@ async fn first_copy_lost(and_then: fn(&Standing)) -> (Bmc, Result<Response, Fail
     ));
     assert!(run(&mut device, Command::Prove).await.is_ok());
     *lose.lock().unwrap() = true;
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() };
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     let outcome = device.run(Command::Off, warrant).await;
     (bmc, outcome, device, proxy)
 }
 
-/// The question that follows an unanswered off is answered after standing was lost: the off is not sent again.
+/// The question that follows an unanswered off is answered after the quorum was lost: the off is not sent again.
 #[tokio::test]
-async fn safe_2_no_second_copy_of_an_off_once_standing_is_lost() {
-    let (bmc, outcome, mut device, _proxy) = first_copy_lost(Standing::end).await;
+async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
+    let (bmc, outcome, mut device, _proxy) = first_copy_lost(SendDeadline::end).await;
     assert_eq!(outcome, Err(Failure::Cancelled));
     assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)), "reading is free");
     assert_eq!(bmc.calls("set power 0"), 0);
     assert!(bmc.power_is_on());
-    // A new order, given by one who has standing, is not held up.
+    // A new order, given by one who has a quorum, is not held up.
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
 }
 
 #[tokio::test]
-async fn an_off_whose_giver_keeps_standing_is_sent_again() {
-    let (bmc, outcome, _device, _proxy) = first_copy_lost(|standing| standing.set(3)).await;
+async fn an_off_whose_giver_keeps_the_quorum_is_sent_again() {
+    let (bmc, outcome, _device, _proxy) = first_copy_lost(|send_deadline| send_deadline.set(3)).await;
     assert_eq!(outcome, Ok(Response::Acknowledged));
     assert_eq!(bmc.calls("set power 0"), 1);
 }
 
-/// Standing is lost while the login that the order needs is under way: not even the first copy leaves.
+/// The quorum is lost while the login that the order needs is under way: not even the first copy leaves.
 #[tokio::test]
-async fn safe_2_no_off_leaves_after_a_login_that_outlasted_standing() {
+async fn safe_2_no_off_leaves_after_a_login_that_outlasted_the_quorum() {
     let bmc = Bmc::sim();
-    let standing = Standing::new(2, || 1);
-    let moved = standing.clone();
+    let send_deadline = SendDeadline::new(2, || 1);
+    let moved = send_deadline.clone();
     let rule = move |way: Direction, datagram: &[u8]| {
         if way == Direction::FromBmc {
             moved.end();
@@ -322,7 +322,7 @@ async fn safe_2_no_off_leaves_after_a_login_that_outlasted_standing() {
         Privilege::Operator,
         GUID,
     ));
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() };
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(Command::Off, warrant).await, Err(Failure::Cancelled));
     assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
     assert_eq!(bmc.calls("set power 0"), 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palisade_config::{Cluster, SecretRef};
 use palisade_devices::scsi::Me;
-use palisade_devices::{Access, Secret, Standing, Surroundings, Warrant};
+use palisade_devices::{Access, Secret, SendDeadline, Surroundings, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use palisade_proto::{HostId, Incarnation};
 use tokio::time::Instant;
@@ -84,7 +84,7 @@ async fn a_tasmota_is_known_by_its_mac_address_and_switched() {
     let me = Me { life: Incarnation::new(HostId::new(1).unwrap(), [1; 8]), first_of_boot: true };
     let device = access.spawn(me, None);
     let until = Instant::now() + Duration::from_secs(4);
-    let over = Warrant { standing: Some(Standing::new(0, || 1)), ..until.into() };
+    let over = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..until.into() };
     assert_eq!(device.run(Command::Off, over).await, Err(Failure::Cancelled), "SAFE-2");
     assert_eq!(*orders.lock().unwrap(), 0);
     assert_eq!(device.run(Command::Off, until).await, Ok(Response::Acknowledged));

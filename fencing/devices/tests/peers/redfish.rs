@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use outcome::within;
 use palisade_devices::redfish::{Certificate, Redfish};
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use redfish_peers::{Fake, OTHER, Sushy, UUID, Wrong, device};
 use tokio::sync::Notify;
@@ -371,13 +371,13 @@ async fn every_fault_is_named_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn safe_2_an_order_without_standing_is_not_sent() {
+async fn safe_2_an_order_without_a_quorum_is_not_sent() {
     let fake = Fake::start().await;
     let mut device = with_session(&fake);
     assert!(run(&mut device, Command::Prove).await.is_ok());
-    let standing = Standing::new(u64::MAX, || 1);
-    standing.end();
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() };
+    let send_deadline = SendDeadline::new(u64::MAX, || 1);
+    send_deadline.end();
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(Command::Off, warrant).await, Err(Failure::Cancelled));
     assert!(fake.state().orders.is_empty());
     // It ends while the order's own connection is being made: it is looked at a first time when the order begins, and then
@@ -387,8 +387,8 @@ async fn safe_2_an_order_without_standing_is_not_sent() {
     fake.goes(Wrong::Closes);
     let mut device = with_session(&fake);
     assert!(run(&mut device, Command::Prove).await.is_ok());
-    let standing = Standing::new(1, || LOOKS.fetch_add(1, Ordering::Relaxed));
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() };
+    let send_deadline = SendDeadline::new(1, || LOOKS.fetch_add(1, Ordering::Relaxed));
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(Command::Off, warrant).await, Err(Failure::Cancelled));
     assert_eq!(LOOKS.load(Ordering::Relaxed), 2);
     assert!(fake.state().orders.is_empty());

@@ -171,7 +171,7 @@ async fn safe_4_a_route_for_some_packets_alone_is_no_off() {
 
 /// SAFE-2
 #[tokio::test]
-async fn safe_2_an_order_without_standing_changes_nothing() {
+async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = checking(1);
     let mut device = route(&lab.ssh(), &["10.0.0.2"]);
     for looks in [0, 1] {

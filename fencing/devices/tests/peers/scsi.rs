@@ -18,7 +18,7 @@ use std::time::Duration;
 use iscsi::{CLUSTER, DEADLINE, Host, Place, Tgt, device, life, name_of, open, reads, run};
 use outcome::in_time;
 use palisade_devices::scsi::{Key, Me, Request, Scsi, ScsiConfig};
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use palisade_proto::HostId;
 use tokio::time::Instant;
@@ -199,14 +199,14 @@ async fn a_target_that_is_gone_and_a_missing_disk_are_named() {
     assert!(why.contains("no path to the disk naa.6001405fff"), "{why}");
 }
 
-/// SAFE-2: between two paths the standing may be lost.
+/// SAFE-2: between two paths the quorum may be lost.
 #[tokio::test]
 async fn safe_2_each_order_is_checked_right_before_it_is_sent() {
     let (_tgt, places) = Tgt::start(1);
     let a = Host::new("a", &places, 2);
-    let standing = Standing::new(u64::MAX, || 0);
+    let send_deadline = SendDeadline::new(u64::MAX, || 0);
     let sent = Arc::new(AtomicU64::new(0));
-    let (count, lost) = (Arc::clone(&sent), standing.clone());
+    let (count, lost) = (Arc::clone(&sent), send_deadline.clone());
     let a = Host {
         before_order: Arc::new(move || {
             // The first registration is on its way: from here on nothing more may be.
@@ -216,8 +216,11 @@ async fn safe_2_each_order_is_checked_right_before_it_is_sent() {
         ..a
     };
     let mut own = device(&a, &places, 0, life(0, 1));
-    let warrant =
-        Warrant { standing: Some(standing), whom: Some(life(0, 1)), ..(Instant::now() + DEADLINE).into() };
+    let warrant = Warrant {
+        send_deadline: Some(send_deadline),
+        whom: Some(life(0, 1)),
+        ..(Instant::now() + DEADLINE).into()
+    };
     assert_eq!(own.run(Command::On, warrant).await, Err(Failure::Cancelled));
     assert_eq!(sent.load(Ordering::SeqCst), 1);
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use enforcing::points::nft;
 use enforcing::{Lab, SSHD, known_at, reads, run};
 use palisade_devices::nft::Nft;
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -134,13 +134,14 @@ async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
     *HOLD.lock().unwrap() = Some(proxy.held.clone());
     static ASKED: AtomicBool = AtomicBool::new(false);
     // The second look is the one right before the order; what follows it is held.
-    let standing = Standing::new(1, || {
+    let send_deadline = SendDeadline::new(1, || {
         if ASKED.swap(true, Ordering::SeqCst) {
             HOLD.lock().unwrap().as_ref().unwrap().send_replace(true);
         }
         0
     });
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + Duration::from_secs(3)).into() };
+    let warrant =
+        Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + Duration::from_secs(3)).into() };
     let failure = device_late.run(Command::Off, warrant).await.unwrap_err();
     assert!(matches!(failure, Failure::NoAnswer { .. }), "{failure}");
     assert!(*proxy.held.borrow(), "the order was on its way");

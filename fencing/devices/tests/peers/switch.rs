@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use outcome::within;
 use palisade_devices::switch::Switch;
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use switch_peers::{
     AGENT, AUTH, DEADLINE, PRIV, agent, at_port, boot, boot_with, community, index, run, set_alias, tool,
@@ -55,11 +55,11 @@ thread_local! {
     static LOOKS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Standing that is lost after so many looks at it.
+/// A quorum that is lost after so many looks at it.
 fn holds_for(looks: u64) -> Warrant {
     LOOKS.set(0);
-    let standing = Standing::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { standing: Some(standing), ..(Instant::now() + DEADLINE).into() }
+    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
+    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
 }
 
 /// Reads until it is so, as the ladder does: snmpd tells an interface's operational status some seconds late.
@@ -159,7 +159,7 @@ async fn a_wrong_login_is_refused_where_snmp_can_say_so() {
 
 /// SAFE-4, SAFE-2
 #[tokio::test]
-async fn another_port_and_an_order_without_standing_are_left_alone() {
+async fn another_port_and_an_order_without_a_quorum_are_left_alone() {
     let _agent = agent().await;
     let (by_name, by_index) = (
         at_port(AGENT, "sw1", "host-a", &community("writer")),
@@ -331,9 +331,9 @@ async fn an_order_is_in_doubt_when_its_port_becomes_another_ones() {
     assert!(is_open("sw1"));
 }
 
-/// SAFE-2: standing is looked at before each copy.
+/// SAFE-2: the quorum is looked at before each copy.
 #[tokio::test]
-async fn safe_2_no_further_copy_leaves_once_standing_is_lost() {
+async fn safe_2_no_further_copy_leaves_once_the_quorum_is_lost() {
     let _agent = agent().await;
     let (orders, order) = std::sync::mpsc::channel();
     relay(move |there, message| {

@@ -32,7 +32,7 @@ use outcome::{in_time, name};
 use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::ipmi::Ipmi;
 use palisade_devices::ssh::{Enforcing, Point};
-use palisade_devices::{Device, Standing, Warrant};
+use palisade_devices::{Device, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use redfish_peers::{Fake, Sushy, UUID};
 use switch_peers::{AUTH, PRIV, at_port, community, user};
@@ -122,7 +122,7 @@ async fn over_connections<D: Device>(
 }
 
 thread_local! {
-    /// How often standing was looked at, and what breaks at the second look.
+    /// How often the quorum was looked at, and what breaks at the second look.
     static LOOKS: RefCell<(u64, Condition)> = RefCell::new((0, Condition::good()));
 }
 
@@ -135,7 +135,7 @@ async fn an_order_whose_answer_breaks_off_is_in_doubt<D: Device>(
     let mut link = Link::start(near, peer).await;
     LOOKS.set((0, link.condition.clone()));
     // The first look is when the order begins, the second one right before it is sent.
-    let standing = Standing::new(1, || {
+    let send_deadline = SendDeadline::new(1, || {
         LOOKS.with_borrow_mut(|(looks, condition)| {
             *looks += 1;
             if *looks == 2 {
@@ -144,7 +144,7 @@ async fn an_order_whose_answer_breaks_off_is_in_doubt<D: Device>(
         });
         0
     });
-    let warrant = Warrant { standing: Some(standing), ..(Instant::now() + WAIT).into() };
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + WAIT).into() };
     let answer = in_time(kind, &mut device(&link.place), Command::Off, warrant).await;
     assert_eq!(LOOKS.with_borrow(|(looks, _)| *looks), 2, "{kind}");
     let Err(failure) = answer else { panic!("{kind}: {answer:?}") };

@@ -212,7 +212,7 @@ fn a_host_without_a_device_is_never_proven_and_says_so_at_once() {
     assert_eq!(fence.poll_outcome(), Some(nothing));
 }
 
-/// SAFE-2: an order that lost its standing between decision and sending is not lost and not counted.
+/// SAFE-2: an order that lost its quorum between decision and sending is not lost and not counted.
 #[test]
 fn a_withdrawn_order_comes_again() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
@@ -295,7 +295,7 @@ fn an_abandoned_fence_names_the_orders_to_cancel() {
     assert_eq!(fence.abandon(Time(7)), left);
 }
 
-/// SAFE-8: found by the simulation (seed 1549): standing was lost between an off and its answer, the next fence found the host
+/// SAFE-8: found by the simulation (seed 1549): the quorum was lost between an off and its answer, the next fence found the host
 /// off already, and nobody had counted the cut.
 #[test]
 fn an_off_in_flight_may_have_cut() {

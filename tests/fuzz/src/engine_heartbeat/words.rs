@@ -1,7 +1,9 @@
 //! What a peer says: a sound word of a live member, with any part of it changed.
 
 use palisade_proto::fuzz::Bytes;
-use palisade_proto::message::{Desired, Echo, Grant, HealthClass, Maintenance, Placement, Presence, Wishes};
+use palisade_proto::message::{
+    AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Placement, Presence,
+};
 use palisade_proto::{
     Drift, Duration, Founding, Heartbeat, HostId, Incarnation, Names, WorkloadId, WorkloadSet,
 };
@@ -59,8 +61,8 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut Bytes<'_>) -> Heartbeat {
         dead: Names::new(),
         fenced: Names::new(),
         cut: Names::new(),
-        ails: Default::default(),
-        wishes: palisade_proto::message::Wishes::default(),
+        failed_probes: Default::default(),
+        admin_orders: palisade_proto::message::AdminOrders::default(),
         walls: Names::new(),
         walled: Names::new(),
         view: all.clone(),
@@ -114,7 +116,7 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut Bytes<'_>) {
         14 => match bytes.byte() % 6 {
             0 => word.cut = names(bench, bytes),
             1 => word.walls = names(bench, bytes),
-            2 => word.ails = (0..bytes.below(8)).map(|_| bench.probe(bytes)).collect(),
+            2 => word.failed_probes = (0..bytes.below(8)).map(|_| bench.probe(bytes)).collect(),
             3 => {
                 let (version, disarmed) = (bytes.short().into(), Duration(bytes.short().into()));
                 let maintained = (0..bytes.byte() % 4).map(|_| Maintenance {
@@ -122,7 +124,8 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut Bytes<'_>) {
                     left: Duration(bytes.short().into()),
                 });
                 let maintenance = maintained.collect();
-                word.wishes = Wishes { version, drained: bytes.byte().into(), disarmed, maintenance };
+                word.admin_orders =
+                    AdminOrders { version, drained: bytes.byte().into(), disarmed, maintenance };
             }
             4 => word.knows = workloads(bytes),
             _ => word.walled = names(bench, bytes),

@@ -1,7 +1,7 @@
 //! A database that each host copies, and its clients (PROTOCOL, "Copies"). Its program answers an order at once, and copies once a step.
 
 use palisade_core::action::{CopyOrder, CopyReport};
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, LifeName, WorkloadId};
 use serde::Serialize;
 
@@ -18,11 +18,11 @@ const MOST_WRITES: usize = 3;
 pub(super) struct Copy {
     writes: Vec<u8>,
     state: CopyState,
-    register: CopyRegister,
+    register: SyncSet,
     waits_for: Vec<HostId>,
     /// The primary that it was told to follow.
     follows: Option<HostId>,
-    asks_for_remake: bool,
+    asks_to_reinitialise: bool,
     /// The host, the position, and the number of the order.
     catching_up: Option<(HostId, usize, u64)>,
     /// What the primary's agent was told last: whether the copy follows.
@@ -34,14 +34,14 @@ impl Copy {
     pub(super) fn all(hosts: usize) -> Vec<Self> {
         let host = |id: usize| HostId::new(id as u8).expect("few hosts");
         let complete = (0..hosts).map(|id| Incarnation { host: host(id), life: LifeName([0; 8]) });
-        let register = CopyRegister { term: 1, complete: complete.collect(), ..CopyRegister::default() };
+        let register = SyncSet { term: 1, complete: complete.collect(), ..SyncSet::default() };
         let copy = Self {
             writes: Vec::new(),
             state: CopyState::Usable,
             register,
             waits_for: Vec::new(),
             follows: None,
-            asks_for_remake: false,
+            asks_to_reinitialise: false,
             catching_up: None,
             told: None,
         };
@@ -59,7 +59,7 @@ impl World {
     pub(super) fn look_at_copy(&mut self, host: usize) {
         self.tell_copies_again();
         if let Some(copy) = self.body.copies.get_mut(host) {
-            copy.asks_for_remake = false;
+            copy.asks_to_reinitialise = false;
             let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
             self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
         }
@@ -85,14 +85,16 @@ impl World {
                 copy.follows = Some(primary);
                 return;
             }
-            CopyOrder::Remake { from, .. } if std::mem::take(&mut copy.asks_for_remake) => {
+            CopyOrder::Reinitialise { from, .. } if std::mem::take(&mut copy.asks_to_reinitialise) => {
                 copy.follows = Some(from);
                 copy.state = CopyState::Partial;
-                copy.register = CopyRegister::default();
+                copy.register = SyncSet::default();
                 copy.writes.clear();
                 CopyReport::Found { state: copy.state, register: copy.register.clone() }
             }
-            CopyOrder::Remake { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => return,
+            CopyOrder::Reinitialise { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => {
+                return;
+            }
         };
         self.queue.push_back(Input::Copy { to: host, report });
     }
@@ -151,12 +153,12 @@ impl World {
         let mut report = None;
         if follows {
             copy.writes = from;
-        } else if is_reached && is_told && copy.state == CopyState::Partial && !copy.asks_for_remake {
+        } else if is_reached && is_told && copy.state == CopyState::Partial && !copy.asks_to_reinitialise {
             copy.writes = from;
             copy.state = CopyState::Usable;
             report = Some(CopyReport::Found { state: copy.state, register: copy.register.clone() });
-        } else if is_reached && is_told && !copy.asks_for_remake {
-            copy.asks_for_remake = true;
+        } else if is_reached && is_told && !copy.asks_to_reinitialise {
+            copy.asks_to_reinitialise = true;
             report = Some(CopyReport::CannotFollow);
         }
         if copy.told != Some(follows) {

@@ -49,7 +49,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("Heard", &["at"]),
     (
         "Heartbeat",
-        // No probe fails in a scene: what `ails` says there is for people.
+        // No probe fails in a scene: what `failed_probes` says there is for people.
         &[
             "machine",
             "digest",
@@ -58,7 +58,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
             "speaks",
             "quorate",
             "load",
-            "ails",
+            "failed_probes",
             "desired",
             "watchdog_bound",
         ],

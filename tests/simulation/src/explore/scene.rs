@@ -121,11 +121,11 @@ fn slow_bmcs(hosts: usize) -> Prelude {
 /// Every scene.
 #[must_use]
 pub fn scenes() -> Vec<Scene> {
-    [standing(), growing(), cold(), old_packets(), old_answers(), harmless(), copies()].concat()
+    [quorum(), growing(), cold(), old_packets(), old_answers(), harmless(), copies()].concat()
 }
 
 /// Clusters that stand well when trouble begins.
-fn standing() -> Vec<Scene> {
+fn quorum() -> Vec<Scene> {
     let two = scene(
         "two-and-witness",
         "two hosts and the witness stand well",

@@ -38,8 +38,8 @@ pub(super) fn ailing(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros
         let share = rng.pick(&[0, 0, 500, 1000]);
         let one = rng.index(setup.hosts);
         for host in (0..setup.hosts).filter(|host| *host == one || rng.chance(share)).collect::<Vec<_>>() {
-            line.push((at, Fault::Ail { host, probe, fails: true }));
-            line.push((at + stays, Fault::Ail { host, probe, fails: false }));
+            line.push((at, Fault::FailedProbeId { host, probe, fails: true }));
+            line.push((at + stays, Fault::FailedProbeId { host, probe, fails: false }));
         }
         if rng.chance(300) {
             let (host, down) = (rng.index(setup.hosts), ms(rng.scale(5, setup.lease / 4)));
@@ -98,8 +98,10 @@ impl World {
         }
         // The first is told in any case: until then nobody may rely on this host.
         if changed || !std::mem::replace(&mut running.sampled, true) {
-            let ills = board.ills();
-            self.with_engine(host, |engine: &mut Engine, now| engine.handle_ills(ills, now));
+            let unhealthy_probes = board.unhealthy_probes();
+            self.with_engine(host, |engine: &mut Engine, now| {
+                engine.handle_unhealthy_probes(unhealthy_probes, now)
+            });
         }
         self.queue.push(self.now + ms(EVERY), Event::Sample { host, process });
     }

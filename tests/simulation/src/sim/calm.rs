@@ -62,7 +62,7 @@ impl World {
                             && !engine.is_silent(now)
                             && !engine.is_leaving()
                             && !engine.is_to_restart()
-                            && engine.wished().maintenance.is_empty()
+                            && engine.admin_state().maintenance.is_empty()
                             && engine.view().len() == self.setup.hosts
                     })
             })

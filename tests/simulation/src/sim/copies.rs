@@ -6,7 +6,7 @@ mod replication;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use palisade_core::action::{CopyOrder, CopyReport, Request};
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::event::Event;
@@ -23,7 +23,7 @@ const DATA: WorkloadId = WorkloadId(0);
 struct Copy {
     writes: Vec<u32>,
     state: CopyState,
-    register: CopyRegister,
+    register: SyncSet,
     /// The hosts that the program on this host waits for as the primary, and the last order about them.
     waits_for: Vec<usize>,
     /// The standby's program stands still until then.
@@ -36,7 +36,7 @@ struct Copy {
     /// The agent that makes the copy anew.
     remade_by: Option<u64>,
     /// The standby's program has reported that it cannot follow the primary.
-    asks_for_remake: bool,
+    asks_to_reinitialise: bool,
     /// The primary that the standby's program was told to follow.
     follows: Option<usize>,
     /// On their way from the agent, and to it. Each is carried out after the one before.
@@ -137,7 +137,7 @@ impl Database {
         // Where data is copied now and then, only the first copy is complete.
         let complete = if setup.copied_every.is_some() { 1 } else { setup.copies as u8 };
         let lives = (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
-        let register = CopyRegister { term: 1, complete: lives.collect(), ..CopyRegister::default() };
+        let register = SyncSet { term: 1, complete: lives.collect(), ..SyncSet::default() };
         let copy = |_| Copy {
             writes: Vec::new(),
             state: CopyState::Usable,
@@ -148,7 +148,7 @@ impl Database {
             reported: None,
             catching_up: None,
             remade_by: None,
-            asks_for_remake: false,
+            asks_to_reinitialise: false,
             follows: None,
             orders: VecDeque::new(),
             reports: VecDeque::new(),
@@ -274,15 +274,15 @@ impl World {
             }
             // No operator wants that here.
             CopyOrder::Rebuild | CopyOrder::Task(_) => None,
-            CopyOrder::Remake { .. } if !is_alive => None,
-            CopyOrder::Remake { from: primary, .. } => {
+            CopyOrder::Reinitialise { .. } if !is_alive => None,
+            CopyOrder::Reinitialise { from: primary, .. } => {
                 copy.follows = Some(primary.index());
-                if !std::mem::take(&mut copy.asks_for_remake) {
+                if !std::mem::take(&mut copy.asks_to_reinitialise) {
                     return None;
                 }
                 copy.state = CopyState::Partial;
                 // The file beside the data is replaced with the data.
-                copy.register = CopyRegister::default();
+                copy.register = SyncSet::default();
                 copy.remade_by = Some(process);
                 copy.writes.clear();
                 database.events.remade += 1;
@@ -326,7 +326,7 @@ impl World {
         let copy = &mut database.copies[host];
         copy.writes.clear();
         copy.state = CopyState::Absent;
-        copy.register = CopyRegister::default();
+        copy.register = SyncSet::default();
         self.trace(|| format!("{}: has an empty disk", NAMES[host]));
     }
 
@@ -544,7 +544,7 @@ fn in_words(order: &CopyOrder) -> String {
         CopyOrder::Task(task) => format!("{task:?}"),
         CopyOrder::End => "end".to_owned(),
         CopyOrder::Follow(host) => format!("follow {}", NAMES[host.index()]),
-        CopyOrder::Remake { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),
+        CopyOrder::Reinitialise { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),
         CopyOrder::CatchUp { host, order } => format!("has {} caught up? ({order})", NAMES[host.index()]),
     }
 }

@@ -130,7 +130,7 @@ impl World {
             Fault::PowerLoss { .. } => silence,
             Fault::WitnessWay { .. } => BEACON_EVERY + 2 * setup.lease,
             // The other probe has its host fence itself, which is a further loss.
-            Fault::Ail { probe: 0, .. } => 10 * super::ailing::EVERY,
+            Fault::FailedProbeId { probe: 0, .. } => 10 * super::ailing::EVERY,
             Fault::StandbyHangs { .. } if setup.sites.is_none_or(|sites| !sites.is_async) => 1000 + silence,
             _ => return None,
         }))
@@ -223,7 +223,7 @@ impl World {
             // change the health of hosts meanwhile.
             let names_hosts = (prediction.workloads.len() == 1
                 || (hosts.len() == 1 && !departure.is_planned()))
-                && engine.wished().drained == 0
+                && engine.admin_state().drained == 0
                 && !self.setup.probes
                 && prediction.workloads.iter().all(|workload| workload.fate == Fate::Starts)
                 && engine.view().len() == reports.len()
@@ -248,9 +248,11 @@ impl World {
     fn has_begun(&self, promise: &Promise) -> bool {
         let engines = || self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         promise.lost.iter().all(|who| match promise.prediction.departure {
-            Departure::Drain => engines().any(|engine| engine.wished().drained >> who.host.index() & 1 == 1),
+            Departure::Drain => {
+                engines().any(|engine| engine.admin_state().drained >> who.host.index() & 1 == 1)
+            }
             Departure::Leave => engines().any(|engine| {
-                engine.wished().maintenance.contains_key(&who.host)
+                engine.admin_state().maintenance.contains_key(&who.host)
                     || (engine.me() == *who && engine.is_leaving())
             }),
             Departure::Crash | Departure::Drill | Departure::Outage => true,

@@ -4,7 +4,7 @@ use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{DecodeError, Field, WireName, names_from_wire, wire_name};
-use crate::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES, Successors};
+use crate::copies::{CopyNotice, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES, Successors, SyncSet};
 use crate::{Duration, Heartbeat, WorkloadId};
 
 /// What version 8 says beyond version 7. The lives are written in full: most of those that a disk remembers ended long ago, so the
@@ -32,7 +32,7 @@ pub(super) struct Notice {
 /// The first `count` notices.
 pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
     let notice = |notice: &CopyNotice| {
-        let CopyRegister { losses, term, version, by, complete, successors: _ } = &notice.register;
+        let SyncSet { losses, term, version, by, complete, successors: _ } = &notice.register;
         Notice {
             workload: notice.workload.0,
             state: match notice.state {
@@ -88,7 +88,7 @@ pub(super) fn read_copies(
         }
         let by = names_from_wire(notice.by.as_slice())?.iter().next();
         let complete = names_from_wire(&notice.complete)?.iter().collect();
-        let register = CopyRegister {
+        let register = SyncSet {
             losses: notice.losses.clone(),
             term: notice.term,
             version: notice.version,

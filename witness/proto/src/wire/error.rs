@@ -153,7 +153,7 @@ pub enum DecodeError {
     WalledWithoutWall,
     /// A version that tells of walls, and tells of none.
     NoWalls,
-    /// A version that tells of failing probes and operators' wishes, and tells of none.
+    /// A version that tells of failing probes and operators' lasting orders, and tells of none.
     NoCare,
     /// Version 4 without a host in maintenance: that is another version's.
     NoMaintenance,
@@ -164,7 +164,7 @@ pub enum DecodeError {
     /// Version 6 without a time for each fenced host, or without one at all.
     FencedAgoCount,
     /// The failing probes are not in strictly rising order.
-    AilsNotRising,
+    FailedProbesNotRising,
     /// Version 7 without a MAC address, or with such that are not in strictly rising order.
     MacsNotRising,
     /// Version 8 without a copy, or with copies or losses that are not in strictly rising order.
@@ -239,7 +239,7 @@ impl fmt::Display for DecodeError {
             Self::SuccessorsCount => {
                 f.write_str("the list of successors in the message is empty, or does not match its list of copied workloads")
             }
-            Self::AilsNotRising => {
+            Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }
         }

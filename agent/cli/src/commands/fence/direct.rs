@@ -30,7 +30,7 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
     let agent = agent_without_quorum(socket)?;
     let journal =
         if agent && journal == Path::new(JOURNAL) { PathBuf::from(JOURNAL_BY_HAND) } else { journal.clone() };
-    let standing = match agent {
+    let quorum = match agent {
         true => "this host's agent has no quorum",
         false => "no agent is running on this host, so it is unknown whether the other hosts have a quorum",
     };
@@ -63,10 +63,10 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
             ),
         }));
     }
-    print(&risk(&cluster, host, &chains, &left_out, standing));
+    print(&risk(&cluster, host, &chains, &left_out, quorum));
     if !without_quorum {
         return Err(Failure::usage(format!(
-            "nothing was done: {standing}. To fence the host without a quorum, add --without-quorum"
+            "nothing was done: {quorum}. To fence the host without a quorum, add --without-quorum"
         )));
     }
     if !yes {
@@ -146,7 +146,7 @@ fn chains(cluster: &Cluster, host: HostId) -> (Vec<Chain>, Vec<String>) {
 }
 
 /// The warning that the operator has to confirm before the fence.
-fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], standing: &str) -> String {
+fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], quorum: &str) -> String {
     let name = &host.name;
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE"].map(str::to_owned).to_vec()];
     for (effect, levels) in chains {
@@ -167,7 +167,7 @@ fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], s
         "This command fences host `{name}` from this host, without an agent:\n\n{}{}\n\
          Workloads that may be running on `{name}`, and would stop: {may_run}.\n\
          This command does not start them on other hosts. Only agents do that.\n\n\
-         The risk: {standing}.\n\
+         The risk: {quorum}.\n\
          The other hosts may be a working cluster that needs `{name}`, or that is about to\n\
          fence this host. Do not start workloads of `{name}` elsewhere before this command\n\
          prints PROVEN. Otherwise, two hosts could write to the same data.\n",

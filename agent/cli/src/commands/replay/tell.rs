@@ -183,18 +183,21 @@ fn describe(input: &Input) -> String {
         Input::Workload(id, report) => format!("workload {}: {report:?}", id.0),
         Input::Storage(at, health) => format!("storage {at}: {health:?}"),
         Input::Health(class, load) => format!("health of this host: {class:?}, load {load}"),
-        Input::Ills(ills) => {
-            let ill = |ill: &palisade_core::health::UnhealthyProbe| {
-                format!("{:08x} {} (now {})", ill.probe.0, ill.verdict, ill.last)
+        Input::UnhealthyProbes(unhealthy_probes) => {
+            let unhealthy = |unhealthy: &palisade_core::health::UnhealthyProbe| {
+                format!("{:08x} {} (now {})", unhealthy.probe.0, unhealthy.verdict, unhealthy.last)
             };
-            format!("failing probes of this host: {}", ills.iter().map(ill).collect::<Vec<_>>().join(", "))
+            format!(
+                "failing probes of this host: {}",
+                unhealthy_probes.iter().map(unhealthy).collect::<Vec<_>>().join(", ")
+            )
         }
         Input::Unfit(reasons) => {
             format!("reasons why this host must not join the cluster: {}", reasons.join("; "))
         }
         Input::Watchdog(armed) => format!("watchdog: {armed:?}"),
         Input::Request(request) => format!("operator's order: {request:?}"),
-        Input::FromAfar(order) => format!("signed order: {order:?}"),
+        Input::RemoteOrder(order) => format!("signed order: {order:?}"),
         Input::Links(peer, 0) => format!("no single link to host id {} has failed", peer.number()),
         Input::Links(peer, silent) => {
             let links = (0..u32::BITS).filter(|link| silent >> link & 1 == 1);

@@ -174,7 +174,7 @@ impl Engine {
     /// locked, has echoed a seq that d sent after the last of these answers."
     fn decide(&mut self) {
         let Some(lock) = self.cold.lock else { return };
-        let Some(standing) = self.everyone_presented(lock) else {
+        let Some(presentations) = self.everyone_presented(lock) else {
             self.cold.commit = None;
             return;
         };
@@ -185,14 +185,14 @@ impl Engine {
             return;
         }
         let commit = match self.cold.commit.clone() {
-            Some(commit) if commit.standing == standing => commit,
+            Some(commit) if commit.presentations == presentations => commit,
             Some(_) | None => {
                 self.dirty = true;
                 // "sent after that point": what was read or asked before counts no more.
                 if !mutant::on(Mutant::OldReadingCounts) {
                     self.cold.reads.clear();
                 }
-                Commit { point: self.next_seq, at: self.now, standing, confirm: None }
+                Commit { point: self.next_seq, at: self.now, presentations, confirm: None }
             }
         };
         let answered = self.all_answered(&commit);
@@ -202,7 +202,7 @@ impl Engine {
         self.cold.commit = Some(commit.clone());
         let Some(confirm) = confirm else { return };
         let locked: Vec<Incarnation> = commit
-            .standing
+            .presentations
             .values()
             .filter_map(|presented| match presented {
                 Presented::Locked(who) => Some(*who),
@@ -211,7 +211,8 @@ impl Engine {
             .collect();
         let confirmed = locked.iter().all(|who| self.has_echoed(*who, confirm));
         if confirmed || mutant::on(Mutant::ColdStartUnconfirmed) {
-            let silent = commit.standing.iter().filter(|(_, presented)| **presented == Presented::Silent);
+            let silent =
+                commit.presentations.iter().filter(|(_, presented)| **presented == Presented::Silent);
             // Whom an operator confirmed dead somebody may be working on.
             let off = silent.map(|(host, _)| *host).filter(|host| !self.cold.confirmed.contains(host));
             off.collect::<Vec<_>>().into_iter().for_each(|host| self.note_without_power(host));
@@ -229,7 +230,7 @@ impl Engine {
         let hosts: Vec<HostId> =
             self.cluster.hosts.iter().map(|host| host.id).filter(|host| *host != self.me.host).collect();
         let hold = self.timing().rejoin_hold;
-        let mut standing = BTreeMap::new();
+        let mut presentations = BTreeMap::new();
         for host in hosts {
             let accepted = self.accepted(host).map(|accepted| {
                 (
@@ -255,14 +256,14 @@ impl Engine {
                     Presented::Silent
                 }
             };
-            standing.insert(host, presented);
+            presentations.insert(host, presented);
         }
-        Some(standing)
+        Some(presentations)
     }
 
     fn all_answered(&mut self, commit: &Commit) -> bool {
         let mut all = true;
-        for (host, presented) in &commit.standing {
+        for (host, presented) in &commit.presentations {
             let answered = match presented {
                 Presented::Locked(_) => true,
                 Presented::Left(who) => {

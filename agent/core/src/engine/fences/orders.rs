@@ -1,4 +1,4 @@
-//! How an order reaches a device: intent on the disk, standing checked, then sent; and what comes back.
+//! How an order reaches a device: intent on the disk, the quorum checked, then sent; and what comes back.
 
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Order, Proven, Reading, Response};
 use palisade_proto::message::Presence;
@@ -49,7 +49,7 @@ impl Engine {
         }
     }
 
-    /// An intent is durable: check standing, send. True if the ticket was a fence's.
+    /// An intent is durable: check the quorum, send. True if the ticket was a fence's.
     pub(in crate::engine) fn fence_durable(&mut self, ticket: Ticket) -> bool {
         let Some(Intended { purpose, order }) = self.fences.intended.remove(&ticket) else { return false };
         self.send_order(purpose, order);
@@ -81,9 +81,9 @@ impl Engine {
     }
 
     fn send_order(&mut self, purpose: Purpose, order: Order) {
-        // SAFE-2: standing is checked immediately before each device command.
+        // SAFE-2: the quorum is checked immediately before each device command.
         let allowed = match purpose {
-            Purpose::Fence(victim) if mutant::on(Mutant::StaleStanding) => {
+            Purpose::Fence(victim) if mutant::on(Mutant::StaleQuorum) => {
                 self.fences.running.contains_key(&victim)
             }
             Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) | Purpose::PeerFirewall(_) => {
@@ -149,12 +149,12 @@ impl Engine {
     ) -> OrderId {
         self.fences.next_order += 1;
         let id = OrderId(self.fences.next_order);
-        let standing_until = match command {
-            // SAFE-2: without standing it may not be sent at all.
+        let send_until = match command {
+            // SAFE-2: without a quorum it may not be sent at all.
             Command::Off | Command::On => Some(stands.unwrap_or(self.now)),
             Command::Read | Command::Prove => None,
         };
-        let order = DeviceOrder { id, device, host, command, deadline, standing_until };
+        let order = DeviceOrder { id, device, host, command, deadline, send_until };
         self.actions.push_back(Action::Device(order));
         id
     }

@@ -274,7 +274,7 @@ impl Engine {
         }
     }
 
-    /// It was not sent: standing was lost, or the journal was slow.
+    /// It was not sent: the quorum was lost, or the journal was slow.
     pub(super) fn withdraw_wall(&mut self, who: Incarnation) {
         self.wait_with_wall(who.host, self.timing().heartbeat);
     }

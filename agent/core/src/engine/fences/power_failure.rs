@@ -29,9 +29,9 @@ impl Engine {
             | ProofKind::NetworkCut => false,
         };
         let said = self.heartbeat_of(who);
-        let fails = |probe: &Probe| said.is_some_and(|said| said.ails.contains(&probe.told_as.0));
+        let fails = |probe: &Probe| said.is_some_and(|said| said.failed_probes.contains(&probe.told_as.0));
         let on_battery = mutant::on(Mutant::ShutDownPoweredOn)
-            || self.ills().any(|(probe, ill)| probe.lacks_mains(&ill.why))
+            || self.unhealthy_probes().any(|(probe, unhealthy)| probe.lacks_mains(&unhealthy.why))
             || self.cluster.probes.iter().any(|probe| probe.watches_mains() && fails(probe));
         if went && on_battery {
             self.note_without_power(who.host);
@@ -80,9 +80,9 @@ impl Engine {
     fn has_mains(&self) -> bool {
         let mut ups = self.cluster.probes.iter().filter(|probe| probe.watches_mains());
         let fails = |probe: &Probe| {
-            self.ills().any(|(ill, _)| ill.id == probe.id)
+            self.unhealthy_probes().any(|(unhealthy, _)| unhealthy.id == probe.id)
                 || (probe.is_on(self.me.host) && !self.health.has_looked())
-                || self.heard().any(|last| last.heartbeat.ails.contains(&probe.told_as.0))
+                || self.heard().any(|last| last.heartbeat.failed_probes.contains(&probe.told_as.0))
         };
         !ups.any(fails)
     }

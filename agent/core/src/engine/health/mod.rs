@@ -17,8 +17,8 @@ use crate::persisted::Saved;
 
 /// The state of a probe that is not healthy, or was not healthy in its last sample.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Standing {
-    ill: UnhealthyProbe,
+struct ProbeState {
+    unhealthy: UnhealthyProbe,
     /// From when on a verdict of failure may be acted on.
     due: Time,
 }
@@ -29,7 +29,7 @@ pub(crate) struct OwnHealth {
     storages: Vec<StorageHealth>,
     class: HealthClass,
     load: u16,
-    ills: BTreeMap<ProbeId, Standing>,
+    unhealthy_probes: BTreeMap<ProbeId, ProbeState>,
     /// Whether this process has heard of its own probes.
     looked: bool,
     /// The health in the last heartbeat of this host.
@@ -54,7 +54,7 @@ impl OwnHealth {
             storages: cluster.storages.iter().map(|_| StorageHealth::Unknown).collect(),
             class: HealthClass::Healthy,
             load: 0,
-            ills: BTreeMap::new(),
+            unhealthy_probes: BTreeMap::new(),
             looked: false,
             told: HealthClass::Healthy,
             stays: saved.stays.iter().copied().collect(),

@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 
 use heapless::Vec as Few;
-use palisade_proto::message::{Ail, HealthClass, MAX_AILS};
+use palisade_proto::message::{FailedProbeId, HealthClass, MAX_FAILED_PROBES};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::CARE_VERSION;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
-use super::Standing;
+use super::ProbeState;
 use crate::config::{Cluster, Policy, Probe, ProbeId, ProbeKind};
 use crate::engine::Engine;
 use crate::health::{UnhealthyProbe, Verdict};
@@ -18,43 +18,53 @@ use crate::record::{self, AlarmCode};
 const BLAME: Duration = Duration::secs(10);
 
 /// In a heartbeat: the host has no failing probe, but an alarm. No probe has this id.
-const ATTENTION: Ail = 0;
+const ATTENTION: FailedProbeId = 0;
 
 impl Engine {
     /// Which of this host's probes are not plainly healthy: all of them, each time.
-    pub fn handle_ills(&mut self, ills: Vec<UnhealthyProbe>, now: Time) {
+    pub fn handle_unhealthy_probes(&mut self, unhealthy_probes: Vec<UnhealthyProbe>, now: Time) {
         self.begin(now);
         let first = !self.health.looked;
-        let known: Vec<(UnhealthyProbe, Probe)> = ills
+        let known: Vec<(UnhealthyProbe, Probe)> = unhealthy_probes
             .into_iter()
-            .filter_map(|ill| Some((ill.clone(), self.cluster.probe(ill.probe)?.clone())))
+            .filter_map(|unhealthy| Some((unhealthy.clone(), self.cluster.probe(unhealthy.probe)?.clone())))
             .collect();
         let healthy: Vec<ProbeId> = self
             .health
-            .ills
+            .unhealthy_probes
             .keys()
             .copied()
-            .filter(|id| !known.iter().any(|(ill, _)| ill.probe == *id))
+            .filter(|id| !known.iter().any(|(unhealthy, _)| unhealthy.probe == *id))
             .collect();
         for id in healthy {
             if let (Some(before), Some(probe)) =
-                (self.health.ills.remove(&id), self.cluster.probe(id).cloned())
+                (self.health.unhealthy_probes.remove(&id), self.cluster.probe(id).cloned())
             {
-                self.turned(&probe, before.ill.verdict, Verdict::Healthy, String::new());
+                self.turned(&probe, before.unhealthy.verdict, Verdict::Healthy, String::new());
                 self.alarms.clear(&mut self.actions, (probe.id, AlarmCode::CommonCause));
             }
         }
-        for (ill, probe) in known {
-            let told = self.health.ills.get(&ill.probe).is_some_and(|before| before.ill.looked);
-            let before = self.health.ills.get(&ill.probe).map(|before| (before.ill.verdict, before.due));
+        for (unhealthy, probe) in known {
+            let told = self
+                .health
+                .unhealthy_probes
+                .get(&unhealthy.probe)
+                .is_some_and(|before| before.unhealthy.looked);
+            let before = self
+                .health
+                .unhealthy_probes
+                .get(&unhealthy.probe)
+                .map(|before| (before.unhealthy.verdict, before.due));
             let verdict = before.map_or(Verdict::Healthy, |(verdict, _)| verdict);
-            let due = before.filter(|(verdict, _)| *verdict == ill.verdict).map(|(_, due)| due);
+            let due = before.filter(|(verdict, _)| *verdict == unhealthy.verdict).map(|(_, due)| due);
             let due = due
                 .unwrap_or_else(|| self.now.after(self.hold(&probe, first || verdict == Verdict::Unknown)));
-            self.health.ills.insert(ill.probe, Standing { ill: ill.clone(), due });
-            if ill.looked {
+            self.health
+                .unhealthy_probes
+                .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), due });
+            if unhealthy.looked {
                 let told = if told { verdict } else { Verdict::Healthy };
-                self.turned(&probe, told, ill.verdict, ill.why);
+                self.turned(&probe, told, unhealthy.verdict, unhealthy.why);
             }
         }
         self.health.looked = true;
@@ -69,7 +79,7 @@ impl Engine {
         for id in ended {
             self.health.stays.remove(id);
         }
-        self.health.ills.retain(|id, _| new.probe(*id).is_some());
+        self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
 
     fn turned(&mut self, probe: &Probe, from: Verdict, to: Verdict, why: String) {
@@ -107,13 +117,19 @@ impl Engine {
             return HealthClass::Failed;
         }
         let stalled = self.health.stalled.is_some_and(|at| self.now < at.after(BLAME));
-        let ails = self.ills().any(|(probe, ill)| ill.verdict != Verdict::Healthy && probe.judges_the_host());
-        if stalled || ails { self.health.class.max(HealthClass::Degraded) } else { self.health.class }
+        let failed_probes = self
+            .unhealthy_probes()
+            .any(|(probe, unhealthy)| unhealthy.verdict != Verdict::Healthy && probe.judges_the_host());
+        if stalled || failed_probes {
+            self.health.class.max(HealthClass::Degraded)
+        } else {
+            self.health.class
+        }
     }
 
     /// Whether a probe fails or is degraded. A single failed look is not enough.
     fn is_ailing(&self) -> bool {
-        self.health.ills.values().any(|standing| standing.ill.verdict != Verdict::Healthy)
+        self.health.unhealthy_probes.values().any(|state| state.unhealthy.verdict != Verdict::Healthy)
     }
 
     /// Every input begins here. A host whose loop did not run for long was starved itself, so missed heartbeats may be its own fault.
@@ -125,26 +141,30 @@ impl Engine {
     }
 
     /// The failures that the heartbeat names. Empty while a host is reachable whose version cannot read them.
-    pub(in crate::engine) fn told_ails(&self) -> Few<Ail, MAX_AILS> {
+    pub(in crate::engine) fn failed_probes_to_send(&self) -> Few<FailedProbeId, MAX_FAILED_PROBES> {
         if self.speaks_to_older(CARE_VERSION) {
             return Few::new();
         }
-        let mut ailing: Vec<(Reverse<Policy>, Ail)> = self
+        let mut ailing: Vec<(Reverse<Policy>, FailedProbeId)> = self
             .cluster
             .probes
             .iter()
             .filter(|probe| probe.is_on(self.me.host) && probe.is_told())
             .filter(|probe| {
                 !self.health.looked
-                    || self.health.ills.get(&probe.id).is_some_and(|standing| standing.ill.ails())
+                    || self
+                        .health
+                        .unhealthy_probes
+                        .get(&probe.id)
+                        .is_some_and(|state| state.unhealthy.is_failing())
             })
             .map(|probe| (Reverse(probe.on_failure), probe.told_as.0))
             .collect();
         ailing.sort_unstable();
         let mut told = Few::new();
-        for (_, ail) in ailing {
+        for (_, failed_probe) in ailing {
             // One cause may show by several probes; past the last that fits, who reads it knows that there may be more.
-            if !told.contains(&ail) && told.push(ail).is_err() {
+            if !told.contains(&failed_probe) && told.push(failed_probe).is_err() {
                 break;
             }
         }
@@ -184,8 +204,8 @@ impl Engine {
             if self.of_cause(probe).any(|other| other.is_on(said.from.host)) {
                 looking += 1;
                 // A host with another configuration may not run this probe. A host whose list of failures is full may have left it out.
-                let untold = said.digest != self.digest || said.ails.is_full();
-                failing += usize::from(untold || said.ails.contains(&probe.told_as.0));
+                let untold = said.digest != self.digest || said.failed_probes.is_full();
+                failing += usize::from(untold || said.failed_probes.contains(&probe.told_as.0));
             }
         }
         (failing >= 2 && failing * 2 >= looking).then_some((failing, looking))
@@ -205,8 +225,8 @@ impl Engine {
     pub(super) fn tell_common_causes(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for probe in &cluster.probes {
-            let Some(standing) = self.health.ills.get(&probe.id) else { continue };
-            let shared = self.common(probe).filter(|_| standing.ill.verdict == Verdict::Failed);
+            let Some(state) = self.health.unhealthy_probes.get(&probe.id) else { continue };
+            let shared = self.common(probe).filter(|_| state.unhealthy.verdict == Verdict::Failed);
             let what = shared.map(|(failing, looking)| {
                 let name = match probe.cause.as_deref() {
                     Some(cause) => format!("{} (cause: {cause})", probe.name),
@@ -219,8 +239,8 @@ impl Engine {
     }
 
     /// The probes of this host that are not healthy, for `status`.
-    pub(in crate::engine) fn ills(&self) -> impl Iterator<Item = (&Probe, &UnhealthyProbe)> {
-        let known = |standing: &'_ Standing| self.cluster.probe(standing.ill.probe);
-        self.health.ills.values().filter_map(move |standing| Some((known(standing)?, &standing.ill)))
+    pub(in crate::engine) fn unhealthy_probes(&self) -> impl Iterator<Item = (&Probe, &UnhealthyProbe)> {
+        let known = |state: &'_ ProbeState| self.cluster.probe(state.unhealthy.probe);
+        self.health.unhealthy_probes.values().filter_map(move |state| Some((known(state)?, &state.unhealthy)))
     }
 }

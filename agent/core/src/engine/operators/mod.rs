@@ -1,10 +1,10 @@
 //! Operators: their orders, and what they want of hosts.
 
+mod admin_orders;
 mod drills;
+mod executing_host;
 mod losses;
 mod orders;
-mod taker;
-mod wishes;
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::persisted::Saved;
 /// The lasting orders of operators for hosts, and the alarms about them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Admin {
-    wished: AdminState,
+    admin_state: AdminState,
     /// The hosts with an alarm: the drained hosts, and the hosts in maintenance, with whether the maintenance lasts too long.
     told: (u32, BTreeMap<HostId, bool>),
     /// The life whose fence belongs to a drill, and until when.
@@ -27,15 +27,15 @@ pub(crate) struct Admin {
 
 impl Admin {
     pub(crate) fn new(saved: &Saved) -> Self {
-        Self { wished: saved.wished.clone(), told: (0, BTreeMap::new()), exempt: saved.exempt }
+        Self { admin_state: saved.admin_state.clone(), told: (0, BTreeMap::new()), exempt: saved.exempt }
     }
 
     pub(crate) fn exempt(&self) -> Option<(Incarnation, Time)> {
         self.exempt
     }
 
-    pub(crate) fn wished(&self) -> &AdminState {
-        &self.wished
+    pub(crate) fn admin_state(&self) -> &AdminState {
+        &self.admin_state
     }
 
     /// Another configuration may give names to others.

@@ -1,6 +1,6 @@
 //! With whom this host stands, whether it may act, and what keeps a host that may not from doing harm.
 
-mod standing;
+mod state;
 mod view;
 mod watchdog;
 mod witness;

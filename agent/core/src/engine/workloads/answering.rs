@@ -130,7 +130,7 @@ impl Engine {
         let stays = self.workloads.services.get(&id).and_then(|service| service.stays.as_ref());
         let due = stays.is_some_and(|stays| self.now >= stays.next);
         let untried = |who: &Incarnation| stays.is_none_or(|stays| !stays.tried.contains(who));
-        let elsewhere = self.takers(workload).any(|who| untried(&who));
+        let elsewhere = self.destinations(workload).any(|who| untried(&who));
         let failures = self.workloads.failures.get(&id).map_or(0, |(count, _)| *count);
         match remedy(answered, failures, elsewhere, due) {
             Remedy::Restart => self.restart(workload, from, why, elsewhere),
@@ -249,7 +249,7 @@ impl Engine {
         let restarts = self.workloads.services.get(&id).is_some_and(|service| service.restarts.is_some());
         self.forget_service(id);
         let workload = cluster.workload(id).filter(|_| restarts);
-        if workload.is_some_and(|workload| self.takers(workload).next().is_some()) {
+        if workload.is_some_and(|workload| self.destinations(workload).next().is_some()) {
             self.give_up(id, why);
         } else {
             self.count_failure(id, why);

@@ -1,6 +1,6 @@
 //! Workloads whose data each of their hosts copies, as PostgreSQL and DRBD do it: which copy lacks no acknowledged write (SAFE-13).
 //!
-//! SAFE-1 already lets only one host run such a workload, the primary. In addition, a [`CopyRegister`] names the **lives** whose copies are
+//! SAFE-1 already lets only one host run such a workload, the primary. In addition, a [`SyncSet`] names the **lives** whose copies are
 //! complete. If a life is named in the newest register that it knows, then its copy lacks nothing: a primary goes on without a copy only
 //! after the life with this copy has reported that it knows the newer register, or after that life is proven dead.
 //!
@@ -18,7 +18,7 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIED, Successors};
+use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIED, Successors, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::{COPIES_VERSION, HEARTBEAT_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, WorkloadId};
@@ -34,14 +34,14 @@ use crate::persisted::Saved;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LocalCopy {
     /// The newest register that this life knows. It is saved in `/run`, so that a restart of the agent does not forget it.
-    known: CopyRegister,
+    known: SyncSet,
     /// The register beside the copy on the disk: the last one under which this host was the primary.
-    stored: CopyRegister,
+    stored: SyncSet,
     state: CopyState,
     /// Whether the driver has reported what is on the disk.
     looked: bool,
     /// The register that is on its way to the disk.
-    storing: Option<CopyRegister>,
+    storing: Option<SyncSet>,
     /// An operator accepts the loss of writes if this host becomes the primary: a random number for this loss.
     accepted_loss: Option<u64>,
     /// The claim for which `known` was written.
@@ -92,7 +92,7 @@ pub(super) fn restore(cluster: &Cluster, saved: &Saved, me: HostId) -> BTreeMap<
 }
 
 impl LocalCopy {
-    pub(super) fn known(&self) -> &CopyRegister {
+    pub(super) fn known(&self) -> &SyncSet {
         &self.known
     }
 
@@ -105,7 +105,7 @@ impl LocalCopy {
     /// Without a register beside it, a copy does not say which registers its host has written before: its disk is another one, or it was
     /// just made anew. Then it counts as absent.
     fn told_state(&self) -> CopyState {
-        if self.stored == CopyRegister::default() { CopyState::Absent } else { self.state }
+        if self.stored == SyncSet::default() { CopyState::Absent } else { self.state }
     }
 
     fn behind_at(&self, now: Time) -> Option<Duration> {
@@ -179,7 +179,7 @@ impl Engine {
 
     /// The register under which this life is the primary.
     #[must_use]
-    pub fn copies_in_force(&self, id: WorkloadId) -> Option<&CopyRegister> {
+    pub fn copies_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
         let copy = self.workloads.copies.get(&id)?;
         (copy.known == copy.stored && copy.known.by == Some(self.me)).then_some(&copy.known)
     }
@@ -243,7 +243,7 @@ impl Engine {
         // SAFE-13: a successor without a notice may still have its copy. An agent that has restarted has no heartbeat of a host that is
         // cut off, and no host tells its copies while it hears an older agent.
         let may_succeed = move |who: &Incarnation| {
-            let names = |register: &CopyRegister| register.successors.contains(who.host);
+            let names = |register: &SyncSet| register.successors.contains(who.host);
             copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
                 && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(HEARTBEAT_VERSION))
                 && !mutant::on(Mutant::CopySuccessorUnheard)
@@ -266,7 +266,7 @@ impl Engine {
     }
 
     /// Writes a new register, which the next heartbeat tells. It is saved in `/run` before.
-    fn write_register(&mut self, id: WorkloadId, register: CopyRegister) {
+    fn write_register(&mut self, id: WorkloadId, register: SyncSet) {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
             copy.known = register;
             self.dirty = true;
@@ -274,7 +274,7 @@ impl Engine {
         }
     }
 
-    fn store_register(&mut self, id: WorkloadId, register: CopyRegister) {
+    fn store_register(&mut self, id: WorkloadId, register: SyncSet) {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
             copy.storing = Some(register.clone());
             self.actions.push_back(Action::Copy { id, order: CopyOrder::Store(register) });

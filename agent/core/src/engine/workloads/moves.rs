@@ -2,7 +2,7 @@
 //! own rules: this host stops it and refuses it, and the coordinator places what nobody runs. No start is any less guarded for it.
 //!
 //! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `place` of its own
-//! heartbeats, which counts for an order from the coordinator alone, and which a coordinator takes for a wish.
+//! heartbeats, which counts for an order from the coordinator alone, and which a coordinator takes for a request.
 
 use palisade_proto::message::{MAX_PLACES, Placement};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
@@ -41,14 +41,14 @@ impl Engine {
         let takes = |who: &&Incarnation| {
             **who != self.me && to.is_none_or(|to| who.host == to) && self.may_place(workload, **who)
         };
-        let Some(taker) = self.quorum.view().iter().find(takes) else {
+        let Some(executing_host) = self.quorum.view().iter().find(takes) else {
             let why = match to {
                 Some(to) => self.obstacle(workload, to),
                 None => self.obstacles_elsewhere(workload),
             };
-            return Err(RequestRefused::NoTaker { why });
+            return Err(RequestRefused::NoDestination { why });
         };
-        let named = to.map(|_| self.name(taker.host).to_owned());
+        let named = to.map(|_| self.name(executing_host.host).to_owned());
         let place = format!("{} takes it over", named.as_deref().unwrap_or("another host"));
         let limits = workload.parts.iter().flat_map(|part| [part.stop_timeout, part.start_timeout]);
         let lasts = limits.map(|limit| limit.unwrap_or(BY_ITS_UNIT).0).fold(0, u64::saturating_add);
@@ -99,8 +99,8 @@ impl Engine {
         own.or_else(|| {
             let said = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
             // Of one who coordinated a moment ago `place` may still be an order of then: such a host does not refuse it.
-            let mut wished = said.filter(|said| said.refused.contains(id)).flat_map(|said| &said.place);
-            wished.find(|place| place.workload == id).map(|place| place.on)
+            let mut requested = said.filter(|said| said.refused.contains(id)).flat_map(|said| &said.place);
+            requested.find(|place| place.workload == id).map(|place| place.on)
         })
     }
 
@@ -120,11 +120,12 @@ impl Engine {
             .filter(|(id, _)| !self.workloads.here.contains_key(id))
             .map(|(id, on)| (*id, *on));
         let in_view = |host: HostId| self.quorum.view().iter().copied().find(|who| who.host == host);
-        let wishes = self.workloads.moves.iter().filter_map(|(id, moving)| Some((*id, in_view(moving.to?)?)));
-        // Whoever coordinates knows its own wishes.
-        let wishes = wishes.filter(|_| !self.is_coordinator(self.now));
+        let admin_orders =
+            self.workloads.moves.iter().filter_map(|(id, moving)| Some((*id, in_view(moving.to?)?)));
+        // Whoever coordinates knows its own requests.
+        let admin_orders = admin_orders.filter(|_| !self.is_coordinator(self.now));
         idle.chain(orders)
-            .chain(wishes)
+            .chain(admin_orders)
             .map(|(workload, on)| Placement { workload, on })
             .take(MAX_PLACES)
             .collect()

@@ -53,7 +53,7 @@ fn first(cluster: &Arc<Cluster>) -> Arc<Shared> {
     let (requests, mut asked) = mpsc::channel(REQUESTS);
     tokio::spawn(async move {
         while let Some(request) = asked.recv().await {
-            let ApiRequest::Taker { reply, .. } = request else { panic!("{request:?}") };
+            let ApiRequest::ExecutingHost { reply, .. } = request else { panic!("{request:?}") };
             reply.send(Some("h1".to_owned())).unwrap();
         }
     });

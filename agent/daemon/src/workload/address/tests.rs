@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use nix::libc;
 use palisade_core::config::part;
 use palisade_core::status::AddressStatus;
-use palisade_devices::Standing;
+use palisade_devices::SendDeadline;
 
 use super::neighbours::OtherHost;
 use super::*;
@@ -50,7 +50,7 @@ fn address(dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Ad
 fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Address {
     let configured =
         part::Address { ip: text.parse().unwrap(), prefix, interface: interface.map(str::to_owned) };
-    let quorum = Standing::new(quorum_us, || 0);
+    let quorum = SendDeadline::new(quorum_us, || 0);
     let options = Options { quorum, ..Options::new(dir.path().to_owned()) };
     Address {
         host: Arc::new(Host::new(options)),

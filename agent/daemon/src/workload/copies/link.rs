@@ -73,7 +73,7 @@ impl State {
             (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
             (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
             // The program reports that the copy has to be made anew, and the engine orders it again.
-            (CopyOrder::Remake { .. } | CopyOrder::End | CopyOrder::Task(_), _) => false,
+            (CopyOrder::Reinitialise { .. } | CopyOrder::End | CopyOrder::Task(_), _) => false,
             // These orders say how things are to be from now on.
             (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
             (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,

@@ -127,11 +127,11 @@ impl InStory for Dead {
     fn step(&self, writer: &str, host: &str) -> String {
         match &self.basis {
             Some(Basis::Told { by }) => format!("{writer} learns from {by} that {host} is confirmed dead"),
-            Some(Basis::Left { ails }) if ails.is_empty() => {
+            Some(Basis::Left { failed_probes }) if failed_probes.is_empty() => {
                 format!("{host} reports that it has left the cluster")
             }
-            Some(Basis::Left { ails }) => {
-                format!("{host} reports that it has left the cluster ({})", not_healthy(ails))
+            Some(Basis::Left { failed_probes }) => {
+                format!("{host} reports that it has left the cluster ({})", not_healthy(failed_probes))
             }
             Some(
                 Basis::Devices { .. }

@@ -1,6 +1,6 @@
 //! Records of operators' orders, and of the configuration.
 
-use palisade_core::record::{Configuration, Desired, Job, Operator, Verb, Wished};
+use palisade_core::record::{AdminChange, Configuration, Desired, Job, Operator, Verb};
 
 use super::super::extent::{Finder, Kind, Role};
 use super::{InStory, Moment};
@@ -11,7 +11,7 @@ impl InStory for Desired {
     }
 }
 
-impl InStory for Wished {
+impl InStory for AdminChange {
     const WEIGHT: u8 = 6;
 
     /// A host that did not take the order itself knows only from here that another host is drained or in maintenance.

@@ -1,6 +1,6 @@
 //! Records of the hosts that a host can reach, and of its quorum.
 
-use palisade_core::record::{SelfFenced, Standing, View, Witness};
+use palisade_core::record::{Quorum, SelfFenced, View, Witness};
 
 use super::super::clocks::span_ms;
 use super::super::extent::{Finder, Kind, Role, SILENT_MS};
@@ -54,7 +54,7 @@ impl InStory for View {
     }
 }
 
-impl InStory for Standing {
+impl InStory for Quorum {
     fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
         if finder.begins_outage {
             Role::lasts(&at.entry.life)

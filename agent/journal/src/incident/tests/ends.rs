@@ -15,9 +15,9 @@ fn other_ends_name_what_ended_it() {
         Cause::Left,
         "b left the cluster at 14:04:10; b was not fenced; db runs on a, 50 ms later",
     );
-    let ill = three().proves(60_000, "b", "left", "its own word; not healthy there: own-disk");
+    let unhealthy = three().proves(60_000, "b", "left", "its own word; not healthy there: own-disk");
     is_told(
-        ill,
+        unhealthy,
         "b",
         Cause::Left,
         "b left the cluster at 14:04:10 (not healthy: own-disk); b was not fenced",
@@ -62,13 +62,13 @@ fn probe(verdict: Verdict, why: &str) -> Event {
 
 #[test]
 fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
-    let ill = || three().says(60_000, probe(Verdict::Failed, "no answer"));
-    let headline = told(vec![ill()], "a").headline;
+    let unhealthy = || three().says(60_000, probe(Verdict::Failed, "no answer"));
+    let headline = told(vec![unhealthy()], "a").headline;
     assert_eq!(
         headline,
         "nothing happened to a, but its probe gateway has been failing since 14:04:10: no answer"
     );
-    let again = ill().says(2_500, probe(Verdict::Healthy, ""));
+    let again = unhealthy().says(2_500, probe(Verdict::Healthy, ""));
     let headline = told(vec![again], "a").headline;
     assert_eq!(
         headline,
@@ -77,7 +77,7 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
     let why = "this host gives it away: gateway has failed: no answer";
     let b = Journal::of("b")
         .says(61_000, record::Placed { workload: what("db"), on: who("b"), because: String::new() });
-    let gives = ill().workload(500, "db", WorkloadState::Stopping, why);
+    let gives = unhealthy().workload(500, "db", WorkloadState::Stopping, why);
     let drained = told(vec![gives, b.runs(50, "db")], "a");
     assert_eq!(drained.cause, Cause::Drained);
     assert_eq!(
@@ -85,11 +85,11 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
         "a began to move its workloads to other hosts at 14:04:10: gateway has failed: no answer; a was not fenced; db runs on b, 550 ms later"
     );
     let reboots =
-        ill().says(500, record::Reboots { why: "memory has failed: uncorrected errors".to_owned() });
+        unhealthy().says(500, record::Reboots { why: "memory has failed: uncorrected errors".to_owned() });
     let account = begins(vec![reboots], "a", "a fenced itself by a reboot at 14:04:10: memory has failed");
     assert_eq!(account.cause, Cause::Rebooted);
     // Health before: what it had found stands in the story of its end.
-    let ended = ill().says(70_000, record::SelfFenced { why: "no quorum for 3 s".to_owned() });
+    let ended = unhealthy().says(70_000, record::SelfFenced { why: "no quorum for 3 s".to_owned() });
     let steps = told(vec![ended], "a").steps;
     assert!(
         steps.iter().any(|step| step.text == "before that, probe gateway has failed: no answer"),

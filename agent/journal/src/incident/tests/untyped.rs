@@ -61,11 +61,11 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
     for (proof, evidence, expected) in [
         ("power_off", OFF, devices(&["bmc-b"], false)),
         ("power_off", &format!("{two} (it was off before)"), devices(&["bmc-b", "port-b"], true)),
-        ("left", "its own word", Basis::Left { ails: Vec::new() }),
+        ("left", "its own word", Basis::Left { failed_probes: Vec::new() }),
         (
             "left",
             "its own word; not healthy there: disk, net",
-            Basis::Left { ails: vec!["disk".to_owned(), "net".to_owned()] },
+            Basis::Left { failed_probes: vec!["disk".to_owned(), "net".to_owned()] },
         ),
         ("gossiped", "c holds the proof", Basis::Told { by: "c".to_owned() }),
         ("network_cut", "the word of c, which holds the proof", Basis::Told { by: "c".to_owned() }),

@@ -58,11 +58,11 @@ impl Journal {
         self.says(0, record::Desired { version, stopped, by: by.to_owned() })
     }
 
-    fn wishes(self, drained: &[&str], maintained: &[&str], by: &str) -> Self {
+    fn admin_orders(self, drained: &[&str], maintained: &[&str], by: &str) -> Self {
         let drained = drained.iter().map(|host| (*host).to_owned()).collect();
         let maintained = maintained.iter().map(|host| Maintained { host: (*host).to_owned(), left_ms: 1 });
         let (by, maintenance) = (by.to_owned(), maintained.collect());
-        self.says(0, record::Wished { version: 1, drained, disarmed_ms: 0, by, maintenance })
+        self.says(0, record::AdminChange { version: 1, drained, disarmed_ms: 0, by, maintenance })
     }
 
     fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: Subject) -> Self {
@@ -140,10 +140,10 @@ fn an_operators_order_is_told_with_its_reason() {
 fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
     let drains = |why: &str| WorkloadReason::GivenAway { why: why.to_owned() };
-    let drained = || on_a().wishes(&["a"], &[], "host c").stops(drains(DRAINED)).places("b");
+    let drained = || on_a().admin_orders(&["a"], &[], "host c").stops(drains(DRAINED)).places("b");
     let c = |order, asked: &str| Journal::of("c").at(100_000).ordered(order, asked, host("a"));
     let left =
-        || on_a().wishes(&[], &["a"], "host c").says(0, record::Left { why: "maintenance".to_owned() });
+        || on_a().admin_orders(&[], &["a"], "host c").says(0, record::Left { why: "maintenance".to_owned() });
     let left = || left().stops(WorkloadReason::HostLeaves);
     are_told(vec![
         (
@@ -173,11 +173,11 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
 #[test]
 fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
-    let drained = |journal: Journal| journal.at(100_000).wishes(&["b"], &[], "host c");
+    let drained = |journal: Journal| journal.at(100_000).admin_orders(&["b"], &[], "host c");
     let drain = drained(Journal::of("b")).stops(WorkloadReason::GivenAway { why: DRAINED.to_owned() });
     // The clock of c is ahead.
     let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
-    let left = Journal::of("b").at(100_000).wishes(&[], &["b"], "host c");
+    let left = Journal::of("b").at(100_000).admin_orders(&[], &["b"], "host c");
     let left = left.says(0, record::Left { why: "maintenance".to_owned() });
     let away = silent_b().proves(600, "b", "power_off", OFF);
     let away = away.alarmed(

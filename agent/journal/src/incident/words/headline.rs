@@ -326,13 +326,13 @@ pub(in super::super) fn no_quorum(host: &str, from: &Moment, until: Option<i64>,
 }
 
 /// ` (it had 1 of 2 votes and had lost b)`.
-pub(in super::super) fn quorum(standing: Option<Votes<'_>>, lost: &[&str]) -> String {
-    let standing = standing.map(|standing| match standing {
+pub(in super::super) fn quorum(quorum: Option<Votes<'_>>, lost: &[&str]) -> String {
+    let quorum = quorum.map(|quorum| match quorum {
         Votes::Started => "the host had just started".to_owned(),
-        Votes::Counted { .. } => format!("it had {} votes", votes(&standing)),
+        Votes::Counted { .. } => format!("it had {} votes", votes(&quorum)),
     });
     let lost = (!lost.is_empty()).then(|| format!("had lost {}", list(lost.iter().copied(), "")));
-    let told: Vec<String> = standing.into_iter().chain(lost).collect();
+    let told: Vec<String> = quorum.into_iter().chain(lost).collect();
     if told.is_empty() { String::new() } else { format!(" ({})", told.join(" and ")) }
 }
 

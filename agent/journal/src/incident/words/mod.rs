@@ -24,7 +24,7 @@ pub(super) fn stood_before(record: &str) -> String {
 pub(super) fn host_order(order: &HostOrder<'_>) -> String {
     match order {
         HostOrder::Order(order) => asked(order),
-        HostOrder::Reported(wished) => format!("{} reports the operator's order", person(&wished.by)),
+        HostOrder::Reported(change) => format!("{} reports the operator's order", person(&change.by)),
     }
 }
 
@@ -56,16 +56,16 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>, none: &str) -> 
 
 /// `2 of 3 and the witness`.
 pub(super) fn votes(votes: &Votes<'_>) -> String {
-    let Votes::Counted(standing) = votes else { return "none yet".to_owned() };
-    let witness = if standing.witness { " and the witness" } else { "" };
-    match standing.counted {
-        Some(counted) => format!("{} of {counted}{witness}", standing.votes.len()),
-        None => format!("{}{witness}", standing.needed),
+    let Votes::Counted(quorum) = votes else { return "none yet".to_owned() };
+    let witness = if quorum.witness { " and the witness" } else { "" };
+    match quorum.counted {
+        Some(counted) => format!("{} of {counted}{witness}", quorum.votes.len()),
+        None => format!("{}{witness}", quorum.needed),
     }
 }
 
-pub(super) fn not_healthy(ails: &[String]) -> String {
-    format!("not healthy: {}", ails.join(", "))
+pub(super) fn not_healthy(failed_probes: &[String]) -> String {
+    format!("not healthy: {}", failed_probes.join(", "))
 }
 
 /// Why a host is to be fenced.

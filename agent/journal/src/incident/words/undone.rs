@@ -1,6 +1,6 @@
 //! The sentences about actions that were not done.
 
-use palisade_core::record::{Alarm, ClaimDropped, Operator, Standing, Withheld};
+use palisade_core::record::{Alarm, ClaimDropped, Operator, Quorum, Withheld};
 
 use super::super::fact::{Fact, Votes};
 use super::super::untyped::person;
@@ -38,8 +38,8 @@ pub(in super::super) fn not_dead_by_isolation(host: &str) -> String {
     )
 }
 
-pub(in super::super) fn no_quorum(host: &str, standing: &Fact<'_, Standing>) -> String {
-    let (by, votes) = (standing.at.writer(), votes(&Votes::Counted(standing.record)));
+pub(in super::super) fn no_quorum(host: &str, quorum: &Fact<'_, Quorum>) -> String {
+    let (by, votes) = (quorum.at.writer(), votes(&Votes::Counted(quorum.record)));
     format!(
         "fencing {host}: {by} had no quorum ({votes} votes), and only hosts with a quorum fence other hosts"
     )

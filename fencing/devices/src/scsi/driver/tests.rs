@@ -329,7 +329,7 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
         let me_again = Some(Me { life: me, first_of_boot: false });
         let mut own = Scsi::new(config, me_again, Of(world.clone(), name));
         let deadline = Instant::now() + DEADLINE;
-        let warrant = Warrant { deadline, standing: None, whom: Some(me), others_run: true };
+        let warrant = Warrant { deadline, send_deadline: None, whom: Some(me), others_run: true };
         assert_eq!(own.run(Command::On, warrant).await, Ok(Response::Acknowledged));
         assert_eq!(run(&mut own, Command::Read, me).await, Ok(Response::Reads(Reading::On)));
         assert_eq!(world.state().units[LUN[0]].holder, (name == "c").then_some("c"));

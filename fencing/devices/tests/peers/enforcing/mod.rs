@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
 use palisade_devices::ssh::{Enforcing, Point};
-use palisade_devices::{Device as _, Standing, Warrant};
+use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use tempfile::TempDir;
 
@@ -210,11 +210,11 @@ thread_local! {
     static LOOKS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Standing that is lost after so many looks at it.
+/// A quorum that is lost after so many looks at it.
 pub fn holds_for(looks: u64) -> Warrant {
     LOOKS.set(0);
-    let standing = Standing::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { standing: Some(standing), ..(tokio::time::Instant::now() + DEADLINE).into() }
+    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
+    Warrant { send_deadline: Some(send_deadline), ..(tokio::time::Instant::now() + DEADLINE).into() }
 }
 
 /// A TCP connection from the victim's `from` to somebody who listens at `to` in `server`.

@@ -78,7 +78,7 @@ impl World {
             let copy = &mut database.copies[standby];
             if copy.remade_by.is_none() || copy.remade_by != process {
                 if self.rng.chance(200) {
-                    copy.asks_for_remake = true;
+                    copy.asks_to_reinitialise = true;
                     reports.push((standby, CopyReport::CannotFollow));
                 }
             } else if self.rng.chance(100) {

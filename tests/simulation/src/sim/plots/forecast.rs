@@ -90,7 +90,7 @@ fn weakness(rng: &mut Rng, setup: &Setup, host: usize) -> Vec<Fault> {
         9 => Fault::OperatorDisarms { on, length: FOR_GOOD },
         10 => Fault::OperatorDesires { on, workload: rng.index(setup.workloads), run: false },
         11 => Fault::AgentRestart { host, down: ms(rng.scale(5, 2000)) },
-        12 if setup.probes => Fault::Ail { host, probe: 0, fails: true },
+        12 if setup.probes => Fault::FailedProbeId { host, probe: 0, fails: true },
         13 if setup.sites.is_some() => Fault::OperatorOrdersSite { on, site: rng.index(2), away: true },
         _ if host < setup.copies && setup.sites.is_none_or(|sites| !sites.is_async) => {
             Fault::StandbyHangs { host, length: FOR_GOOD }

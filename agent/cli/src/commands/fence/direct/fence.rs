@@ -247,9 +247,9 @@ impl<'a> Direct<'a> {
         let deadline = self.begun + Duration::from_millis(order.deadline.0);
         self.under_way.spawn(async move {
             let sent = Instant::now();
-            // By hand: no standing to lose.
+            // By hand: no quorum to lose.
             let warrant =
-                Warrant { deadline: deadline.into(), standing: None, whom: None, others_run: false };
+                Warrant { deadline: deadline.into(), send_deadline: None, whom: None, others_run: false };
             let answer = handle.run(order.command, warrant).await;
             Answered { order, answer, took: sent.elapsed() }
         });

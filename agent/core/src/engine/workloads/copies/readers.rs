@@ -70,7 +70,7 @@ impl Engine {
             let is_relieved = self.reads_primary_on(workload, self.me)
                 && self.is_quorate(self.now)
                 && self
-                    .takers(workload)
+                    .destinations(workload)
                     .any(|on| !self.reads_primary_on(workload, on) && self.may_place(workload, on));
             is_relieved.then(|| format!("a standby of {source} can serve the readers"))
         };

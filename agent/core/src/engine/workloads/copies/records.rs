@@ -1,6 +1,6 @@
 //! Records of who took over with which copy, and which copies were left out.
 
-use palisade_proto::copies::CopyRegister;
+use palisade_proto::copies::SyncSet;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::engine::Engine;
@@ -8,7 +8,7 @@ use crate::record::{self, CopyChange};
 
 impl Engine {
     /// The register beside this host's copy has replaced the one from before.
-    pub(super) fn record_register(&mut self, id: WorkloadId, before: &CopyRegister) {
+    pub(super) fn record_register(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(copy) = self.workloads.copies.get(&id).filter(|copy| copy.stored.by == Some(self.me)) else {
             return;
         };
@@ -16,7 +16,7 @@ impl Engine {
         if stored.term != before.term || stored.by != before.by {
             return self.record_copy(id, CopyChange::TakenOver, self.me.host, &stored);
         }
-        let lacks = |register: &CopyRegister, who: &Incarnation| !register.complete.contains(who);
+        let lacks = |register: &SyncSet, who: &Incarnation| !register.complete.contains(who);
         for who in before.complete.iter().filter(|who| lacks(&stored, who)) {
             self.record_copy(id, CopyChange::LeftOut, who.host, &stored);
         }
@@ -26,7 +26,7 @@ impl Engine {
     }
 
     /// This host has learned a newer register. If the primary is lost later, only this record tells since when this copy lacks writes.
-    pub(super) fn record_left_out(&mut self, id: WorkloadId, before: &CopyRegister) {
+    pub(super) fn record_left_out(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
         if before.complete.contains(&self.me) && !copy.known.complete.contains(&self.me) {
             let known = copy.known.clone();
@@ -34,13 +34,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn record_copy(
-        &mut self,
-        id: WorkloadId,
-        change: CopyChange,
-        host: HostId,
-        now: &CopyRegister,
-    ) {
+    pub(super) fn record_copy(&mut self, id: WorkloadId, change: CopyChange, host: HostId, now: &SyncSet) {
         let name = |host: HostId| self.name(host).to_owned();
         let event = record::Copies {
             workload: self.what(id),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState};
+use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::takeover::Lack;
@@ -32,7 +32,7 @@ impl Engine {
         })
     }
 
-    fn copy_status(&self, id: WorkloadId, host: HostId, newest: &CopyRegister) -> CopyStatus {
+    fn copy_status(&self, id: WorkloadId, host: HostId, newest: &SyncSet) -> CopyStatus {
         let is_me = host == self.me.host;
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
         let own = self.workloads.copies.get(&id).filter(|copy| is_me && copy.looked).map(|copy| copy.state);
@@ -75,7 +75,7 @@ impl Engine {
     }
 
     /// The newest register that this host has heard of.
-    fn newest_register(&self, id: WorkloadId) -> CopyRegister {
+    fn newest_register(&self, id: WorkloadId) -> SyncSet {
         let own = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let told = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.register));
         let newest = own.into_iter().chain(told);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIES, Successors};
+use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIES, Successors, SyncSet};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
@@ -72,7 +72,7 @@ impl Engine {
         };
         // The primary goes on without this copy, so no host needs it any more.
         let is_left_out = !copy.known.names(self.me.host) && notice.register == copy.known;
-        let may_remake = is_left_out || mutant::on(Mutant::CopyRemadeWhileNamed);
+        let may_reinitialise = is_left_out || mutant::on(Mutant::CopyRemadeWhileNamed);
         let Some(host) = copy.known.by.map(|by| by.host) else { return };
         // The register that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
         let needs_register =
@@ -82,7 +82,7 @@ impl Engine {
             copy.following = Some(host);
             self.actions.push_back(Action::Copy { id, order: CopyOrder::Follow(host) });
         }
-        if copy.cannot_follow && may_remake {
+        if copy.cannot_follow && may_reinitialise {
             copy.cannot_follow = false;
             // The other hosts learn that the copy is not usable before it changes.
             copy.state = CopyState::Partial;
@@ -90,7 +90,7 @@ impl Engine {
             self.dirty = true;
             let was_primary = copy.stored.by.is_some_and(|by| by.host == me);
             let keeps_old = was_primary && !copy.stored.knows_losses_of(&copy.known);
-            let order = CopyOrder::Remake { from: host, keeps_old };
+            let order = CopyOrder::Reinitialise { from: host, keeps_old };
             let known = copy.known.clone();
             self.actions.push_back(Action::Copy { id, order });
             self.record_copy(id, CopyChange::MadeAnew, me, &known);
@@ -111,14 +111,14 @@ impl Engine {
                 *who == self.me || (works && self.is_waited_for(id, who.host))
             };
             let complete: heapless::Vec<_, _> = copy.known.complete.iter().copied().filter(stays).collect();
-            let next = CopyRegister { version: copy.known.version + 1, ..copy.known.clone() };
+            let next = SyncSet { version: copy.known.version + 1, ..copy.known.clone() };
             let (wanted, named) = (self.wanted_successors(id), next.successors);
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
             if complete != next.complete || successors != named {
-                self.write_register(id, CopyRegister { complete, successors, ..next });
+                self.write_register(id, SyncSet { complete, successors, ..next });
             } else if wanted != named && !self.speaks_to_older(HEARTBEAT_VERSION) {
                 // A new successor learns of this register only when it is on the disk.
-                self.store_register(id, CopyRegister { successors: wanted, ..next });
+                self.store_register(id, SyncSet { successors: wanted, ..next });
             } else {
                 self.look_for_copies(id);
             }
@@ -194,7 +194,7 @@ impl Engine {
         }
         let complete: BTreeSet<Incarnation> = copy.known.complete.iter().copied().chain([who]).collect();
         let complete = complete.into_iter().collect();
-        let register = CopyRegister { version: copy.known.version + 1, complete, ..copy.known.clone() };
+        let register = SyncSet { version: copy.known.version + 1, complete, ..copy.known.clone() };
         copy.joining = None;
         if mutant::on(Mutant::CopyToldFirst) {
             return self.write_register(id, register);

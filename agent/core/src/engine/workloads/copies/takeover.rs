@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_proto::copies::{CopyNotice, CopyRegister, CopyState, MAX_COPIES, MAX_LOSSES};
+use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIES, MAX_LOSSES, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Seq, WorkloadId};
 
@@ -26,7 +26,7 @@ pub(super) enum Lack {
 /// The facts from which a host may go on as the primary.
 struct Basis {
     losses: heapless::Vec<u64, MAX_LOSSES>,
-    newest: CopyRegister,
+    newest: SyncSet,
     /// The lives whose copies lack nothing, this one among them.
     complete: Vec<Incarnation>,
 }
@@ -63,7 +63,7 @@ impl Engine {
         let after_loss = |random: u64| {
             let known = notices.iter().flat_map(|(_, notice)| &notice.register.losses);
             let known = known.chain(&copy.known.losses).copied();
-            let next = CopyRegister::next_loss(known.clone(), random);
+            let next = SyncSet::next_loss(known.clone(), random);
             let losses: BTreeSet<u64> = known.chain([next]).collect();
             let losses = losses.iter().skip(losses.len().saturating_sub(MAX_LOSSES)).copied().collect();
             Basis { losses, newest: newest.clone(), complete: vec![self.me] }
@@ -75,7 +75,7 @@ impl Engine {
         if !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.register)) {
             return Err(Lack::WrittenApart);
         }
-        let names = |register: &CopyRegister, who: Incarnation| {
+        let names = |register: &SyncSet, who: Incarnation| {
             register.complete.contains(&who)
                 || (mutant::on(Mutant::CopyLivesAreOne) && register.names(who.host))
         };
@@ -200,7 +200,7 @@ impl Engine {
             let complete = complete.into_iter().take(MAX_COPIES).collect();
             // The other hosts learn this register before it is on the disk, so it must not name a new successor.
             let successors = newest.successors;
-            let register = CopyRegister { losses, term, version, by: Some(self.me), complete, successors };
+            let register = SyncSet { losses, term, version, by: Some(self.me), complete, successors };
             if let Some(copy) = self.workloads.copies.get_mut(&id) {
                 copy.proposed_for = Some(claim);
                 copy.accepted_loss = None;

@@ -27,7 +27,7 @@ impl Engine {
     }
 
     /// Recounts the quorum after any change.
-    pub(in crate::engine) fn refresh_standing(&mut self) {
+    pub(in crate::engine) fn refresh_quorum(&mut self) {
         let tally = self.support.tally(self.electorate.counted(), self.needed(), self.now);
         let until = if self.is_admitted() { tally.until } else { None };
         match (self.quorum.until.is_some(), until.is_some()) {
@@ -55,7 +55,7 @@ impl Engine {
             let votes = self.whos(&tally.votes);
             let needed = format!("{} of {} votes", tally.votes.len(), tally.counted);
             let counted = Some(tally.counted);
-            self.record(record::Standing { quorate, votes, witness: tally.witness, needed, counted });
+            self.record(record::Quorum { quorate, votes, witness: tally.witness, needed, counted });
         }
         self.prove_by_watchdog();
     }
@@ -70,7 +70,7 @@ impl Engine {
     }
 
     /// SAFE-3: a host that is not quorate kills its workloads within `grace`.
-    pub(in crate::engine) fn guard_standing(&mut self) {
+    pub(in crate::engine) fn guard_quorum(&mut self) {
         let Some(lost) = self.quorum.lost_since else { return };
         if self.cluster.on_quorum_loss == OnQuorumLoss::Keep || self.quorum.self_fenced || !self.is_admitted()
         {

@@ -10,7 +10,7 @@ use crate::engine::workloads::LocalWorkload;
 impl Engine {
     /// The host that has to carry out this order. `None`: this host decides about the order itself.
     #[must_use]
-    pub fn taker(&self, request: &Request, now: Time) -> Option<HostId> {
+    pub fn executing_host(&self, request: &Request, now: Time) -> Option<HostId> {
         // Who decides about the start of the cluster is known before any host has a quorum.
         if let Request::Confirm { host, .. } = request
             && !self.is_admitted()

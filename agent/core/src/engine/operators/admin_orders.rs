@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::{Presence, Wishes};
+use palisade_proto::message::{AdminOrders, Presence};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::{CARE_VERSION, MAINTENANCE_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
@@ -16,22 +16,22 @@ use crate::record::{self, AlarmCode, Maintained};
 impl Engine {
     /// Whether an operator wants this host to run nothing.
     pub(in crate::engine) fn is_drained(&self, host: HostId) -> bool {
-        self.admin.wished.drained & bit(host) != 0 || self.is_in_maintenance(host)
+        self.admin.admin_state.drained & bit(host) != 0 || self.is_in_maintenance(host)
     }
 
     /// Whether an operator wants this host out: nothing fences it once it has left, and nothing powers it on.
     pub(in crate::engine) fn is_in_maintenance(&self, host: HostId) -> bool {
-        self.admin.wished.maintenance.contains_key(&host)
+        self.admin.admin_state.maintenance.contains_key(&host)
     }
 
     /// For how much longer it was said to last; zero: it outlasts its time.
     pub(in crate::engine) fn maintenance_left(&self, host: HostId, now: Time) -> Option<Duration> {
-        self.admin.wished.maintenance_left(host, now)
+        self.admin.admin_state.maintenance_left(host, now)
     }
 
     /// Whether no host is fenced automatically, because an operator said so a while ago.
     pub(in crate::engine) fn is_disarmed(&self) -> bool {
-        self.admin.wished.disarmed_until.is_some_and(|until| self.now < until)
+        self.admin.admin_state.disarmed_until.is_some_and(|until| self.now < until)
     }
 
     pub(super) fn drain_by_hand(
@@ -40,12 +40,12 @@ impl Engine {
         drain: bool,
         by: &str,
     ) -> Result<String, RequestRefused> {
-        self.may_wish(self.told_by())?;
-        let before = self.admin.wished.drained;
+        self.may_change_admin_state(self.told_by())?;
+        let before = self.admin.admin_state.drained;
         let drained = if drain { before | bit(host) } else { before & !bit(host) };
         if drained != before {
-            self.admin.wished.drained = drained;
-            self.wish(format!("operator {by}"));
+            self.admin.admin_state.drained = drained;
+            self.change_admin_state(format!("operator {by}"));
         }
         let name = self.name(host);
         Ok(if drain {
@@ -59,7 +59,7 @@ impl Engine {
 
     /// PROTOCOL, "Sites", rule 9: all hosts in one order, so that no workload moves to a host that is drained next.
     pub(super) fn order_site(&mut self, name: &str, away: bool, by: &str) -> Result<String, RequestRefused> {
-        self.may_wish(self.told_by())?;
+        self.may_change_admin_state(self.told_by())?;
         let refuse = |why: String| Err(RequestRefused::Statement(why));
         let Some(site) = self.cluster.site_named(name) else {
             return refuse(format!("the configuration has no site {name}"));
@@ -73,10 +73,10 @@ impl Engine {
         }
         let in_part = away && mutant::on(Mutant::SiteAwayInPart);
         let hosts = if in_part { site.hosts & site.hosts.wrapping_neg() } else { site.hosts };
-        let before = self.admin.wished.drained;
-        self.admin.wished.drained = if away { before | hosts } else { before & !hosts };
-        if self.admin.wished.drained != before {
-            self.wish(format!("operator {by}"));
+        let before = self.admin.admin_state.drained;
+        self.admin.admin_state.drained = if away { before | hosts } else { before & !hosts };
+        if self.admin.admin_state.drained != before {
+            self.change_admin_state(format!("operator {by}"));
         }
         Ok(match away {
             true => format!("the workloads of site {name} move to the other site. Its hosts stay members"),
@@ -85,12 +85,12 @@ impl Engine {
     }
 
     pub(super) fn arm_by_hand(&mut self, disarmed: Duration, by: &str) -> Result<String, RequestRefused> {
-        self.may_wish(self.told_by())?;
+        self.may_change_admin_state(self.told_by())?;
         if disarmed > DISARM_MAX {
             return Err(RequestRefused::TooLong { most: DISARM_MAX });
         }
-        self.admin.wished.disarmed_until = (disarmed.0 > 0).then(|| self.now.after(disarmed));
-        self.wish(format!("operator {by}"));
+        self.admin.admin_state.disarmed_until = (disarmed.0 > 0).then(|| self.now.after(disarmed));
+        self.change_admin_state(format!("operator {by}"));
         Ok(if disarmed.0 > 0 {
             format!(
                 "no host is fenced automatically for {disarmed}. During that time, the workloads of a lost host stay stopped"
@@ -106,15 +106,15 @@ impl Engine {
         length: Duration,
         by: &str,
     ) -> Result<String, RequestRefused> {
-        self.may_wish(MAINTENANCE_VERSION)?;
+        self.may_change_admin_state(MAINTENANCE_VERSION)?;
         if length > MAINTENANCE_MAX {
             return Err(RequestRefused::TooLong { most: MAINTENANCE_MAX });
         }
         if !self.quorum.view().iter().any(|who| who.host != host && !self.is_in_maintenance(who.host)) {
             return Err(RequestRefused::LastHost);
         }
-        self.admin.wished.maintenance.insert(host, self.now.after(length));
-        self.wish(format!("operator {by}"));
+        self.admin.admin_state.maintenance.insert(host, self.now.after(length));
+        self.change_admin_state(format!("operator {by}"));
         let name = self.name(host);
         let does = match self.electorate.of_host(host).any(|who| self.electorate.is_living(who)) {
             true => format!("{name} stops its workloads and leaves the cluster"),
@@ -133,19 +133,19 @@ impl Engine {
             return Ok(format!("{name} is not in maintenance"));
         }
         // An order that no other host may be told takes effect on this host alone.
-        let others_stay = self.admin.wished.maintenance.len() > 1;
+        let others_stay = self.admin.admin_state.maintenance.len() > 1;
         let needed = if others_stay { MAINTENANCE_VERSION } else { CARE_VERSION };
         if host != self.me.host && self.speaks_to_older(needed) {
             return Err(RequestRefused::OlderAgents);
         }
-        self.admin.wished.maintenance.remove(&host);
-        self.wish(format!("operator {by}"));
+        self.admin.admin_state.maintenance.remove(&host);
+        self.change_admin_state(format!("operator {by}"));
         Ok(format!(
             "{name} is no longer in maintenance, and joins the cluster when its agent answers. If {name} is off, power it on by hand. Its workloads do not return by themselves"
         ))
     }
 
-    fn may_wish(&self, version: u8) -> Result<(), RequestRefused> {
+    fn may_change_admin_state(&self, version: u8) -> Result<(), RequestRefused> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefused::NotQuorate);
         }
@@ -163,24 +163,24 @@ impl Engine {
             .map_or(Ok(()), |error| Err(RequestRefused::JournalFailing(error)))
     }
 
-    fn wish(&mut self, by: String) {
-        self.admin.wished.version = self.admin.wished.version.saturating_add(1);
-        self.admin.wished.disarm_unknown = false;
+    fn change_admin_state(&mut self, by: String) {
+        self.admin.admin_state.version = self.admin.admin_state.version.saturating_add(1);
+        self.admin.admin_state.disarm_unknown = false;
         self.dirty = true;
-        self.record_wishes(by);
+        self.record_admin_orders(by);
     }
 
-    fn record_wishes(&mut self, by: String) {
+    fn record_admin_orders(&mut self, by: String) {
         let hosts = || self.cluster.hosts.iter();
-        let drained = hosts().filter(|host| self.admin.wished.drained & bit(host.id) != 0);
+        let drained = hosts().filter(|host| self.admin.admin_state.drained & bit(host.id) != 0);
         let maintained = hosts().filter_map(|host| {
             let left = self.maintenance_left(host.id, self.now)?;
             Some(Maintained { host: host.name.clone(), left_ms: left.0 })
         });
-        let event = record::Wished {
-            version: self.admin.wished.version,
+        let event = record::AdminChange {
+            version: self.admin.admin_state.version,
             drained: drained.map(|host| host.name.clone()).collect(),
-            disarmed_ms: self.admin.wished.disarmed_left(self.now).0,
+            disarmed_ms: self.admin.admin_state.disarmed_left(self.now).0,
             by,
             maintenance: maintained.collect(),
         };
@@ -188,49 +188,56 @@ impl Engine {
     }
 
     /// Empty while a host is reachable that could not read it, or that would pass on only a part of it.
-    pub(in crate::engine) fn told_wishes(&self) -> Wishes {
+    pub(in crate::engine) fn admin_orders_to_send(&self) -> AdminOrders {
         if self.speaks_to_older(self.told_by()) {
-            Wishes::default()
+            AdminOrders::default()
         } else {
-            self.admin.wished.told(self.now)
+            self.admin.admin_state.told(self.now)
         }
     }
 
-    /// The wire version that tells all that is wished now.
+    /// The wire version that tells all of the operators' present orders.
     fn told_by(&self) -> u8 {
-        if self.admin.wished.maintenance.is_empty() { CARE_VERSION } else { MAINTENANCE_VERSION }
+        if self.admin.admin_state.maintenance.is_empty() { CARE_VERSION } else { MAINTENANCE_VERSION }
     }
 
-    pub(in crate::engine) fn merge_wishes(&mut self, heartbeat: &Heartbeat) {
-        if self.admin.wished.merge(&heartbeat.wishes, heartbeat.speaks, self.now) {
+    pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
+        if self.admin.admin_state.merge(&heartbeat.admin_orders, heartbeat.speaks, self.now) {
             self.dirty = true;
-            self.record_wishes(format!("host {}", self.name(heartbeat.from.host)));
+            self.record_admin_orders(format!("host {}", self.name(heartbeat.from.host)));
         }
     }
 
     /// A disarmed cluster, a drained host and one in maintenance cannot be forgotten: each is an alarm for as long as it lasts.
-    pub(in crate::engine) fn run_wishes(&mut self) {
-        if let Some(until) = self.admin.wished.disarmed_until {
+    pub(in crate::engine) fn run_admin_orders(&mut self) {
+        if let Some(until) = self.admin.admin_state.disarmed_until {
             if self.now < until {
                 self.wake_at(until);
             } else {
-                self.admin.wished.disarmed_until = None;
-                self.admin.wished.disarm_unknown = false;
+                self.admin.admin_state.disarmed_until = None;
+                self.admin.admin_state.disarm_unknown = false;
                 self.dirty = true;
-                self.record_wishes("the agent (the time for which fencing was disarmed is over)".to_owned());
+                self.record_admin_orders(
+                    "the agent (the time for which fencing was disarmed is over)".to_owned(),
+                );
             }
         }
-        let what = self.admin.wished.disarmed_until.map(|_| {
+        let what = self.admin.admin_state.disarmed_until.map(|_| {
             "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm --reason TEXT`".to_owned()
         });
         self.alarms.set(&mut self.actions, AlarmCode::FencingDisarmed, what);
-        let ends: Vec<Time> = self.admin.wished.maintenance.values().copied().collect();
+        let ends: Vec<Time> = self.admin.admin_state.maintenance.values().copied().collect();
         ends.into_iter().for_each(|until| self.wake_at(until));
-        let overdue: BTreeMap<HostId, bool> =
-            self.admin.wished.maintenance.iter().map(|(host, until)| (*host, self.now >= *until)).collect();
-        let told = (self.admin.wished.drained, overdue);
+        let overdue: BTreeMap<HostId, bool> = self
+            .admin
+            .admin_state
+            .maintenance
+            .iter()
+            .map(|(host, until)| (*host, self.now >= *until))
+            .collect();
+        let told = (self.admin.admin_state.drained, overdue);
         if self.admin.told != told {
-            self.tell_wished(&told.1);
+            self.raise_admin_alarms(&told.1);
             self.admin.told = told;
         }
         // PROTOCOL, "Leaving and restarting": "(in maintenance: on every heartbeat)".
@@ -239,12 +246,12 @@ impl Engine {
         }
     }
 
-    fn tell_wished(&mut self, overdue: &BTreeMap<HostId, bool>) {
+    fn raise_admin_alarms(&mut self, overdue: &BTreeMap<HostId, bool>) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for host in &cluster.hosts {
             let (id, name) = (host.id, &host.name);
             let site_is_away = cluster.site_of(id).is_some_and(|site| self.is_away(site));
-            let drained = (self.admin.wished.drained & bit(id) != 0 && !site_is_away)
+            let drained = (self.admin.admin_state.drained & bit(id) != 0 && !site_is_away)
                 .then(|| format!("{name} is drained by an operator and takes no workloads. To end the drain, run `palisade host undrain {name}`"));
             self.alarms.set(&mut self.actions, (id, AlarmCode::HostDrained), drained);
             let lasts = overdue.get(&id).map(|overdue| {
@@ -267,7 +274,7 @@ impl Engine {
 
     /// For `status`: for how much longer.
     pub(in crate::engine) fn disarmed_for(&self, now: Time) -> Option<Duration> {
-        Some(self.admin.wished.disarmed_left(now)).filter(|left| left.0 > 0)
+        Some(self.admin.admin_state.disarmed_left(now)).filter(|left| left.0 > 0)
     }
 
     /// PROTOCOL, "Leaving and restarting", calls such a host `left`, and no host fences it. A host that an operator keeps out is kept out

@@ -37,7 +37,8 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
     saved.electorate = members.into_iter().chain([start(&saved).me()]).collect();
     let mut bench = start(&saved);
     bench.live(2_500, &members);
-    let taker = |bench: &Bench, request| bench.engine.taker(&request, Time(bench.now)).map(HostId::number);
+    let executing_host =
+        |bench: &Bench, request| bench.engine.executing_host(&request, Time(bench.now)).map(HostId::number);
     for (request, host) in [
         (unfence(1), Some(0)),
         (stop(), None),
@@ -46,7 +47,7 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         (fence(0), None),
         (maintain(Some(Duration::secs(60))), None),
     ] {
-        assert_eq!(taker(&bench, request.clone()), host, "with a quorum: {request:?}");
+        assert_eq!(executing_host(&bench, request.clone()), host, "with a quorum: {request:?}");
     }
 
     // Nobody votes for c any more, as after a reboot. The others still have a quorum.
@@ -65,9 +66,9 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         (maintain(Some(Duration::secs(60))), Some(0)),
         (maintain(None), None),
     ] {
-        assert_eq!(taker(&bench, request.clone()), host, "without a quorum: {request:?}");
+        assert_eq!(executing_host(&bench, request.clone()), host, "without a quorum: {request:?}");
     }
     // They are not reachable either: this host says itself that it has no quorum.
     bench.wait(3_000);
-    assert_eq!(taker(&bench, stop()), None);
+    assert_eq!(executing_host(&bench, stop()), None);
 }

@@ -1,6 +1,6 @@
-//! This boot's standing in `/run`: written whole before the heartbeat that says it, gone with the boot on purpose. What it
+//! This boot's state in `/run`: written whole before the heartbeat that says it, gone with the boot on purpose. What it
 //! means is the core's; here it is bytes. Never tells "absent" from "unreadable" by guessing: the two are different answers,
-//! because an agent that forgets its boot's standing must reboot rather than start as new.
+//! because an agent that forgets its boot's state must reboot rather than start as new.
 
 use std::fmt;
 use std::fs::File;
@@ -14,18 +14,18 @@ use crate::identity::BootId;
 
 /// The first line of the file. Another layout gets another number.
 const MAGIC: &[u8] = b"palisade standing 1\n";
-/// No standing of 32 hosts and 256 workloads comes near this.
+/// No state of 32 hosts and 256 workloads comes near this.
 const MAX_BYTES: usize = 256 * 1024;
 const BOOT_BYTES: usize = 36;
 const DIGEST_BYTES: usize = 32;
 
-/// The file that holds this boot's standing.
-pub(crate) struct StandingFile {
+/// The file that holds this boot's state.
+pub(crate) struct StateFile {
     path: PathBuf,
     boot: BootId,
 }
 
-/// The standing cannot be read although it is there. The boot may have had an admitted life: never start as new.
+/// The state cannot be read although it is there. The boot may have had an admitted life: never start as new.
 #[derive(Debug)]
 pub(crate) enum LoadError {
     /// The file system's answer.
@@ -62,7 +62,7 @@ impl std::error::Error for LoadError {
     }
 }
 
-impl StandingFile {
+impl StateFile {
     /// The file at `path` (its directory exists), for this boot.
     pub(crate) fn new(path: &Path, boot: &BootId) -> Self {
         Self { path: path.to_owned(), boot: boot.clone() }
@@ -133,7 +133,7 @@ impl StandingFile {
     }
 }
 
-/// Over the boot id too: a flipped bit there must not turn this boot's standing into another's.
+/// Over the boot id too: a flipped bit there must not turn this boot's state into another's.
 fn checksum(boot: &[u8], content: &[u8]) -> digest::Digest {
     let mut context = digest::Context::new(&digest::SHA256);
     context.update(boot);
@@ -148,14 +148,14 @@ mod tests {
     use super::*;
     use crate::testing::TempDir;
 
-    fn standing(dir: &TempDir) -> StandingFile {
-        StandingFile::new(&dir.path().join("standing"), &crate::identity::boot_id().unwrap())
+    fn state_file(dir: &TempDir) -> StateFile {
+        StateFile::new(&dir.path().join("standing"), &crate::identity::boot_id().unwrap())
     }
 
     #[test]
     fn what_was_saved_last_is_loaded() {
         let dir = TempDir::new();
-        let file = standing(&dir);
+        let file = state_file(&dir);
         assert!(file.load().unwrap().is_none());
         for content in [&b""[..], b"one", &[7; MAX_BYTES], b"two"] {
             file.save(content).unwrap();
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_and_every_cut_is_an_error_and_never_absence() {
         let dir = TempDir::new();
-        let file = standing(&dir);
+        let file = state_file(&dir);
         file.save(b"life 3, admitted").unwrap();
         let whole = std::fs::read(&file.path).unwrap();
         let boot = MAGIC.len()..MAGIC.len() + BOOT_BYTES;
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_save_cut_short_leaves_the_old_content() {
         let dir = TempDir::new();
-        let file = standing(&dir);
+        let file = state_file(&dir);
         file.save(b"old").unwrap();
         std::fs::write(file.path.with_file_name(".palisade-new-0-0"), b"palisade stand").unwrap();
         assert_eq!(file.load().unwrap().unwrap(), b"old");
@@ -204,11 +204,11 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_boots_standing_is_absent() {
+    fn an_earlier_boots_state_is_absent() {
         let dir = TempDir::new();
-        let file = standing(&dir);
+        let file = state_file(&dir);
         file.save(b"of another boot").unwrap();
-        let later = StandingFile { boot: crate::identity::BootId::for_test('x'), ..standing(&dir) };
+        let later = StateFile { boot: crate::identity::BootId::for_test('x'), ..state_file(&dir) };
         assert!(later.load().unwrap().is_none());
     }
 }

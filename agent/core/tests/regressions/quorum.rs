@@ -80,7 +80,7 @@ fn admission_arms_the_watchdog() {
     assert_eq!(arms(&bench), 1);
 }
 
-/// SAFE-2: "standing is checked immediately before each device command": the quorum of a view that has just ended is none.
+/// SAFE-2: "the quorum is checked immediately before each device command": the quorum of a view that has just ended is none.
 #[test]
 fn an_order_leaves_only_under_the_quorum_of_the_view_that_stands() {
     let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];

@@ -8,7 +8,7 @@ use palisade_client::copies::CopySettings;
 use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyRegister, CopyState};
+use palisade_proto::copies::{CopyState, SyncSet};
 
 use super::full_copy::{self, copy_all, make_aside};
 use super::old_copy::OldCopy;
@@ -56,13 +56,13 @@ impl Source {
 }
 
 /// Makes the copy anew. The server is stopped at the end.
-pub(super) fn remake(
+pub(super) fn reinitialise(
     server: &Server,
     settings: &CopySettings,
     primary: HostId,
     old: Old,
 ) -> Result<(Done, Source), String> {
-    let file = CopyFile::new(settings.me, CopyState::Partial, CopyRegister::default());
+    let file = CopyFile::new(settings.me, CopyState::Partial, SyncSet::default());
     let control = server.data.join("global/pg_control");
     let before = CopyFile::read(&server.data, settings.me, control.exists())?;
     full_copy::check_marks(server)?;

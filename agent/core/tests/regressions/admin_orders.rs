@@ -1,13 +1,13 @@
 //! What operators want of hosts: drained ones, disarmed fencing.
 
 use palisade_core::action::{
-    Action, ExitKind, FromAfar, Request, RequestRefused, RunState, WorkloadAction, WorkloadReport,
+    Action, ExitKind, RemoteOrder, Request, RequestRefused, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::admin::AdminState;
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
 use palisade_ladder::{Command, Reading, Response};
-use palisade_proto::message::{Maintenance, Presence, Wishes};
+use palisade_proto::message::{AdminOrders, Maintenance, Presence};
 use palisade_proto::{Duration, Founding, Heartbeat, HostId, Incarnation, Names, Time, WorkloadId};
 
 use crate::common::{BEGIN, Bench, cluster, life};
@@ -28,7 +28,7 @@ fn runs(change: impl Fn(&mut Saved)) -> Bench {
     change(&mut saved);
     let mut bench = Bench::start_unseen(cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
     bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
-    bench.engine.handle_ills(Vec::new(), Time(BEGIN));
+    bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
     bench.live_new(2_500, &b_and_c(), |_| ());
     bench
 }
@@ -81,12 +81,12 @@ fn a_drained_host_gives_its_workloads_away_and_stays_a_member() {
     bench.report(WorkloadReport::Stopped);
     bench.live_new(300, &b_and_c(), |_| ());
     assert!(bench.told().place.iter().all(|place| place.on == life(1, 1)) && !bench.told().place.is_empty());
-    assert_eq!((bench.told().wishes.version, bench.told().wishes.drained), (1, 1));
+    assert_eq!((bench.told().admin_orders.version, bench.told().admin_orders.drained), (1, 1));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.has_alarm("a is drained by an operator"));
-    // Nobody fences himself for an operator's wish, whatever becomes of the stop.
+    // Nobody fences himself for an operator's order, whatever becomes of the stop.
     bench.drain_host(0, false).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
-    assert!(!bench.has_alarm("drained") && bench.told().wishes.version == 2);
+    assert!(!bench.has_alarm("drained") && bench.told().admin_orders.version == 2);
 }
 
 #[test]
@@ -154,56 +154,57 @@ fn an_operator_may_fence_while_nobody_else_does() {
 #[test]
 fn the_higher_version_holds_everywhere_and_is_told_on() {
     let mut bench = runs(|_| ());
-    let wishes = Wishes { version: 7, drained: 1, disarmed: Duration::secs(5), ..Wishes::default() };
-    bench.live_new(100, &b_and_c(), |word| word.wishes = wishes.clone());
-    let told = bench.told().wishes.clone();
+    let admin_orders =
+        AdminOrders { version: 7, drained: 1, disarmed: Duration::secs(5), ..AdminOrders::default() };
+    bench.live_new(100, &b_and_c(), |word| word.admin_orders = admin_orders.clone());
+    let told = bench.told().admin_orders.clone();
     assert!(told.version == 7 && told.drained == 1 && (4_000..=5_000).contains(&told.disarmed.0), "{told:?}");
     // What is older, and what is the same, changes nothing: no clock is set back by it.
-    let older = Wishes { version: 6, drained: 0, disarmed: HOUR, ..Wishes::default() };
-    bench.live_new(1_000, &b_and_c(), |word| word.wishes = older.clone());
-    let same = Wishes { disarmed: Duration::secs(9), ..wishes };
-    bench.live_new(1_000, &b_and_c(), |word| word.wishes = same.clone());
-    assert!(bench.told().wishes.disarmed.0 < 4_000);
-    assert_eq!(bench.recorded(|event| matches!(event, Event::Wished { .. })), 1);
+    let older = AdminOrders { version: 6, drained: 0, disarmed: HOUR, ..AdminOrders::default() };
+    bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = older.clone());
+    let same = AdminOrders { disarmed: Duration::secs(9), ..admin_orders };
+    bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = same.clone());
+    assert!(bench.told().admin_orders.disarmed.0 < 4_000);
+    assert_eq!(bench.recorded(|event| matches!(event, Event::AdminChange { .. })), 1);
     assert_eq!(
-        (bench.saved.wished.version, bench.saved.wished.drained),
+        (bench.saved.admin_state.version, bench.saved.admin_state.drained),
         (7, 1),
         "a restart of the agent knows it"
     );
 }
 
-/// After a boot the journal says what was wished; a peer says for how much longer.
+/// After a boot the journal says what was ordered; a peer says for how much longer.
 #[test]
 fn a_new_boot_asks_a_peer_for_how_much_longer() {
     let journal = |saved: &mut Saved| {
-        (saved.wished.version, saved.wished.disarm_unknown) = (3, true);
+        (saved.admin_state.version, saved.admin_state.disarm_unknown) = (3, true);
     };
     let mut bench = runs(journal);
-    assert_eq!(bench.told().wishes.disarmed, Duration(0));
+    assert_eq!(bench.told().admin_orders.disarmed, Duration(0));
     bench.live_new(100, &b_and_c(), |word| {
-        word.wishes = Wishes { version: 3, disarmed: HOUR, ..Wishes::default() };
+        word.admin_orders = AdminOrders { version: 3, disarmed: HOUR, ..AdminOrders::default() };
     });
-    assert!(bench.told().wishes.disarmed.0 > 3_000_000);
+    assert!(bench.told().admin_orders.disarmed.0 > 3_000_000);
 }
 
 /// Two operators at once, on two hosts: neither's word is lost, and both hosts end with the same.
 #[test]
-fn two_wishes_of_one_version_are_both_granted() {
+fn two_orders_of_one_version_both_hold() {
     let mut bench = runs(|_| ());
     bench.disarm(HOUR).unwrap();
     bench.live_new(100, &b_and_c(), |word| {
-        word.wishes = Wishes { version: 1, drained: 4, ..Wishes::default() };
+        word.admin_orders = AdminOrders { version: 1, drained: 4, ..AdminOrders::default() };
     });
-    let told = bench.told().wishes.clone();
+    let told = bench.told().admin_orders.clone();
     assert!(told.version == 2 && told.drained == 4 && told.disarmed.0 > 3_000_000, "{told:?}");
-    bench.live_new(500, &b_and_c(), |word| word.wishes = told.clone());
-    assert_eq!(bench.told().wishes.version, 2, "they agree");
+    bench.live_new(500, &b_and_c(), |word| word.admin_orders = told.clone());
+    assert_eq!(bench.told().admin_orders.version, 2, "they agree");
     // One disarmed where the other armed: the longer time holds on both.
     bench.disarm(Duration(0)).unwrap();
     bench.live_new(100, &b_and_c(), |word| {
-        word.wishes = Wishes { version: 3, drained: 4, disarmed: HOUR, ..Wishes::default() };
+        word.admin_orders = AdminOrders { version: 3, drained: 4, disarmed: HOUR, ..AdminOrders::default() };
     });
-    let told = &bench.told().wishes;
+    let told = &bench.told().admin_orders;
     assert!(told.version == 4 && told.disarmed.0 > 3_000_000, "{told:?}");
 }
 
@@ -228,17 +229,17 @@ impl Bench {
     }
 
     /// b hears what a told last, and c lives as ever, until there is nothing new to tell.
-    fn settle_wishes(&mut self) {
+    fn settle_admin_orders(&mut self) {
         for _ in 0..3 {
-            let wishes = self.told().wishes.clone();
-            self.live_new(100, &b_and_c(), |word| word.wishes = wishes.clone());
+            let admin_orders = self.told().admin_orders.clone();
+            self.live_new(100, &b_and_c(), |word| word.admin_orders = admin_orders.clone());
         }
     }
 }
 
-fn maintained(host: u8, left: Duration) -> Wishes {
+fn maintained(host: u8, left: Duration) -> AdminOrders {
     let one = Maintenance { host: HostId::new(host).unwrap(), left };
-    Wishes { version: 1, maintenance: [one].into_iter().collect(), ..Wishes::default() }
+    AdminOrders { version: 1, maintenance: [one].into_iter().collect(), ..AdminOrders::default() }
 }
 
 /// PROTOCOL, "Leaving and restarting": "(in maintenance: on every heartbeat)".
@@ -246,15 +247,15 @@ fn maintained(host: u8, left: Duration) -> Wishes {
 fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     let mut bench = runs(|_| ());
     bench.maintain(0, Some(HOUR)).unwrap();
-    bench.settle_wishes();
+    bench.settle_admin_orders();
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
     assert_eq!(bench.told().presence, Presence::Admitted, "not before what it runs is stopped");
     bench.report(WorkloadReport::Stopped);
-    bench.live_new(1_000, &b_and_c(), |word| word.wishes = maintained(0, HOUR));
+    bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let told = bench.told().clone();
     assert_eq!(told.presence, Presence::Left);
     assert!(bench.saved.left && bench.exits().is_empty(), "the process stays");
-    bench.live_new(20_000, &b_and_c(), |word| word.wishes = maintained(0, HOUR));
+    bench.live_new(20_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let said = bench.sent.iter().filter(|word| word.presence == Presence::Left).count();
     assert!(said >= 100 && bench.told().seq > told.seq && bench.offs().is_empty(), "{said}");
     let of_b = bench.told().echo_of(HostId::new(1).unwrap()).map(|echo| echo.of);
@@ -262,15 +263,15 @@ fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     assert!(bench.has_alarm("a is in maintenance: it runs no workloads"));
     bench.maintain(0, None).unwrap();
     assert_eq!(bench.exits(), [ExitKind::Reborn]);
-    assert!(bench.saved.wished.maintenance.is_empty(), "else the next life is out at once");
+    assert!(bench.saved.admin_state.maintenance.is_empty(), "else the next life is out at once");
 }
 
 /// A host that knows of its maintenance from the journal looks at its workloads, and is out without ever joining.
 #[test]
 fn a_new_life_in_maintenance_looks_first_and_joins_nobody() {
     let mut saved = Saved::new(0);
-    saved.wished.maintenance.insert(HostId::new(0).unwrap(), Time(BEGIN + 3_600_000));
-    saved.wished.version = 1;
+    saved.admin_state.maintenance.insert(HostId::new(0).unwrap(), Time(BEGIN + 3_600_000));
+    saved.admin_state.version = 1;
     let mut bench = Bench::start_unseen(cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
     bench.wait(3_000);
     assert!(bench.sent.is_empty(), "SAFE-9: nothing is said before every workload was looked at");
@@ -299,7 +300,7 @@ fn a_process_in_maintenance_ends_when_it_is_to() {
         bench.drain();
         assert_eq!(bench.exits(), [ExitKind::Left]);
         let again = Bench::start(cluster(3, ""), SavedState::Found(Box::new(bench.saved.clone())), bench.now);
-        assert!(again.me() != bench.me() && again.saved.wished.maintenance.len() == 1);
+        assert!(again.me() != bench.me() && again.saved.admin_state.maintenance.len() == 1);
     }
 }
 
@@ -308,14 +309,14 @@ fn a_process_in_maintenance_ends_when_it_is_to() {
 fn nothing_fences_a_host_in_maintenance_or_takes_it_in() {
     let mut bench = runs(|_| ());
     bench.maintain(2, Some(HOUR)).unwrap();
-    let wishes = maintained(2, HOUR);
+    let admin_orders = maintained(2, HOUR);
     bench.live_new(100, &b_and_c(), |word| {
-        word.wishes = wishes.clone();
+        word.admin_orders = admin_orders.clone();
         if word.from == life(2, 1) {
             word.presence = Presence::Left;
         }
     });
-    bench.live_new(20_000, &b_and_c()[..1], |word| word.wishes = wishes.clone());
+    bench.live_new(20_000, &b_and_c()[..1], |word| word.admin_orders = admin_orders.clone());
     assert!(bench.is_dead(life(2, 1)) || !bench.engine.counted().contains(&life(2, 1)));
     let of_c = |bench: &Bench| bench.orders.iter().filter(|order| order.host.number() == 2).count();
     assert_eq!(of_c(&bench), 0);
@@ -378,12 +379,12 @@ fn a_maintenance_that_lasts_too_long_is_told_and_goes_on() {
     bench.live_new(2_000, &b_and_c(), |_| ());
     assert!(bench.has_alarm("b is in maintenance for longer than planned"));
     assert_eq!(
-        bench.told().wishes.maintenance,
+        bench.told().admin_orders.maintenance,
         [Maintenance { host: HostId::new(1).unwrap(), left: Duration(0) }]
     );
     bench.maintain(1, None).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
-    assert!(!bench.has_alarm("maintenance") && bench.told().wishes.maintenance.is_empty());
+    assert!(!bench.has_alarm("maintenance") && bench.told().admin_orders.maintenance.is_empty());
 }
 
 #[test]
@@ -395,19 +396,26 @@ fn somebody_is_left_and_can_read_it() {
     bench.maintain(2, Some(HOUR)).unwrap();
     assert_eq!(bench.maintain(0, Some(HOUR)), Err(RequestRefused::LastHost));
     bench.live_new(500, &b_and_c(), |word| word.speaks = 3);
-    assert_eq!(bench.told().wishes, Wishes::default(), "who cannot read all of it hears nothing of it");
+    assert_eq!(
+        bench.told().admin_orders,
+        AdminOrders::default(),
+        "who cannot read all of it hears nothing of it"
+    );
     assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefused::OlderAgents));
     // Nor is anything else taken that would be told to nobody.
     assert_eq!(bench.drain_host(2, true), Err(RequestRefused::OlderAgents));
     assert_eq!(bench.disarm(HOUR), Err(RequestRefused::OlderAgents));
     assert_eq!(bench.maintain(1, None), Err(RequestRefused::OlderAgents));
-    // And takes nothing away by a newer wish of its own.
+    // And takes nothing away by a newer order of its own.
     bench.live_new(100, &b_and_c()[..1], |word| {
         word.speaks = 3;
-        word.wishes = Wishes { version: 9, drained: 4, ..Wishes::default() };
+        word.admin_orders = AdminOrders { version: 9, drained: 4, ..AdminOrders::default() };
     });
-    let wished = &bench.saved.wished;
-    assert!(wished.maintenance.len() == 2 && wished.drained == 4 && wished.version == 9, "{wished:?}");
+    let admin_state = &bench.saved.admin_state;
+    assert!(
+        admin_state.maintenance.len() == 2 && admin_state.drained == 4 && admin_state.version == 9,
+        "{admin_state:?}"
+    );
     // Whoever has no quorum may still let a host back: it may be the one that is needed for it.
     bench.wait(3_000);
     assert_eq!(bench.maintain(1, Some(HOUR)), Err(RequestRefused::NotQuorate));
@@ -441,7 +449,7 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     assert!(bench.engine.losses_of_stop()[0].starts_with("until a is back, no other host may fail"));
     assert!(losses(&bench, &disarm(HOUR)).starts_with("for 3600 s, lost hosts are not fenced"));
     assert_eq!(losses(&bench, &disarm(Duration(0))), "");
-    // The last host that can run it. The order from afar has the same answer.
+    // The last host that can run it. The remote order has the same answer.
     bench.drain_host(1, true).unwrap();
     bench.drain_host(2, true).unwrap();
     let stays = "workload w0 stays on a, because no other host can run it: b is drained. \
@@ -450,8 +458,8 @@ fn an_order_tells_beforehand_what_it_takes_away() {
     assert_eq!(losses(&bench, &drain(1)), "", "it is drained already");
     assert!(!losses(&bench, &maintain(0)).contains("w0"), "b takes back what no other host can run");
     let order =
-        FromAfar { request: Ok(drain(0)), by: "eve".to_owned(), order: "drain a".to_owned(), text: None };
-    let told = bench.engine.handle_from_afar(order, Time(bench.now)).unwrap();
+        RemoteOrder { request: Ok(drain(0)), by: "eve".to_owned(), order: "drain a".to_owned(), text: None };
+    let told = bench.engine.handle_remote_order(order, Time(bench.now)).unwrap();
     assert!(told.ends_with(&format!(". Warning: {stays}")), "{told}");
     bench.disarm(HOUR).unwrap();
     assert_eq!(losses(&bench, &disarm(Duration::secs(10))), "");
@@ -468,10 +476,10 @@ fn a_journal_tells_the_next_boot() {
     bench.drain_host(2, true).unwrap();
     bench.maintain(1, Some(HOUR)).unwrap();
     let mut events = bench.done.iter().filter_map(|(_, action)| match action {
-        Action::Record { event, .. } if matches!(**event, Event::Wished { .. }) => Some(event),
+        Action::Record { event, .. } if matches!(**event, Event::AdminChange { .. }) => Some(event),
         _ => None,
     });
-    let wished = AdminState::recorded(events.next_back().unwrap(), &bench.cluster, Time(5_000)).unwrap();
-    assert_eq!((wished.version, wished.drained, wished.disarm_unknown), (2, 4, true));
-    assert_eq!(wished.maintenance, [(HostId::new(1).unwrap(), Time(3_605_000))].into_iter().collect());
+    let admin_state = AdminState::recorded(events.next_back().unwrap(), &bench.cluster, Time(5_000)).unwrap();
+    assert_eq!((admin_state.version, admin_state.drained, admin_state.disarm_unknown), (2, 4, true));
+    assert_eq!(admin_state.maintenance, [(HostId::new(1).unwrap(), Time(3_605_000))].into_iter().collect());
 }

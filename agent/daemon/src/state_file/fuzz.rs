@@ -1,4 +1,4 @@
-//! The standing as it lies in `/run`: arbitrary bytes, and arbitrary content behind a right checksum.
+//! The state as it lies in `/run`: arbitrary bytes, and arbitrary content behind a right checksum.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,7 +18,7 @@ use super::*;
 
 /// When the new process starts, in ms of the boot.
 const BEGIN_MS: u64 = 1_000_000;
-/// Turns of the new process, and what each may want done: the standing's own size bounds the first.
+/// Turns of the new process, and what each may want done: the state's own size bounds the first.
 const TURNS: usize = 40;
 const ACTIONS_MAX: usize = 4096;
 
@@ -27,9 +27,9 @@ const ACTIONS_MAX: usize = 4096;
 ///
 /// # Panics
 /// If not.
-pub fn standing_file(bytes: &[u8]) {
+pub fn state_file(bytes: &[u8]) {
     let boot = crate::identity::BootId::for_fuzz();
-    let file = StandingFile::new(Path::new("/run/palisade/standing"), &boot);
+    let file = StateFile::new(Path::new("/run/palisade/standing"), &boot);
     let mut bytes = Bytes::new(bytes);
     let mode = bytes.byte();
     match file.content(bytes.rest()) {
