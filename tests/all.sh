@@ -181,6 +181,7 @@ computing() {
     deep "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
     deep "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
     deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
+    deep "simulation: 100000 forecasts" "$target/sim/sim" --seeds 0..100000 --plot forecast
     deep "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
     deep "simulation: recovery times" "$target/sim/sim" --recovery 1000
     deep "exploration of all scenes" "$target/sim/explore"
@@ -195,6 +196,8 @@ waiting() {
     # Its wrong clock is a library's doing, and the agent of the packages is static.
     step "scenarios: a wrong clock" "$target/debug/lab" scenario clock-wrong
     [ -z "$quick" ] || step "scenarios: a few" "$target/debug/lab" scenario silent-death-three silent-death-two-witness operator-drains
+    deep "notes and plans: 10000 histories" env PALISADE_HISTORIES=0..10000 \
+        cargo nextest run --cargo-metadata "$work/packages.json" --binaries-metadata "$work/binaries.json" safe_1_no_history
     step "units" sh systemd/check.sh
     await shipped
     await previous
@@ -232,6 +235,7 @@ alone() {
     deep "benchmark: Pacemaker" "$lab" bench --pacemaker
     deep "benchmark: baselines" cargo run --quiet --locked --release -p palisade-core --example baselines
     deep "benchmark: recordings" cargo nextest run --locked --release -p palisade-agent --run-ignored only --no-capture what_recording_a_step_costs
+    deep "benchmark: why, on a large journal" sh tests/journals/why-speed.sh "$target/shipped"
     deep "no suspicion on a busy machine" "$lab" quiet
     deep "all disasters" "$lab" disasters
     deep "drills: real losses" "$lab" drills --losses 10

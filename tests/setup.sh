@@ -95,6 +95,7 @@ fi
 if [ "$what" = all ]; then
     # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
     need patchelf patchelf
+    need /usr/bin/time time
     # The packages, and machines with a systemd that they are installed on.
     need lintian lintian
     need debootstrap debootstrap

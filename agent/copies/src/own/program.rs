@@ -22,7 +22,7 @@ pub(super) fn run(
 ) -> Result<(i32, String), String> {
     let mut output = Vec::new();
     let mut keep = |_, bytes: &[u8]| output.extend(bytes.iter().take(OUTPUT_MAX - output.len()));
-    let running = spawn(words, environment, Stdio::piped())?;
+    let running = spawn(words, environment, Stdio::piped())?.with_output_max(OUTPUT_MAX);
     let ended = running.wait::<Error>(TimeLimit::Of(limit), &mut || Ok(()), &mut keep);
     let status = ended.map_err(|error| match error.kind {
         // Often all programs of a copy are one script, so its arguments tell which one hangs.

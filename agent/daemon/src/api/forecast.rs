@@ -50,8 +50,8 @@ pub(super) async fn outlook(shared: &Shared) -> Result<Reply, Refusal> {
 pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
     let own = status(shared).await?;
     let mut asked = JoinSet::new();
-    for host in own.view.iter().filter(|host| own.quorate && **host != own.host).cloned() {
-        let peers = shared.peers.clone();
+    for host in own.view.iter().filter(|host| own.quorate && **host != own.host) {
+        let (host, peers) = (host.clone(), shared.peers.clone());
         asked.spawn(async move {
             let request =
                 PeerRequest { path: STATUS.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };

@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode};
 use palisade_core::record::{AlarmCode, Subject};
-use palisade_core::status::{AlarmStatus, Status};
+use palisade_core::status::Status;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
 
@@ -351,7 +351,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
 fn promtool_finds_nothing_to_say_about_the_metrics() {
     let mut status = status();
     let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
-    status.alarm_codes.push(AlarmStatus { code: AlarmCode::RunsNowhere, about, for_ms: None });
+    status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 2".to_owned());
     let text = super::metrics::prometheus(&status, &Default::default()) + &Counters::default().prometheus();

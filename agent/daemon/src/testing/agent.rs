@@ -6,11 +6,28 @@ use std::sync::Arc;
 use palisade_client::Outcome;
 use palisade_client::order::Wanted;
 use palisade_core::config::Verb;
+use palisade_core::status::{Concern, PredictedQuorum, Prediction, Votes};
 pub use palisade_testing::status;
 use tokio::sync::mpsc;
 
 use super::TempDir;
-use crate::api::{ApiRequest, REQUESTS, Shared, bind, serve};
+use crate::api::{ApiRequest, Question, REQUESTS, Shared, bind, serve};
+
+/// Host b is dead, so nothing changes if it goes. There is no forecast about other hosts.
+fn predictions(question: Question) -> Vec<Prediction> {
+    let Question::These { host: Some(host), departure, .. } = question else { return Vec::new() };
+    let quorum =
+        PredictedQuorum { survivors: Vec::new(), votes: Votes::Unaffected, margin: 0, margin_before: 0 };
+    let prediction = Prediction {
+        hosts: vec![host.clone()],
+        departure,
+        quorum,
+        fences: Vec::new(),
+        workloads: Vec::new(),
+        concerns: vec![Concern::AlreadyOut(host.clone())],
+    };
+    (host == "b").then_some(prediction).into_iter().collect()
+}
 
 /// A run loop that answers each request in turn, and hands what was ordered to the test.
 pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::UnboundedReceiver<String> {
@@ -19,7 +36,7 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
         while let Some(request) = requests.recv().await {
             match request {
                 ApiRequest::Status { reply } => drop(reply.send(status())),
-                ApiRequest::Prediction { reply, .. } => drop(reply.send(Vec::new())),
+                ApiRequest::Prediction { question, reply, .. } => drop(reply.send(predictions(question))),
                 ApiRequest::Record(event) => drop(told.send(event.to_string())),
                 ApiRequest::RemoteOrder(order) => drop(order.reply),
                 ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),

@@ -212,7 +212,9 @@ impl Facts<'_> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_client::status::{Concern, HostStatus, JournalStatus, NoteHead, PredictedQuorum, Votes};
+    use palisade_client::status::{
+        Concern, FencePathStatus, HostStatus, JournalStatus, NoteHead, PredictedQuorum, Votes,
+    };
 
     use super::*;
 
@@ -250,6 +252,7 @@ mod tests {
                 on: vec!["b".into()],
                 ..WorkloadStatus::default()
             }],
+            fence_paths: vec![FencePathStatus { proven_ms: Some(1), ..FencePathStatus::default() }],
             journal: JournalStatus { ok: true, error: None },
             ..Status::default()
         }

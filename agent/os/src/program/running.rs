@@ -59,6 +59,8 @@ pub struct Running {
     begun: Instant,
     /// The pipes that are still open.
     pipes: Vec<(Stream, File)>,
+    /// The pipes are closed after so many bytes.
+    output_max: usize,
 }
 
 impl Running {
@@ -87,7 +89,13 @@ impl Running {
             group,
             begun: Instant::now(),
             pipes: stdout.into_iter().chain(stderr).collect(),
+            output_max: usize::MAX,
         })
+    }
+
+    /// Closes its pipes after about so many bytes, so that a program with an endless output gets SIGPIPE.
+    pub fn with_output_max(self, output_max: usize) -> Self {
+        Self { output_max, ..self }
     }
 
     /// The moment of its start.
@@ -169,7 +177,7 @@ impl Running {
         output: &mut dyn FnMut(Stream, &[u8]),
     ) -> Result<ExitStatus, E> {
         let (mut asked, mut last_output) = (Instant::now(), Instant::now());
-        let mut exited: Option<Instant> = None;
+        let (mut exited, mut bytes_read): (Option<Instant>, usize) = (None, 0);
         loop {
             let mut timeout = POLL_INTERVAL.saturating_sub(asked.elapsed());
             if let Some(status) = self.ended()? {
@@ -185,8 +193,15 @@ impl Running {
             if self.pipes.is_empty() {
                 timeout = timeout.min((last_output.elapsed() / 4).min(EXIT_POLL_MAX));
             }
-            if self.read(timeout.max(EXIT_POLL_MIN), buffer, output)? {
+            let mut counted = |stream, bytes: &[u8]| {
+                bytes_read = bytes_read.saturating_add(bytes.len());
+                output(stream, bytes);
+            };
+            if self.read(timeout.max(EXIT_POLL_MIN), buffer, &mut counted)? {
                 last_output = Instant::now();
+            }
+            if bytes_read > self.output_max {
+                self.pipes.clear();
             }
             if asked.elapsed() >= POLL_INTERVAL {
                 may_go_on()?;
