@@ -29,7 +29,8 @@ impl Agent {
         let problem = details.problem.clone();
         let before = self.copies.insert(id, (details, now)).and_then(|(before, _)| before.problem);
         if problem != before {
-            self.tell(Input::Copy(id, CopyReport::Problem(problem)), now);
+            // STYLE 3: the actions of the first input are taken before the engine gets this one.
+            self.own.push_back(Input::Copy(id, CopyReport::Problem(problem)).into());
         }
     }
 
