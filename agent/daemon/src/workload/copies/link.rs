@@ -174,6 +174,8 @@ impl Link {
     /// Keeps the connection, and starts the program if it does not run.
     async fn run(self: Arc<Self>, id: WorkloadId, reports: mpsc::Sender<Report>) {
         let mut commands = self.received.lock().await;
+        // Under systemd, a start ends the program of the start before. So each one gets twice the time, until the program answers.
+        let (mut next_start, mut patience) = (tokio::time::Instant::now(), AGAIN);
         while !reports.is_closed() {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) => {
@@ -183,7 +185,9 @@ impl Link {
                     }
                     // Nobody answers what was asked before.
                     self.state().asked.clear();
+                    (next_start, patience) = (tokio::time::Instant::now(), AGAIN);
                 }
+                Err(_) if tokio::time::Instant::now() < next_start => {}
                 Err(_) => {
                     let keeper = self.state().keeper.clone();
                     if let Some(keeper) = keeper
@@ -192,6 +196,8 @@ impl Link {
                         tracing::error!("cannot start the program that keeps a copy: {why}");
                         tokio::time::sleep(LATER).await;
                     }
+                    patience = BEGINS.min(patience * 2);
+                    next_start = tokio::time::Instant::now() + patience;
                 }
             }
             tokio::time::sleep(AGAIN).await;
