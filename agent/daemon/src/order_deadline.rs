@@ -5,7 +5,7 @@ use palisade_proto::Time;
 /// The sender of an order waits this long for the answer.
 pub(crate) const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Why an order is not carried out that was given at `given` (CLOCK_BOOTTIME): its operator was told that nobody answers, and may have
+/// Why an order is not carried out that was given at `given` (CLOCK_BOOTTIME): its operator was told that the agent does not answer, and may have
 /// given it to another host since. A run loop that was frozen comes upon such orders.
 ///
 /// # Errors

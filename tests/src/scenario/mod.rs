@@ -144,7 +144,7 @@ fn play_apart(name: &str) -> bool {
             let (reason, journals) = words.split_once("\n--- ").unwrap_or((&words, ""));
             let reason = reason.trim().lines().take(LAST_LINES).collect::<Vec<_>>().join("\n       ");
             let kept = keep(name, &words);
-            // Whoever reads this remotely may have no more of it.
+            // A reader of the log of CI may have no other output.
             let last: Vec<&str> = journals.lines().collect();
             let last = last.split_at(last.len().saturating_sub(LAST_LINES)).1.join("\n       ");
             println!("FAIL {name} ({took:.1} s): {reason}{kept}\n       {last}");

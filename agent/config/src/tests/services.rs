@@ -53,7 +53,7 @@ fn monitoring_is_answered_where_it_is_said_and_nowhere_else() {
     assert!(error.contains("9753"), "{error}");
 }
 
-/// Nobody's order counts remotely unless the file says whose, by which broker, and who has to agree.
+/// A remote order counts only if the file names the operators, the broker, and the operators that have to agree.
 #[test]
 fn remote_orders_are_taken_where_the_file_says_so() {
     let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT";

@@ -83,7 +83,7 @@ fn a_drained_host_gives_its_workloads_away_and_stays_a_member() {
     assert!(bench.told().place.iter().all(|place| place.on == life(1, 1)) && !bench.told().place.is_empty());
     assert_eq!((bench.told().admin_orders.version, bench.told().admin_orders.drained), (1, 1));
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.has_alarm("a is drained by an operator"));
-    // Nobody fences himself for an operator's order, whatever becomes of the stop.
+    // A host never fences itself because of an operator's order, even if the stop fails.
     bench.drain_host(0, false).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
     assert!(!bench.has_alarm("drained") && bench.told().admin_orders.version == 2);

@@ -122,7 +122,7 @@ impl Engine {
         let in_view = |host: HostId| self.quorum.view().iter().copied().find(|who| who.host == host);
         let admin_orders =
             self.workloads.moves.iter().filter_map(|(id, moving)| Some((*id, in_view(moving.to?)?)));
-        // Whoever coordinates knows its own requests.
+        // The coordinator knows its own requests.
         let admin_orders = admin_orders.filter(|_| !self.is_coordinator(self.now));
         idle.chain(orders)
             .chain(admin_orders)
