@@ -90,7 +90,7 @@ left_out() {
 }
 
 # One side says that something is there, the other one waits for it.
-mkfifo "$work/tools" "$work/built" "$work/previous" "$work/shipped" "$work/packed" "$work/scenarios" "$work/machines"
+mkfifo "$work/built" "$work/previous" "$work/shipped" "$work/packed" "$work/scenarios" "$work/images" "$work/pages" "$work/rounds"
 there() {
     : >"$work/$1" &
 }
@@ -122,21 +122,25 @@ yielding() {
 }
 
 lab=$target/shipped/lab
+long_machines="services postgres-17 from-nothing two-sites"
+# shellcheck disable=SC2086 # a list of names
+machines=$(cd tests/machines && ls -d -- */ | tr -d / | grep -vxF "$(printf '%s\n' $long_machines)")
 
 # The longest chain, so it begins first, and goes before the other builds: scenarios, machines and guests wait for it.
 packing() {
-    usual "tools" sh tests/tool.sh cargo-deb cargo-deny
-    there tools
     usual "packages" shipped
     there shipped
     usual "packages for other systems" sh -c "sh cross/rpm.sh x86_64 && sh cross/tar.sh x86_64"
     there packed
     beside=yielding
+    # shellcheck disable=SC2086 # a list of names
+    usual "images of machines and guests" "$lab" images $machines
+    there images
     usual "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
     [ -n "$deep" ] || echo "the programs of a release: link-time optimisation, size limits, lists of libraries" >>"$work/without-deep"
 }
 
-# The emulated processors of the guests take all that there is. Beside the machines, both would miss their time-outs.
+# The emulated processors of the guests take all that there is. Beside other labs, both would miss their time-outs.
 emulating() {
     await scenarios
     [ -z "$deep" ] && broken=2 || broken=100
@@ -145,7 +149,14 @@ emulating() {
     usual "a site is lost, and comes back" setsid --wait "$lab" sites
     deep "a site with an asynchronous copy is lost" setsid --wait "$lab" sites --async
     usual "copied databases: faults" "$lab" databases --rounds 4 --only-faults
-    await machines
+    await pages
+    await packed
+    await images
+    # shellcheck disable=SC2086 # a list of names
+    usual "machines" "$lab" machines --jobs 3 $machines
+    # shellcheck disable=SC2086 # a list of names
+    deep "machines: $long_machines" "$lab" machines --jobs 3 $long_machines
+    await rounds
     usual "guests" "$lab" guests
     deep "guests: drbd-rounds, drbd-scrub" "$lab" guests drbd-rounds drbd-scrub
 }
@@ -166,7 +177,7 @@ computing() {
         cargo doc --quiet --locked --workspace --lib --bins --example reservations --no-deps --document-private-items
     usual "protocol without std, on a Cortex-M4" \
         cargo build --quiet --locked -p palisade-proto --no-default-features --target thumbv7em-none-eabihf
-    await tools
+    usual "tools" sh tests/tool.sh cargo-deny
     usual "dependencies: licences, sources, bans" cargo deny --locked check bans licenses sources
     # The advisory database is fetched from the network; a machine that cannot reach it says so and is not counted.
     if [ -n "$quick" ] || cargo deny --locked fetch db >/dev/null 2>&1; then
@@ -203,9 +214,10 @@ waiting() {
     await previous
     # shellcheck disable=SC2046 # a list of names
     usual "scenarios" "$lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
+    there scenarios
     # A browser takes the processors that the hosts of other scenarios need.
     usual "scenarios: the page" "$lab" scenario --jobs 2 web-page web-fleet
-    there scenarios
+    there pages
     # The compilers beside it delay a takeover.
     usual "copied databases" "$lab" databases --rounds 6 --slack 20s
     deep "PostgreSQL 17: build" sh tests/postgres.sh
@@ -217,13 +229,7 @@ waiting() {
     usual "a plan whose host dies" "$lab" plans --steps $steps
     usual "disasters" "$lab" disasters "database: corrupted" partition
     usual "units: duties" sh systemd/duties.sh "$target/shipped"
-    await packed
-    long="services postgres-17 from-nothing two-sites"
-    # shellcheck disable=SC2046,SC2086 # lists of names
-    usual "machines" "$lab" machines --jobs 3 $(cd tests/machines && ls -d -- */ | tr -d / | grep -vxF "$(printf '%s\n' $long)")
-    # shellcheck disable=SC2086 # a list of names
-    deep "machines: $long" "$lab" machines --jobs 3 $long
-    there machines
+    there rounds
     usual "a board" sh cross/test.sh refuses board
 }
 
@@ -250,16 +256,22 @@ alone() {
 
 # A shell reads a script as it goes on; as a function it is read whole, and may be edited meanwhile.
 main() {
-    step "setup" sh tests/setup.sh "$([ -z "$quick" ] && echo all || echo quick)" || { echo "0 passed, 1 failed"; exit 1; }
+    # The installation waits for the network and the disk, so the build begins beside it. Without the benchmarks, which are examples.
+    build="cargo test --no-run --quiet --locked --lib --bins --tests"
+    early=
+    if command -v cargo >/dev/null && command -v cc >/dev/null; then
+        step "tests and programs: build" $build &
+        early=$!
+    fi
+    step "setup" sh tests/setup.sh "$([ -z "$quick" ] && echo all || echo quick)" || { end $$; echo "0 passed, 1 failed"; exit 1; }
     packing &
     lanes=$!
-    # Without the benchmarks, which are examples.
-    step "tests and programs: build" cargo nextest run --no-run --locked --lib --bins --tests
+    if [ -n "$early" ]; then wait "$early"; else step "tests and programs: build" $build; fi
     cargo metadata --format-version 1 --locked >"$work/packages.json" 2>"$work/tests.err"
     cargo nextest list --locked --lib --bins --tests --list-type binaries-only --message-format json >"$work/binaries.json" \
         2>>"$work/tests.err"
     # Machines and guests take their programs by it, and do not wait for a compiler that is at work.
-    cargo test --no-run --quiet --locked --lib --bins --tests --message-format=json >"$work/tests.json" 2>"$work/tests.err" &&
+    $build --message-format=json >"$work/tests.json" 2>"$work/tests.err" &&
         cargo build --quiet --locked --example reservations --message-format=json >>"$work/tests.json" 2>>"$work/tests.err" &&
         export PALISADE_TESTS_BUILT="$work/tests.json"
     there built

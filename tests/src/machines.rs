@@ -50,6 +50,19 @@ pub fn run(names: &[String], jobs: usize) -> Result<bool> {
     Ok(scenario::play_all(&names, jobs))
 }
 
+/// Builds the images that these scenarios boot.
+///
+/// # Errors
+/// A scenario cannot be read, or an image cannot be built.
+pub fn prepare(names: &[String]) -> Result<()> {
+    for name in names {
+        let hardware = Hardware::read(&folder().join(name).join("hardware.toml"))?;
+        let Some(systemd) = &hardware.systemd else { continue };
+        hardware.hosts.iter().try_for_each(|host| image(systemd, host).map(drop))?;
+    }
+    Ok(())
+}
+
 /// Where the image is that has this host's release and packages. Builds it if it is not there or its script changed.
 pub(crate) fn image(systemd: &Systemd, host: &str) -> Result<PathBuf> {
     let dir = crate::kept().join("machines");

@@ -65,6 +65,9 @@ pub struct Item {
     pub what: String,
     /// Why, and what helps.
     pub more: String,
+    /// Whether `more` says what a person can do.
+    #[serde(default)]
+    pub has_remedy: bool,
     /// Whether it is over.
     pub is_over: bool,
     /// The revision of the notice that added it.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::forecast::Going;
+use crate::format::{NOTE, Newer};
 use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
 use crate::plans::{PLANS, PlanText};
 use crate::status::{Departure, Prediction};
@@ -115,14 +116,17 @@ pub fn note_heads() -> Request<Vec<NoteHead>> {
 pub fn note<T: DeserializeOwned>(name: &str) -> Request<Option<Note<T>>> {
     Request::new(format!("{NOTES}/{name}"), None, |answer, _| match answer.status == NO_NOTE {
         true => Ok(None),
-        false => read_json(answer).map(Some),
+        false => {
+            NOTE.check(&answer.body).map_err(AgentError::Newer)?;
+            read_json(answer).map(Some)
+        }
     })
 }
 
 /// Stores a note. The answer is `false` if the host keeps its own version.
 pub fn store_note<T: Serialize>(write: &NoteWrite<T>) -> Request<bool> {
     let path = format!("{NOTES}/{}", write.note.head.name);
-    Request::new(path, Some(json(write)), |answer, _| match answer.status == OUTDATED_NOTE {
+    Request::new(path, Some(json(&NOTE.numbered(write))), |answer, _| match answer.status == OUTDATED_NOTE {
         true => Ok(false),
         false => read_json::<Outcome>(answer).map(|_| true),
     })
@@ -215,6 +219,8 @@ pub enum AgentError {
     },
     /// The local agent has answered for itself, because its release cannot pass a request on.
     NotForwarded,
+    /// The answer is a stored document of a later release.
+    Newer(Newer),
 }
 
 impl AgentError {
@@ -237,7 +243,7 @@ impl AgentError {
             Self::Unreachable(error) => !error.is_unsent(),
             Self::Refused { status, .. } => *status >= 500,
             Self::Unreadable { status, .. } => !(400..500).contains(status),
-            Self::NotForwarded => true,
+            Self::NotForwarded | Self::Newer(_) => true,
         }
     }
 }
@@ -247,6 +253,7 @@ impl fmt::Display for AgentError {
         match self {
             Self::Unreachable(error) => write!(f, "{error}"),
             Self::Refused { why, .. } => f.write_str(why),
+            Self::Newer(newer) => write!(f, "{newer}"),
             Self::Unreadable { source, .. } => write!(
                 f,
                 "the agent's answer cannot be read: {source}. If Palisade was upgraded, run `systemctl restart palisade`"

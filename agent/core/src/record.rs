@@ -29,14 +29,17 @@ pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Star
 pub use operators::{AdminChange, Configuration, Desired, Job, Maintained, Operator};
 pub use quorum::{Lost, Quorum, SelfFenced, View, Witness};
 pub use reason::{Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, WithheldStep};
-pub use workloads::{
-    ClaimDropped, Claimed, DRAINED, Placed, StartIntended, Workload, WorkloadReason, WorkloadState,
-};
+pub use workloads::{ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadReason, WorkloadState};
 
 /// The description of a kind of record.
 pub trait Record: Any + fmt::Debug {
     /// One sentence for the log, for readers of the journal, and for the `text` of telemetry.
     fn sentence(&self) -> String;
+
+    /// The same for a reader on another host. A sentence whose subject is the host that wrote the record begins with `writer`.
+    fn sentence_of(&self, _writer: &str) -> String {
+        self.sentence()
+    }
 
     /// The hosts that something happens to, the most affected host first. Empty if it happens to the host that writes the record.
     fn hosts(&self) -> Vec<&str> {
@@ -51,6 +54,9 @@ pub trait Record: Any + fmt::Debug {
     /// Removes the sentences and the codes, which each release may word differently, and keeps what was decided.
     fn keep_decision(&mut self) {}
 }
+
+/// What a record calls the host that writes it.
+const THIS_HOST: &str = "this host";
 
 /// Declares [`Event`] and `with_record!`. A variant and its struct have the same name.
 macro_rules! records {

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use palisade_client::routes::{self, Request};
-use palisade_client::{OrderBody, Outcome, Response, SOCKET, Status};
+use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::{OrderBody, Outcome, SOCKET, Status};
 use palisade_core::config::Verb;
-use serde::de::DeserializeOwned;
 
 /// The state of the cluster, as this host's agent sees it.
 pub(crate) fn status() -> Result<Status, String> {
@@ -38,29 +37,12 @@ pub(crate) fn order(verb: Verb, body: &OrderBody, at: Option<&str>) -> Result<St
 
 /// The agent's answer to one request, or the sentence that says why there is none.
 pub(crate) fn send<T>(request: &Request<T>) -> Result<T, String> {
-    request.send(Path::new(SOCKET)).map_err(|error| match error.is_unknown_route() {
+    request.send(Path::new(SOCKET)).map_err(|error| in_words(&error))
+}
+
+pub(crate) fn in_words(error: &AgentError) -> String {
+    match error.is_unknown_route() {
         true => "the agent is of an earlier version. Upgrade Palisade on every host".to_owned(),
         false => error.to_string(),
-    })
-}
-
-pub(crate) fn get<T: DeserializeOwned>(route: &str) -> Result<T, String> {
-    parsed(&ask(route, None)?)
-}
-
-pub(crate) fn ask(route: &str, body: Option<&[u8]>) -> Result<Response, String> {
-    palisade_client::ask(Path::new(SOCKET), route, body).map_err(|error| error.to_string())
-}
-
-/// The body of an answer, or the sentence with which the agent has refused the request.
-pub(crate) fn parsed<T: DeserializeOwned>(answer: &Response) -> Result<T, String> {
-    let refusal =
-        serde_json::from_slice::<serde_json::Value>(&answer.body).ok().filter(|_| answer.status >= 400);
-    match refusal.as_ref().and_then(|body| body.get("error")?.as_str()) {
-        Some(_) if answer.status == 404 => Err("the agent is of an earlier version. Upgrade Palisade on every host".to_owned()),
-        Some(why) => Err(why.to_owned()),
-        None => serde_json::from_slice(&answer.body).map_err(|error| {
-            format!("the agent's answer cannot be read: {error}. If Palisade was upgraded, run `systemctl restart palisade`")
-        }),
     }
 }

@@ -5,12 +5,13 @@
 pub(crate) mod protocol;
 
 use std::marker::PhantomData;
+use std::path::Path;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use palisade_client::format::NOTE;
-use palisade_client::notes::{NOTES, Note, NoteHead, NoteWrite};
-use palisade_client::{Outcome, Status};
+use palisade_client::notes::{Note, NoteHead, NoteWrite};
+use palisade_client::routes::{self, AgentError};
+use palisade_client::{SOCKET, Status};
 use palisade_core::record;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,10 +22,6 @@ use crate::job::RunsHere;
 use crate::time::now_ms;
 use protocol::{Hosts, members, newer};
 pub(crate) use protocol::{is_gone, lives};
-
-/// The agent's answers: it has no such note, and it has a newer version.
-const MISSING: u16 = 410;
-const OUTDATED: u16 = 409;
 
 /// The content of a note.
 pub(crate) trait Content: Clone + Serialize + DeserializeOwned {
@@ -84,7 +81,7 @@ impl From<Unchanged> for String {
 /// # Errors
 /// The agent does not answer.
 pub fn heads() -> Result<Vec<NoteHead>, String> {
-    agent::get(NOTES)
+    agent::send(&routes::note_heads())
 }
 
 /// The content of this host's note.
@@ -152,7 +149,7 @@ impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
     }
 
     async fn heads(&self, host: &str) -> Result<Vec<NoteHead>, String> {
-        agent::get(&format!("{NOTES}?at={host}"))
+        agent::send(&routes::note_heads().at(host))
     }
 
     async fn fetch(&self, host: &str, name: &str) -> Result<Option<Note<T>>, Unchanged> {
@@ -161,7 +158,7 @@ impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
 
     async fn store(&self, host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
         let name = &write.note.head.name;
-        store(host, write)
+        agent::send(&routes::store_note(write).at(host))
             .inspect_err(|why| eprintln!("palisade-jobs: {host} has not taken the note {name}: {why}"))
     }
 
@@ -190,19 +187,13 @@ fn complete<T>(work: impl Future<Output = T>) -> T {
 
 /// Without a host: the note of this one.
 fn fetch<T: DeserializeOwned>(name: &str, host: Option<&str>) -> Result<Option<Note<T>>, Unchanged> {
-    let at = host.map(|host| format!("?at={host}")).unwrap_or_default();
-    let answer = agent::ask(&format!("{NOTES}/{name}{at}"), None).map_err(Unchanged::Unreachable)?;
-    NOTE.check(&answer.body).map_err(|newer| Unchanged::Refused(format!("the note {name}: {newer}")))?;
-    if answer.status == MISSING {
-        Ok(None)
-    } else {
-        agent::parsed(&answer).map(Some).map_err(Unchanged::Unreachable)
-    }
-}
-
-/// False: another version stays.
-fn store<T: Serialize>(host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
-    let body = NOTE.encode(write).map_err(|error| error.to_string())?;
-    let answer = agent::ask(&format!("{NOTES}/{}?at={host}", write.note.head.name), Some(&body))?;
-    if answer.status == OUTDATED { Ok(false) } else { agent::parsed::<Outcome>(&answer).map(|_| true) }
+    let request = routes::note(name);
+    let request = if let Some(host) = host { request.at(host) } else { request };
+    request.send(Path::new(SOCKET)).map_err(|error| match error {
+        AgentError::Newer(newer) => Unchanged::Refused(format!("the note {name}: {newer}")),
+        other @ (AgentError::Unreachable(_)
+        | AgentError::Refused { .. }
+        | AgentError::Unreadable { .. }
+        | AgentError::NotForwarded) => Unchanged::Unreachable(agent::in_words(&other)),
+    })
 }

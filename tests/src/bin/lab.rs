@@ -170,6 +170,11 @@ enum Command {
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
+    /// Downloads and builds what the guests and these machines boot, so that they need not wait for it later.
+    Images {
+        /// Scenarios of machines.
+        machines: Vec<String>,
+    },
     /// Plays one scenario aloud.
     Play {
         /// Its name.
@@ -298,6 +303,10 @@ fn run(command: Command) -> Result<ExitCode> {
             return guests::checks::run(&names, jobs).map(code);
         }
         Command::Machines { names, jobs } => return machines::run(&names, jobs).map(code),
+        Command::Images { machines: names } => {
+            machines::prepare(&names)?;
+            guests::checks::prepare()?;
+        }
         Command::Play { name, part_of } => {
             part_of.map_or(Ok(()), cleanup::end_with)?;
             scenario::play(&name)?;

@@ -20,8 +20,9 @@ use crate::lab::wait;
 const BOOT_LIMIT: Duration = Duration::from_secs(60);
 /// Commands in a guest take as long unless more is said.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
-/// Between two looks at a condition. A program that a look starts may take as long on an emulated processor.
-const LOOK_MS: u128 = 100;
+/// The pause between two looks at a condition grows by a step each time, up to a limit. A look may keep an emulated processor busy for a second.
+const PAUSE_STEP_US: u32 = 100_000;
+const PAUSE_MAX_US: u32 = 1_000_000;
 /// QEMU connects its sockets before anything else.
 const CONNECT_LIMIT: Duration = Duration::from_secs(20);
 /// QEMU ends at once when it refuses its arguments.
@@ -306,9 +307,10 @@ impl Guest {
     /// # Errors
     /// It does not within `limit`, or the guest does not answer.
     pub fn wait_for(&mut self, limit: Duration, condition: &str) -> Result<()> {
-        let (seconds, pause) = (limit.as_secs(), LOOK_MS * 1000);
+        let seconds = limit.as_secs();
         let command = format!(
-            "now() {{ cut -d. -f1 /proc/uptime; }}; end=$(($(now) + {seconds})); until {condition}; do [ $(now) -lt $end ] || exit 1; usleep {pause}; done"
+            "now() {{ cut -d. -f1 /proc/uptime; }}; end=$(($(now) + {seconds})) pause=0; until {condition}; do [ $(now) -lt $end ] || exit 1; \
+             [ $pause -ge {PAUSE_MAX_US} ] || pause=$((pause + {PAUSE_STEP_US})); usleep $pause; done"
         );
         let done = self.call_within(limit + COMMAND_LIMIT, &command)?;
         if done.code == Some(0) {

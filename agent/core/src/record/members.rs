@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostLife, Record, list};
+use super::{HostLife, Record, THIS_HOST, list};
 
 /// The agent's process started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +115,11 @@ pub struct Left {
 
 impl Record for Left {
     fn sentence(&self) -> String {
-        format!("this host leaves the cluster: {}", self.why)
+        self.sentence_of(THIS_HOST)
+    }
+
+    fn sentence_of(&self, writer: &str) -> String {
+        format!("{writer} leaves the cluster: {}", self.why)
     }
 
     fn keep_decision(&mut self) {
@@ -132,7 +136,11 @@ pub struct Reboots {
 
 impl Record for Reboots {
     fn sentence(&self) -> String {
-        format!("this host reboots itself at once: {}", self.why)
+        self.sentence_of(THIS_HOST)
+    }
+
+    fn sentence_of(&self, writer: &str) -> String {
+        format!("{writer} reboots itself at once: {}", self.why)
     }
 
     fn keep_decision(&mut self) {

@@ -77,9 +77,7 @@ pub struct Witness {
 
 impl Record for Witness {
     fn sentence(&self) -> String {
-        // The records of earlier releases do not name the witness.
-        let subject = if self.verdict.starts_with("the witness ") { "" } else { "the witness " };
-        format!("{subject}{}", self.verdict)
+        self.verdict.clone()
     }
 
     fn keep_decision(&mut self) {

@@ -4,7 +4,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HostLife, NamedWorkload, Record};
+use super::{HostLife, NamedWorkload, Record, THIS_HOST};
 
 /// The coordinator chose the host that is to run a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,11 @@ pub struct Claimed {
 
 impl Record for Claimed {
     fn sentence(&self) -> String {
-        format!("this host announces that it will run {}", self.workload)
+        self.sentence_of(THIS_HOST)
+    }
+
+    fn sentence_of(&self, writer: &str) -> String {
+        format!("{writer} announces that it will run {}", self.workload)
     }
 
     fn workload(&self) -> Option<&NamedWorkload> {
@@ -59,7 +63,11 @@ pub struct ClaimDropped {
 
 impl Record for ClaimDropped {
     fn sentence(&self) -> String {
-        format!("this host will not run {}: {}", self.workload, self.why)
+        self.sentence_of(THIS_HOST)
+    }
+
+    fn sentence_of(&self, writer: &str) -> String {
+        format!("{writer} will not run {}: {}", self.workload, self.why)
     }
 
     fn workload(&self) -> Option<&NamedWorkload> {
@@ -156,9 +164,6 @@ impl fmt::Display for WorkloadState {
     }
 }
 
-/// The `why` of [`WorkloadReason::GivenAway`] on a host that an operator drains.
-pub const DRAINED: &str = "an operator drains this host";
-
 /// Why a workload's state changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
@@ -179,6 +184,9 @@ pub enum WorkloadReason {
     GivenAway {
         /// The problem of the host.
         why: String,
+        /// Whether an operator drains the host.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        drained: bool,
     },
     /// It failed.
     Failed {
@@ -212,23 +220,36 @@ pub enum WorkloadReason {
 /// The words for a workload's record; what is only known there is added there.
 impl fmt::Display for WorkloadReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(THIS_HOST, f)
+    }
+}
+
+impl WorkloadReason {
+    /// The words, with the name of the host that wrote the record.
+    #[must_use]
+    pub fn on(&self, host: &str) -> String {
+        fmt::from_fn(|f| self.write(host, f)).to_string()
+    }
+
+    fn write(&self, host: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stopped => f.write_str("an operator stopped the workload"),
             Self::Moved { by, to } => {
                 let to = to.as_deref().unwrap_or("another host");
                 write!(f, "operator {by} moves the workload: {to} takes it over")
             }
-            Self::HostLeaves => f.write_str("this host leaves the cluster"),
-            Self::GivenAway { why } => write!(f, "the workload moves to another host: {why}"),
+            Self::HostLeaves => write!(f, "{host} leaves the cluster"),
+            Self::GivenAway { why, .. } => write!(f, "the workload moves to another host: {why}"),
             Self::Failed { count } => write!(f, "failure {count}"),
             Self::Found => f.write_str("the workload was already running when the agent started"),
             Self::FoundTooEarly => {
-                f.write_str("the workload was running before this host joined the cluster")
+                write!(f, "the workload was running before {host} joined the cluster")
             }
-            Self::Arrived => f.write_str("the workload was found running on this host"),
+            Self::Arrived => write!(f, "the workload was found running on {host}"),
             Self::NotMigrated => f.write_str("the workload could not be migrated, and is shut down instead"),
-            Self::MayHaveMigrated => f.write_str(
-                "the workload is killed on this host, because the other host may already run it after a live migration without a clear result",
+            Self::MayHaveMigrated => write!(
+                f,
+                "the workload is killed on {host}, because the other host may already run it after a live migration without a clear result",
             ),
             Self::NotAnswered => f.write_str("the service has not answered its check yet"),
             Self::Answers => f.write_str("the service answers its check"),

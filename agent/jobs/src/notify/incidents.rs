@@ -28,6 +28,8 @@ pub(super) struct Seen {
     pub(super) event: NotifyEvent,
     pub(super) what: String,
     pub(super) more: String,
+    /// Whether `more` says what a person can do.
+    pub(super) has_remedy: bool,
 }
 
 impl Seen {
@@ -37,6 +39,7 @@ impl Seen {
             event,
             what: one_line(what, WHAT_MAX),
             more: one_line(more, MORE_MAX),
+            has_remedy: false,
         }
     }
 }
@@ -62,8 +65,7 @@ pub(super) fn add(notices: &mut Notices, seen: &Seen, now_ms: u64) {
             continue;
         };
         // The way out is often known only after the first message.
-        let has_remedy = |more: &str| more.contains("`palisade ");
-        if item.is_over || (has_remedy(&seen.more) && !has_remedy(&item.more)) {
+        if item.is_over || (seen.has_remedy && !item.has_remedy) {
             notice.revision += 1;
             if item.is_over {
                 notice.changed_ms = now_ms;
@@ -175,8 +177,8 @@ fn is_urgent(event: NotifyEvent) -> bool {
 }
 
 fn item_of(seen: &Seen, revision: u32) -> Item {
-    let Seen { key, event, what, more } = seen.clone();
-    Item { key, event, what, more, is_over: false, added: revision, changed: revision }
+    let Seen { key, event, what, more, has_remedy } = seen.clone();
+    Item { key, event, what, more, has_remedy, is_over: false, added: revision, changed: revision }
 }
 
 fn begin(notices: &mut Notices, is_message: bool, now_ms: u64) {

@@ -60,6 +60,7 @@ impl Message {
     /// It reads like a real one, because a filter for spam may let only harmless messages pass.
     pub(super) fn test(cluster: &str, host: &str, now_ms: u64) -> Self {
         let item = Item {
+            has_remedy: true,
             key: String::new(),
             event: NotifyEvent::Down,
             what: "example is down (this is a TEST, and nothing is wrong)".to_owned(),

@@ -11,7 +11,7 @@ use palisade_client::status::{HostHealth, HostState};
 use palisade_client::verdict::{Problem, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
-use palisade_core::record::{AlarmCode, Event};
+use palisade_core::record::{AlarmCode, Basis, Event};
 use serde::Deserialize;
 
 use super::incidents::{self, Seen};
@@ -32,6 +32,8 @@ const RECENT: Duration = Duration::from_secs(300);
 const HEARD_MS: u64 = 2000;
 /// The key of a lost host begins with this, followed by its name and its life.
 const LOST: &str = "lost ";
+/// The key of a host that is not a member begins with this, followed by its name.
+const MISSING: &str = "missing ";
 
 /// The memory between two looks.
 #[derive(Default)]
@@ -148,7 +150,7 @@ impl Watch {
             .and_then(|time| time.elapsed().ok())
             .is_some_and(|age| age > RECENT);
         if let Event::Dead(dead) = &event
-            && !["left", "gossiped"].contains(&dead.proof.as_str())
+            && !matches!(dead.basis, Some(Basis::Left { .. } | Basis::Told { .. }))
             && !self.drilled.remove(&dead.victim.host)
             && !is_old
         {
@@ -178,7 +180,7 @@ fn sends(status: &Status) -> bool {
 
 /// Whether it says of a host that it is missing, while an incident says that it was lost.
 fn is_told_as_lost(seen: &Seen, notices: &Notices) -> bool {
-    let Some(host) = seen.key.strip_prefix("missing ") else { return false };
+    let Some(host) = seen.key.strip_prefix(MISSING) else { return false };
     let begin = format!("{LOST}{host} ");
     notices
         .all
@@ -221,7 +223,9 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
     let (more, host, what) = (more.join(". "), &status.host, &problem.what);
     // The drill tells its result by itself.
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
-    let one = |key: String, event, what: &str, hold| (Seen::new(&key, event, what, &more), hold);
+    let one = |key: String, event, what: &str, hold| {
+        (Seen { has_remedy: problem.remedy.is_some(), ..Seen::new(&key, event, what, &more) }, hold)
+    };
     let of_host = || format!("{host}: {what}");
     // The alarm of a note is its summary.
     let note = status.notes.iter().find(|head| head.summary == *what);
@@ -271,7 +275,7 @@ fn seen(problem: &Problem, status: &Status) -> Vec<(Seen, Duration)> {
         }
         // A server needs minutes to boot.
         Topic::Missing(name) => one(
-            format!("missing {name}"),
+            format!("{MISSING}{name}"),
             NotifyEvent::Alarm,
             what,
             if is_drill { UNDER_WAY * 3 } else { ALARM },

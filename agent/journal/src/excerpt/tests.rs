@@ -63,7 +63,7 @@ fn found(dir: &TempDir, name: Option<&str>) -> Story {
 /// The search compares bytes, so this test also fails if a record changes its JSON.
 #[test]
 fn each_kind_of_incident_is_found_behind_later_records() {
-    let given_away = WorkloadReason::GivenAway { why: "its disk has failed".to_owned() };
+    let given_away = WorkloadReason::GivenAway { why: "its disk has failed".to_owned(), drained: false };
     let restarts = record::Started { me: who("a"), resumed: true };
     let boots = record::Started { me: who("a"), resumed: false };
     let failed = || db(three(), WorkloadState::Failed, WorkloadReason::Failed { count: 1 });

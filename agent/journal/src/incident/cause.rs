@@ -1,8 +1,8 @@
 //! The first line: what it was, in one sentence.
 
 use palisade_core::record::{
-    AdminChange, Alarm, AlarmCode, Basis, DRAINED, Dead, Event, FenceDecided, Hindrance, Isolated, Operator,
-    Started, Verb, View, Withheld, WithheldStep,
+    AdminChange, Alarm, AlarmCode, Basis, Dead, Event, FenceDecided, Hindrance, Isolated, Operator, Started,
+    Verb, View, Withheld, WithheldStep,
 };
 use serde::Serialize;
 
@@ -239,8 +239,8 @@ fn own_end(facts: &Facts<'_>) -> Option<(Cause, String)> {
     if let Some(leave) = facts.leave() {
         return Some(left(facts, leave.at, &[]));
     }
-    if let Some((at, why)) = facts.drain() {
-        let order = facts.ordered(KeptOut::Drained, at).filter(|_| why == DRAINED);
+    if let Some((at, why, is_ordered)) = facts.drain() {
+        let order = facts.ordered(KeptOut::Drained, at).filter(|_| is_ordered);
         let order = order.as_ref().map(host_order);
         let clauses = [Some(words::nobody_fenced_it(host)), order, recovery(facts, at.ms, at.ms)];
         return Some((Cause::Drained, line(words::drained(host, at, why), clauses)));

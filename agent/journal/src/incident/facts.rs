@@ -219,13 +219,13 @@ impl<'a> Facts<'a> {
         self.first_by(self.host)
     }
 
-    /// The first workload that it gave away, and why.
-    pub(crate) fn drain(&self) -> Option<(&'a Moment, &'a str)> {
+    /// The first workload that it gave away, why, and whether an operator drained it.
+    pub(crate) fn drain(&self) -> Option<(&'a Moment, &'a str, bool)> {
         self.each::<Workload>().filter(|workload| self.own(workload.at)).find_map(|workload| match &workload
             .record
             .reason
         {
-            Some(WorkloadReason::GivenAway { why }) => Some((workload.at, why.as_str())),
+            Some(WorkloadReason::GivenAway { why, drained }) => Some((workload.at, why.as_str(), *drained)),
             _ => None,
         })
     }

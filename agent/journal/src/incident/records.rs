@@ -29,10 +29,6 @@ pub(super) trait InStory: Record {
 
     /// The record as one step of an incident of `host`, which stands in the journal of `writer`.
     fn step(&self, writer: &str, _host: &str) -> String {
-        let sentence = self.sentence();
-        match sentence.strip_prefix("this host ") {
-            Some(rest) => format!("{writer} {rest}"),
-            None => sentence,
-        }
+        self.sentence_of(writer)
     }
 }

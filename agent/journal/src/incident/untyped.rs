@@ -128,6 +128,11 @@ const ORDERS: &[(&str, Names, Verb)] = &[
     ("move ", Names::AnyWorkload, Verb::Move),
 ];
 
+/// Why a drained host gives a workload away.
+const DRAINED: &str = "an operator drains this host";
+/// The subject that the first release left out of the answers of the witness.
+const WITNESS: &str = "the witness ";
+
 /// The same event, with the codes that its sentences tell.
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
 pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
@@ -162,6 +167,14 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
         }
         Event::Workload(record::Workload { detail, reason: reason @ None, .. }) => {
             *reason = workload_reason(detail)
+        }
+        // Up to release 0.3.0, only the sentence tells a drain from a fault of the host.
+        Event::Workload(record::Workload {
+            reason: Some(WorkloadReason::GivenAway { why, drained }),
+            ..
+        }) => *drained |= why == DRAINED,
+        Event::Witness(record::Witness { verdict }) if !verdict.starts_with(WITNESS) => {
+            verdict.insert_str(0, WITNESS)
         }
         // A remote order that was not valid has no code either.
         Event::Operator(record::Operator { asked, outcome, order: order @ None, refused, about, .. }) => {
@@ -317,7 +330,7 @@ fn fence_failure(why: &str) -> Option<(FenceFailure, &str)> {
 
 fn workload_reason(detail: &str) -> Option<WorkloadReason> {
     if let Some(why) = detail.strip_prefix("this host gives it away: ") {
-        return Some(WorkloadReason::GivenAway { why: why.to_owned() });
+        return Some(WorkloadReason::GivenAway { why: why.to_owned(), drained: why == DRAINED });
     }
     (detail == "found running by a new agent process").then_some(WorkloadReason::Found)
 }

@@ -116,7 +116,8 @@ impl World {
         let why = match event {
             Record::Reboots(record::Reboots { why }) => why,
             Record::Workload(record::Workload {
-                reason: Some(WorkloadReason::GivenAway { why }), ..
+                reason: Some(WorkloadReason::GivenAway { why, .. }),
+                ..
             }) => why,
             _ => return,
         };

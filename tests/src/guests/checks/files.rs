@@ -10,7 +10,7 @@ use crate::lab::cluster::Keys;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::machines;
 
-const PACKAGES: [&str; 8] =
+pub(super) const PACKAGES: [&str; 8] =
     ["resource-agents", "lvm2", "nfs-kernel-server", "iproute2", "udev", "kmod", "procps", "psmisc"];
 /// Of the disk with the volume group.
 const BYTES: u64 = 64 << 20;

@@ -16,7 +16,7 @@ mod watchdog;
 
 use std::time::Instant;
 
-use super::Rack;
+use super::{Kernel, Rack};
 use crate::lab::trouble::{Result, Trouble};
 use crate::side_by_side;
 
@@ -130,6 +130,15 @@ pub fn run(names: &[String], jobs: usize) -> Result<bool> {
     let named = CHECKS.iter().chain(LONG).filter(|(name, ..)| names.iter().any(|wanted| wanted == name));
     let wanted: Vec<&Check> = if names.is_empty() { CHECKS.iter().collect() } else { named.collect() };
     Ok(side_by_side::run(&wanted, jobs, |check| run_one(check)))
+}
+
+/// Builds the images that the checks boot.
+///
+/// # Errors
+/// An image cannot be built.
+pub fn prepare() -> Result<()> {
+    [Kernel::Stable, Kernel::Backport].into_iter().try_for_each(|kernel| Rack::image(kernel).map(drop))?;
+    crate::machines::disk(&files::PACKAGES).map(drop)
 }
 
 fn run_one((name, shows, check): &Check) -> bool {

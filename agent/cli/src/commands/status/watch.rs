@@ -12,8 +12,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
-use palisade_client::plain;
-use palisade_client::status::{Status, WitnessStatus};
+use palisade_client::status::{Prediction, Status, WitnessStatus};
+use palisade_client::verdict::{Condition, Verdict};
+use palisade_client::{plain, routes};
 
 use crate::command::{Ended, Failure, ago, span, table};
 use crate::commands::status::{self, here, on};
@@ -32,9 +33,11 @@ const REST_OF_SCREEN: &str = "\x1b[J";
 const ROWS_MIN: usize = 6;
 /// The verdict, and the first line about the worst problem.
 const VERDICT_MIN: usize = 2;
+/// How often the forecast is asked. The agent asks every member for it.
+const FORECAST_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The answer of the agent, which a thread of its own asks.
-type Asked = Result<Box<Status>, String>;
+type Asked = Result<(Box<Status>, Vec<Prediction>), String>;
 
 pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
     if !std::io::stdout().is_terminal() {
@@ -56,7 +59,7 @@ pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
         .map_err(failed("signals"))?;
     let (news, answers) = Asking::begin(socket, interval)?;
     let _screen = Screen::enter();
-    let mut watch = Watch { interval, answered: None, silent: None };
+    let mut watch = Watch { interval, answered: None, predictions: Vec::new(), silent: None };
     loop {
         draw(&watch.frame(
             terminal::size().unwrap_or((terminal::COLUMNS, terminal::ROWS)),
@@ -104,9 +107,12 @@ impl Asking {
         let (answer, answers) = mpsc::sync_channel(2);
         let socket: PathBuf = socket.to_owned();
         let thread = std::thread::Builder::new().name("ask".into()).spawn(move || {
+            let mut forecast = None;
             loop {
                 let asked = Instant::now();
-                if answer.send(status(&socket)).is_err() || nix::unistd::write(&tell, b"!").is_err() {
+                if answer.send(status(&socket, &mut forecast)).is_err()
+                    || nix::unistd::write(&tell, b"!").is_err()
+                {
                     return;
                 }
                 std::thread::park_timeout(interval.saturating_sub(asked.elapsed()));
@@ -117,8 +123,15 @@ impl Asking {
     }
 }
 
-fn status(socket: &Path) -> Asked {
-    socket::status(socket).map(Box::new).map_err(|failure| failure.message)
+/// `forecast`: the last one, with its time. It is kept only while all is well.
+fn status(socket: &Path, forecast: &mut Option<(Instant, Vec<Prediction>)>) -> Asked {
+    let before = forecast.take().filter(|(asked, _)| asked.elapsed() < FORECAST_INTERVAL);
+    let status = socket::status(socket).map_err(|failure| failure.message)?;
+    if Verdict::of(&status).condition == Condition::Well {
+        *forecast =
+            before.or_else(|| Some((Instant::now(), routes::outlook().send(socket).unwrap_or_default())));
+    }
+    Ok((Box::new(status), forecast.as_ref().map(|(_, predictions)| predictions.clone()).unwrap_or_default()))
 }
 
 /// The terminal as this program needs it, given back when dropped.
@@ -179,6 +192,8 @@ struct Watch {
     interval: Duration,
     /// The last status, and when it came.
     answered: Option<(Box<Status>, SystemTime)>,
+    /// The forecast that came with it.
+    predictions: Vec<Prediction>,
     /// Since when the agent has not answered, and why.
     silent: Option<(Instant, SystemTime, String)>,
 }
@@ -186,8 +201,8 @@ struct Watch {
 impl Watch {
     fn take(&mut self, asked: Asked, now: Instant, wall: SystemTime) {
         match (asked, &mut self.silent) {
-            (Ok(status), _) => {
-                self.answered = Some((status, wall));
+            (Ok((status, predictions)), _) => {
+                (self.answered, self.predictions) = (Some((status, wall)), predictions);
                 self.silent = None;
             }
             (Err(why), Some((_, _, last))) => *last = why,
@@ -203,7 +218,11 @@ impl Watch {
         match &self.answered {
             Some((status, _)) => {
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
-                lines.extend(shortened(status::verdict(status, &[], wall, most), most, "more problems"));
+                lines.extend(shortened(
+                    status::verdict(status, &self.predictions, wall, most),
+                    most,
+                    "more problems",
+                ));
                 lines.push(String::new());
                 lines.extend(head(status));
             }
@@ -358,7 +377,7 @@ mod tests {
             "alarms": (0..alarms).map(|at| format!("thing {at} \u{1b}[2J is wrong")).collect::<Vec<_>>(),
         }));
         let answered = Some((Box::new(status.unwrap()), SystemTime::UNIX_EPOCH));
-        Watch { interval: Duration::from_secs(1), answered, silent: None }
+        Watch { interval: Duration::from_secs(1), answered, predictions: Vec::new(), silent: None }
     }
 
     #[test]
@@ -419,7 +438,7 @@ mod tests {
         assert!(told.contains("it hangs\n00:01:39 UTC") && told.contains("hypervisor-1"), "{told}");
         let known = watch.answered.take().unwrap().0;
         assert!(frame(&watch, at(99)).starts_with("waiting for the agent's answer"));
-        take(&mut watch, Ok(known), at(100));
+        take(&mut watch, Ok((known, Vec::new())), at(100));
         assert!(!frame(&watch, at(101)).contains("HAS NOT ANSWERED"));
     }
 }

@@ -137,7 +137,7 @@ impl Engine {
             Remedy::Move => {
                 self.give_up(id, why);
                 // No live migration: it would hang there, too.
-                self.stop(id, WorkloadReason::GivenAway { why: why.to_owned() });
+                self.stop(id, WorkloadReason::GivenAway { why: why.to_owned(), drained: false });
             }
             Remedy::Wait => self.leave_as_it_is(id, why),
         }
@@ -149,7 +149,7 @@ impl Engine {
         // Also a storage that fails can be why it hangs: then it would not start again here.
         let Some(cleared_by) = self.cleared_in_place(workload) else {
             if elsewhere && self.is_unable(workload) {
-                self.stop(id, WorkloadReason::GivenAway { why: why.to_owned() });
+                self.stop(id, WorkloadReason::GivenAway { why: why.to_owned(), drained: false });
             }
             return;
         };

@@ -155,7 +155,7 @@ fn what_an_operator_asked_for_and_about_which_host() {
     );
     let given = typed(a().workload(0, "db", WorkloadState::Stopping, "this host gives it away: x: y"));
     let Event::Workload(record::Workload { reason, .. }) = given else { panic!() };
-    assert_eq!(reason, Some(WorkloadReason::GivenAway { why: "x: y".to_owned() }));
+    assert_eq!(reason, Some(WorkloadReason::GivenAway { why: "x: y".to_owned(), drained: false }));
 }
 
 /// A journal may be read by an older program than wrote it.

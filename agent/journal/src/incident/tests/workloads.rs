@@ -1,6 +1,6 @@
 //! What is told of a workload: what happened, who ordered it, and why.
 
-use palisade_core::record::{AlarmCode, CopyChange, DRAINED, Maintained, Verb, WorkloadReason};
+use palisade_core::record::{AlarmCode, CopyChange, Maintained, Verb, WorkloadReason};
 
 use super::*;
 
@@ -139,8 +139,10 @@ fn an_operators_order_is_told_with_its_reason() {
 #[test]
 fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
-    let drains = |why: &str| WorkloadReason::GivenAway { why: why.to_owned() };
-    let drained = || on_a().admin_orders(&["a"], &[], "host c").stops(drains(DRAINED)).places("b");
+    let drains = |why: &str| WorkloadReason::GivenAway { why: why.to_owned(), drained: false };
+    let drained = || {
+        on_a().admin_orders(&["a"], &[], "host c").stops(drains("an operator drains this host")).places("b")
+    };
     let c = |order, asked: &str| Journal::of("c").at(100_000).ordered(order, asked, host("a"));
     let left =
         || on_a().admin_orders(&[], &["a"], "host c").says(0, record::Left { why: "maintenance".to_owned() });
@@ -174,7 +176,8 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
 fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
     let drained = |journal: Journal| journal.at(100_000).admin_orders(&["b"], &[], "host c");
-    let drain = drained(Journal::of("b")).stops(WorkloadReason::GivenAway { why: DRAINED.to_owned() });
+    let drain = drained(Journal::of("b"))
+        .stops(WorkloadReason::GivenAway { why: "in other words".to_owned(), drained: true });
     // The clock of c is ahead.
     let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
     let left = Journal::of("b").at(100_000).admin_orders(&[], &["b"], "host c");

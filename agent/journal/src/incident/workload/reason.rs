@@ -1,7 +1,7 @@
 //! The reason for a change of a workload: an order, a fault of the workload, or what happened to its host.
 
 use palisade_core::record::{
-    Admitted, Alarm, AlarmCode, DRAINED, Desired, Founded, Left, Operator, Placed, Workload, WorkloadReason,
+    Admitted, Alarm, AlarmCode, Desired, Founded, Left, Operator, Placed, Workload, WorkloadReason,
     WorkloadState,
 };
 
@@ -133,8 +133,8 @@ impl<'a> Course<'a> {
         let (at, host, reason) = (stop.at, stop.at.writer(), stop.record.reason.as_ref()?);
         let site = search.names.sites.get(host).map(String::as_str);
         let ordered = |kept_out| HostOrder::find(self.all, host, site, kept_out, at);
-        let (why, order) = if let WorkloadReason::GivenAway { why } = reason {
-            if why == DRAINED {
+        let (why, order) = if let WorkloadReason::GivenAway { why, drained } = reason {
+            if *drained {
                 (words::drained(host), ordered(KeptOut::Drained))
             } else {
                 (words::problem(host, why), None)
@@ -146,7 +146,7 @@ impl<'a> Course<'a> {
         } else if *reason == WorkloadReason::Stopped {
             return None;
         } else {
-            (reason.to_string().replace("this host", host), None)
+            (reason.on(host), None)
         };
         Some(Reason::GivenAway { why, order })
     }

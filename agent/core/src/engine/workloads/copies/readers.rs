@@ -78,7 +78,7 @@ impl Engine {
         let leaving: Vec<(WorkloadId, String)> =
             readers.filter_map(|one| Some((one.id, leaves(one)?))).collect();
         for (id, why) in leaving {
-            self.stop(id, WorkloadReason::GivenAway { why });
+            self.stop(id, WorkloadReason::GivenAway { why, drained: false });
             self.dirty = true;
         }
     }
