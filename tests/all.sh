@@ -34,7 +34,7 @@ end() {
     [ "$1" = $$ ] || kill -CONT "$1" 2>/dev/null
 }
 trap 'end $$; rm -rf "$work"; exit 130' INT TERM HUP
-trap 'rm -rf "$work"' EXIT
+trap 'end $$; rm -rf "$work"' EXIT
 
 # The processor time of all children, in seconds, of what `times` wrote: its second line, `1m2.34s 0m5.67s`.
 processor() {
@@ -122,7 +122,7 @@ yielding() {
 }
 
 lab=$target/shipped/lab
-long_machines="services postgres-17 from-nothing two-sites"
+long_machines="guests services postgres-17 from-nothing two-sites"
 # shellcheck disable=SC2086 # a list of names
 machines=$(cd tests/machines && ls -d -- */ | tr -d / | grep -vxF "$(printf '%s\n' $long_machines)")
 
@@ -192,6 +192,7 @@ computing() {
     deep "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
     deep "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
     deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
+    deep "simulation: 5000 histories with guests" "$target/sim/sim" --seeds 0..5000 --plot guests
     deep "simulation: 100000 forecasts" "$target/sim/sim" --seeds 0..100000 --plot forecast
     deep "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
     deep "simulation: recovery times" "$target/sim/sim" --recovery 1000
@@ -213,6 +214,7 @@ waiting() {
     await shipped
     await previous
     # shellcheck disable=SC2046 # a list of names
+    usual "a guest with UEFI and a TPM" sh tests/guests/writer/build.sh
     usual "scenarios" "$lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
     there scenarios
     # A browser takes the processors that the hosts of other scenarios need.
@@ -223,6 +225,8 @@ waiting() {
     deep "PostgreSQL 17: build" sh tests/postgres.sh
     # shellcheck disable=SC2046 # a list of names
     deep "scenarios: PostgreSQL 17" env PG=17 "$lab" scenario --jobs 4 $(cd tests/scenarios && ls -d copy-*)
+    deep "guests: 50 rounds" sh tests/guests/writer/rounds.sh "$lab" 50 1
+    deep "guests: thirty on a lost host" sh -c "$lab play tests/guests/many && cat .lab/many-guests"
     deep "scenarios: a major upgrade" "$lab" scenario major-upgrade
     [ -z "$deep" ] && drills=3 steps=3,6 || drills=100 steps=1,2,3,4,5,6,7,8,9,10
     usual "drills that are interrupted" "$lab" drills --count $drills

@@ -52,6 +52,8 @@ if [ "$what" != demo ]; then
     need upsd nut-server
     need qemu-system-x86_64 qemu-system-x86
     need /lib/systemd/system/libvirtd.service libvirt-daemon-system
+    need swtpm_setup swtpm-tools
+    need /usr/share/OVMF/OVMF_CODE_4M.fd ovmf
     need sshd openssh-server
     need ssh openssh-client
     need tgtd tgt

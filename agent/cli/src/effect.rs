@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::SOCKET;
 pub(crate) use palisade_client::effect::Effect;
 use palisade_client::effect::{EFFECT_TIMEOUT, Progress};
-use palisade_client::status::Status;
+use palisade_client::status::{MigrationStatus, Status};
+use palisade_client::{SOCKET, jobs};
 
 use crate::command::{Ended, Failure, print};
-use crate::socket;
+use crate::{socket, terminal};
 
 /// Between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,11 +36,20 @@ impl Waiting {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
-        let begun = Instant::now();
-        let (mut last, mut told) = (String::new(), false);
+        let mut begun = Instant::now();
+        let (mut last, mut told, mut has_bar) = (String::new(), false, false);
         while begun.elapsed() < EFFECT_TIMEOUT {
             let late = begun.elapsed() >= SILENT;
             if let Some(status) = poll(&effect, late) {
+                let bars = bars(&effect, &status);
+                if !bars.is_empty() {
+                    // A migration has its own time limit.
+                    begun = Instant::now();
+                }
+                let had_bar = std::mem::replace(&mut has_bar, !bars.is_empty());
+                if let Some((columns, _)) = terminal::size().filter(|_| has_bar || had_bar) {
+                    print(&format!("\r\x1b[K{}", terminal::clip(&bars.join("  "), columns)));
+                }
                 match effect.progress(&status) {
                     Progress::Done(done) => {
                         print(&format!("{done}\n"));
@@ -66,12 +75,23 @@ impl Waiting {
     }
 }
 
+/// A bar for each live migration that the order has begun.
+fn bars(effect: &Effect<'_>, status: &Status) -> Vec<String> {
+    let bar = |(name, migration): (&str, &MigrationStatus)| {
+        let (step, total_bytes) = (format!("{name} migrates to {}", migration.to), migration.total);
+        let done_bytes = total_bytes.saturating_sub(migration.remaining);
+        crate::backups::bar(&jobs::Progress { step, done_bytes, total_bytes, unchanged_ms: None })
+    };
+    effect.migrations(status).into_iter().map(bar).collect()
+}
+
 /// `None`: an agent that leaves the cluster starts anew, and does not answer meanwhile.
 fn poll(effect: &Effect<'_>, late: bool) -> Option<Status> {
     let socket = Path::new(SOCKET);
     let status = effect.read_status(socket).ok()?;
     // The coordinator raises the alarm about a workload that no host can run.
-    let has_own_host = matches!(effect, Effect::MayRunAt { .. } | Effect::Answers(_));
+    let has_own_host = matches!(effect, Effect::MayRunAt { .. } | Effect::Answers(_))
+        || effect.host_with_guests(&status).is_some();
     let coordinator =
         status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);
     coordinator.and_then(|name| socket::status_at(socket, name).ok()).or(Some(status))

@@ -12,6 +12,7 @@ mod effect;
 mod facts;
 mod fence_paths;
 mod files;
+mod guests;
 mod hosts;
 mod losses;
 mod objections;

@@ -23,7 +23,13 @@ pub(crate) fn text(cluster: &Cluster, me: &Host) -> String {
 fn command(part: &PartKind) -> String {
     match part {
         PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", word(unit)),
-        PartKind::Libvirt(Libvirt { domain, xml, .. }) => {
+        PartKind::Libvirt(Libvirt { domain, xml: None, .. }) => {
+            format!(
+                "virsh autostart {0} && virsh start {0} # only on the host that has run it last, which has its newest definition",
+                word(domain)
+            )
+        }
+        PartKind::Libvirt(Libvirt { domain, xml: Some(xml), .. }) => {
             let (domain, xml) = (word(domain), word(&xml.display().to_string()));
             format!("virsh define {xml} && virsh autostart {domain} && virsh start {domain}")
         }

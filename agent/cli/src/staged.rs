@@ -136,7 +136,10 @@ fn running_additions(new: &Cluster) -> Vec<String> {
     let Some(before) = in_force() else { return Vec::new() };
     let (old, new) = (before.cluster(), this_host::parts_here(new));
     let is_known = |part: &Part| {
-        old.workloads.iter().flat_map(|workload| &workload.parts).any(|was| was.kind == part.kind)
+        old.workloads
+            .iter()
+            .flat_map(|workload| &workload.parts)
+            .any(|was| was.kind.starts_the_same(&part.kind))
     };
     let grows = |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.may_follow(old));
     let of = |workload: &Workload| -> Vec<String> {

@@ -9,7 +9,9 @@ use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
 use crate::routes::{self, AgentError};
-use crate::status::{CheckState, DesiredState, HostState, HostStatus, Status, WorkloadStatus};
+use crate::status::{
+    CheckState, DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus,
+};
 
 /// For so long, an order is followed. It is longer than a stop and a start by systemd's own limits, of 90 s each.
 pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -92,6 +94,7 @@ impl<'a> Effect<'a> {
             (Verb::Stop, Self::Stopped(name)),
             (Verb::Start, Self::Runs(name)),
             (Verb::AcceptLoss, Self::Runs(name)),
+            (Verb::MoveOrRestart, Self::Moved { workload: name, from: from.clone(), to: None, left: false }),
             (Verb::Move, Self::Moved { workload: name, from, to: None, left: false }),
             (Verb::Drain, Self::Drained(name)),
             (Verb::Undrain, Self::Undrained(name)),
@@ -124,7 +127,62 @@ impl<'a> Effect<'a> {
         {
             return routes::status().at(host).send(socket);
         }
-        Ok(own)
+        // A host that goes into maintenance stops answering.
+        let there = self
+            .host_with_guests(&own)
+            .filter(|host| *host != own.host)
+            .map(|host| routes::status().at(host).send(socket));
+        Ok(there.and_then(Result::ok).unwrap_or(own))
+    }
+
+    /// The host that still has a guest which the order moves. Only that host knows how its migration goes.
+    #[must_use]
+    pub fn host_with_guests(&self, status: &Status) -> Option<&str> {
+        let (host, only) = match self {
+            Self::Moved { workload, from, .. } => (from.as_deref()?, Some(*workload)),
+            Self::Drained(host) | Self::Out(host) => (*host, None),
+            Self::Stopped(_)
+            | Self::Runs(_)
+            | Self::Answers(_)
+            | Self::RunsOn { .. }
+            | Self::Undrained(_)
+            | Self::Member(_)
+            | Self::Away(_)
+            | Self::MayRunAt { .. } => return None,
+        };
+        let mut guests = status
+            .workloads
+            .iter()
+            .filter(|one| one.guest.is_some() && only.is_none_or(|name| name == one.name));
+        guests.any(|one| one.on.iter().any(|on| on == host)).then_some(host)
+    }
+
+    /// The live migrations that the order waits for, each with its workload.
+    #[must_use]
+    pub fn migrations<'s>(&self, status: &'s Status) -> Vec<(&'s str, &'s MigrationStatus)> {
+        let is_meant = |name: &str| !matches!(self, Self::Moved { workload, .. } if *workload != name);
+        let guests = status
+            .workloads
+            .iter()
+            .filter(|one| is_meant(&one.name) && self.host_with_guests(status).is_some());
+        guests.filter_map(|one| Some((one.name.as_str(), one.guest.as_ref()?.migration.as_ref()?))).collect()
+    }
+
+    /// Why a guest goes on running where it was, once no other one migrates.
+    fn not_migrated(&self, status: &Status) -> Option<String> {
+        let host = self.host_with_guests(status).filter(|_| self.migrations(status).is_empty())?;
+        if let Self::Moved { workload: name, .. } = self {
+            let why = status.workload_named(name)?.guest.as_ref()?.not_moved.as_ref()?;
+            return Some(format!(
+                "guest {name} was not moved, and goes on running on {host}: {why}. Repair the cause, or add --restart to accept a restart of the guest"
+            ));
+        }
+        let failed: Vec<&str> = status
+            .active_alarms()
+            .filter(|alarm| alarm.code == AlarmCode::MigrationFailed)
+            .map(|alarm| alarm.what)
+            .collect();
+        (!failed.is_empty()).then(|| failed.join(". "))
     }
 
     /// Why a workload that is to run does not, once its hosts have tried.
@@ -147,6 +205,9 @@ impl<'a> Effect<'a> {
                 "{} has no quorum, and cannot tell what the other hosts run",
                 status.host
             ));
+        }
+        if let Some(why) = self.not_migrated(status) {
+            return Progress::Failed(why);
         }
         let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::runs_on);
         match self {

@@ -9,6 +9,7 @@ pub mod drills;
 pub mod effect;
 pub mod forecast;
 pub mod format;
+pub mod guests;
 pub mod jobs;
 pub mod notes;
 pub mod notices;

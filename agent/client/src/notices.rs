@@ -66,7 +66,7 @@ pub struct Item {
     /// Why, and what helps.
     pub more: String,
     /// Whether `more` says what a person can do.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_remedy: bool,
     /// Whether it is over.
     pub is_over: bool,

@@ -68,7 +68,8 @@ impl Wanted {
             }
             Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site => {}
         }
-        let takes_host = matches!(self.verb, Verb::Move | Verb::RebuildCopy) || self.verb.is_copy_task();
+        let takes_host = matches!(self.verb, Verb::Move | Verb::MoveOrRestart | Verb::RebuildCopy)
+            || self.verb.is_copy_task();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
                 "`to` must be the name of a host, and is allowed only when a workload is moved, or in an order about a copy".to_owned()

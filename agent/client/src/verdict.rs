@@ -132,12 +132,14 @@ impl Verdict {
         Self::of(&told)
     }
 
-    /// The verdict on the reporting host alone: its alarms, and its workloads that do not answer.
+    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer.
     #[must_use]
     pub fn of_host(status: &Status) -> Self {
         let mut told = Status { quorate: true, ..status.clone() };
         told.hosts.retain(|host| host.name == status.host);
-        told.workloads.retain(|workload| workload.check.is_some());
+        told.workloads.retain(|workload| {
+            workload.check.is_some() || workload.guest.as_ref().is_some_and(|guest| guest.paused.is_some())
+        });
         Self::of(&told)
     }
 }

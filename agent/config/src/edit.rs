@@ -2,6 +2,7 @@
 //! mean: the new text is parsed as any other file.
 
 mod database;
+mod guest;
 
 use core::ops::Range;
 

@@ -388,6 +388,14 @@ orders! {
         is_remote_allowed: false,
         ..plain(About::Workload(|workload, given| CopyTask::Release.request(workload, given)))
     }
+    /// Move a workload, and restart its guest if the live migration fails.
+    MoveOrRestart {
+        name: "workload-move-or-restart",
+        path: "/v1/workload/move-or-restart",
+        words: "move {}",
+        is_remote_allowed: false,
+        ..plain(About::Workload(|workload, Given { to, reason, by, .. }| Request::MoveOrRestart { workload, to, reason, by }))
+    }
 }
 
 /// A step of `palisade copy restart` or `palisade copy reload`.
@@ -475,6 +483,8 @@ pub enum Request {
     Site { site: String, away: bool, reason: String, by: String },
     /// Do something with the database server of the copy on a host. Without `on`, it is the host that takes the order.
     CopyTask { workload: WorkloadId, on: Option<HostId>, task: CopyTask, reason: String, by: String },
+    /// As [`Self::Move`]. A guest that cannot be migrated live is shut down, and starts on the other host.
+    MoveOrRestart { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -533,6 +543,9 @@ impl Request {
             }
             Self::Move { workload: id, to, reason, by } => {
                 workload(Verb::Move, id, Given { to: *to, ..given(reason, by) })
+            }
+            Self::MoveOrRestart { workload: id, to, reason, by } => {
+                workload(Verb::MoveOrRestart, id, Given { to: *to, ..given(reason, by) })
             }
             Self::AcceptLoss { workload: id, reason, by, .. } => {
                 workload(Verb::AcceptLoss, id, given(reason, by))

@@ -11,6 +11,7 @@ mod cluster;
 mod command;
 pub(crate) mod digest;
 mod gateway;
+mod guest_agent;
 mod http;
 mod job;
 mod libvirt;
@@ -143,6 +144,7 @@ kinds! { $
     storage::Storage,
     gateway::Gateway,
     libvirt::Libvirt,
+    guest_agent::GuestAgent,
     upsc::Upsc,
     capacity::Capacity,
     bmc::Bmc,

@@ -7,6 +7,7 @@ pub mod action;
 pub mod admin;
 mod electorate;
 pub mod engine;
+pub mod guest;
 pub mod health;
 pub mod input;
 pub mod persisted;

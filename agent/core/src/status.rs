@@ -3,6 +3,7 @@
 mod alarms;
 mod copies;
 mod drills;
+mod guests;
 mod notes;
 mod prediction;
 mod restore;
@@ -21,6 +22,7 @@ use crate::health::Verdict;
 pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, ServerStatus, Takeover};
 pub use drills::Exempt;
+pub use guests::{GuestStatus, MigrationStatus};
 pub use notes::NoteHead;
 pub use prediction::{
     Concern, Departure, Fate, FenceObstacle, Finding, Obstacle, PredictedFence, PredictedQuorum,
@@ -78,6 +80,9 @@ pub struct Status {
     /// The workloads on this host that no other host could take if this host were lost now, as far as the configuration counts memory.
     #[serde(default)]
     pub stranded: Vec<String>,
+    /// The bytes of memory that the guests of this host may use together, as measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_for_guests: Option<u64>,
     /// Each fence path as this host last proved it.
     pub fence_paths: Vec<FencePathStatus>,
     /// Why this host is not armed; empty when it is.
@@ -249,6 +254,9 @@ pub struct WorkloadStatus {
     /// Why this host would not start it now. Empty if it would, and absent in the status of an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<Vec<StartRefusal>>,
+    /// What this host lacks for a start, in words.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks: Option<String>,
     /// For how long it has been down; absent if it is not, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_for_ms: Option<u64>,
@@ -275,6 +283,9 @@ pub struct WorkloadStatus {
     /// The copies of its data; absent unless its hosts keep any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<CopiesStatus>,
+    /// Its virtual machine; absent unless it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<GuestStatus>,
 }
 
 /// The result of the checks of a workload.

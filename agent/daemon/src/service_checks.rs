@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use palisade_core::action::Answering;
-use palisade_core::config::{Cluster, Probe, Workload};
+use palisade_core::config::{Check, Cluster, Probe, Workload};
 use palisade_core::health::{Checks, Look, Verdict};
 use palisade_proto::{MAX_WORKLOADS, WorkloadId};
 use tokio::sync::mpsc;
@@ -65,9 +65,10 @@ impl ServiceChecks {
         let run = self.runs;
         let checks = Checks::new(workload, started, Health::now());
         let mut tasks = JoinSet::new();
-        for (check, probe) in checks.probes().enumerate() {
+        for (check, Check { probe, from, .. }) in workload.checks().enumerate() {
             let guard = self.guards.entry((id, check)).or_default().clone();
-            let context = ProbeContext::of_workload(guard, workload.addresses().collect());
+            let guest = workload.guest_of_check(from).map(|guest| guest.domain.clone());
+            let context = ProbeContext::of_workload(guard, workload.addresses().collect(), guest);
             tasks.spawn_local(repeat((id, run, check), probe.clone(), context, self.results.clone()));
         }
         self.running.insert(id, RunningChecks { run, checks, _tasks: tasks });

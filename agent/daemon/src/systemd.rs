@@ -52,6 +52,11 @@ pub(crate) fn stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
+/// Has systemd wait for the end of the agent for at least this long from now on.
+pub(crate) fn extend_stop(by: Duration) {
+    notify(&[NotifyState::ExtendTimeoutUsec(u32::try_from(by.as_micros()).unwrap_or(u32::MAX))]);
+}
+
 /// Feeds the service watchdog (`WatchdogSec=`); call it every [`watchdog_interval`].
 pub(crate) fn alive() {
     if READY_OWED.load(Relaxed) {

@@ -202,7 +202,7 @@ fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
             return Some(Database::of(database).config("").components().collect());
         }
         if let PartKind::Libvirt(guest) = &part.kind {
-            return Some(guest.xml.clone());
+            return guest.xml.clone();
         }
         matches!(part.kind, PartKind::Drbd(_)).then(|| PathBuf::from("/etc/drbd.d"))
     });

@@ -85,6 +85,21 @@ fn seeds_with_sites_pass() {
     passes(sim::Plot::SiteStories, 0..36);
 }
 
+/// SAFE-1, I2: a guest that migrates runs once, and no two hosts answer each other's looks for ever.
+#[test]
+fn seeds_with_guests_run_each_once_and_come_to_rest() {
+    let rare = [
+        // The sender claims the guest again in the step in which the migration ends.
+        332, 370,
+        // The receiver has not heard that the sender runs the guest, or that the guest leaves.
+        339, 259, // The receiver has claimed the guest when the sender is proven dead.
+        337, // The receiver leaves before it has seen the guest.
+        782, // The guest is sent back to a host that still waits for the end of its own migration.
+        3481,
+    ];
+    passes(sim::Plot::Guests, (0..60).chain(rare));
+}
+
 /// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.
 #[test]
 fn seeds_keep_the_forecast() {
@@ -92,6 +107,8 @@ fn seeds_keep_the_forecast() {
     assert!(tally.failed.is_empty(), "{:?}", tally.failed);
     let counts = tally.forecasts;
     assert!(counts.kept >= 100 && counts.hosts_compared >= 40 && counts.disputed <= 3, "{counts:?}");
+    // A workload that stops frees a better host, and a fenced host returns before the start.
+    passes(sim::Plot::Forecast, [29_806, 79_434].into_iter());
 }
 
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {

@@ -12,6 +12,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::Cluster;
+use palisade_guests::adoption::Found;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
@@ -19,6 +20,7 @@ use crate::commands::push::distribute;
 use crate::commands::{copy, keygen};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
+use crate::guests::Task;
 use crate::hosts::{Host, Hosts, together};
 use crate::parcel::{self, Made, Packed};
 use crate::this_host;
@@ -173,7 +175,22 @@ pub(crate) fn run(options: &Options) -> Ended {
         "{CONFIG}, the keys and the passwords were copied to {}.\nCheck {CONFIG}, then run `palisade start`\n",
         names.join(", ")
     ));
+    print(&offer_guests(&hosts));
     Ok(ExitCode::SUCCESS)
+}
+
+/// How to protect the virtual machines that run on the hosts. Only a running cluster takes them over without a restart.
+fn offer_guests(hosts: &Hosts) -> String {
+    let found =
+        hosts.all().iter().filter_map(|host| Task::Survey.on::<Vec<Found>>(hosts, host).ok()).flatten();
+    let names: Vec<String> = found.filter(|guest| guest.is_active).map(|guest| guest.name).collect();
+    match names.as_slice() {
+        [] => String::new(),
+        names => format!(
+            "These guests run on the hosts: {}. To protect them without a restart, then run `palisade guest add --all`\n",
+            names.join(", ")
+        ),
+    }
 }
 
 /// The services that would have other data after a move.

@@ -88,6 +88,8 @@ enum Step {
     Returned,
     /// Read a task of a major upgrade of PostgreSQL from standard input, and carry it out.
     Upgrade,
+    /// Read a task of `palisade guest` from standard input, and carry it out.
+    Guests,
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -161,6 +163,11 @@ fn take_step(step: &Step) -> Ended {
         Step::Upgrade => {
             let (task, upgrade) = serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
             print(&crate::upgrade::carry_out(task, upgrade).map_err(Failure::failed)?);
+        }
+        Step::Guests => {
+            let (me, task): (String, crate::guests::Task) =
+                serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
+            print(&task.carry_out(&me).map_err(Failure::failed)?);
         }
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {

@@ -84,6 +84,7 @@ fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
         print(&text);
     } else {
         copy::ask_others(socket, &mut status);
+        palisade_client::guests::ask_their_hosts(socket, &mut status);
         let is_well = Verdict::of(&status).condition == Condition::Well;
         let predictions =
             if is_well { routes::outlook().send(socket).unwrap_or_default() } else { Vec::new() };

@@ -62,6 +62,10 @@ enum Command {
         /// The host to which the workload moves. By default, the cluster chooses a host.
         #[arg(long, value_name = "HOST")]
         to: Option<String>,
+        /// If the live migration of a guest fails, shut the guest down and start it on the other host. By default, the command then fails,
+        /// and the guest goes on running where it is.
+        #[arg(long)]
+        restart: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
@@ -91,15 +95,32 @@ pub(crate) fn run(options: &Options) -> Ended {
             orders::give(Verb::Start, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Runs(&on.workload))
         }
-        Command::Move { on, to, waiting } => {
+        Command::Move { on, to, restart, waiting } => {
             if waiting.waits() {
                 crate::backups::wait_for_backups(&on.workload);
             }
             let moved = effect::moved(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
-            orders::give_to(Verb::Move, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)?;
+            let verb = if *restart { Verb::MoveOrRestart } else { Verb::Move };
+            orders::give_to(verb, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
+                .map_err(|refused| with_lacks(refused, &on.workload, to.as_deref()))?;
             waiting.until(moved)
         }
     }
+}
+
+/// Adds to a rejected move what the other hosts lack. A heartbeat only says that a host would not start the workload.
+fn with_lacks(mut refused: Failure, workload: &str, to: Option<&str>) -> Failure {
+    let socket = Path::new(SOCKET);
+    let members = socket::status(socket).map(|status| status.view).unwrap_or_default();
+    for host in members.iter().filter(|host| to.is_none_or(|to| to == *host)) {
+        if let Some(lacks) = socket::status_at(socket, host)
+            .ok()
+            .and_then(|there| there.workload_named(workload)?.lacks.clone())
+        {
+            refused.message += &format!("\npalisade: {host}: {lacks}");
+        }
+    }
+    refused
 }
 
 fn list(json: bool) -> Ended {

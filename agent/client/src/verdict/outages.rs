@@ -31,7 +31,10 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
     });
     let alone =
         down().filter(|workload| workload.waits_for.is_empty()).map(|workload| alone(status, workload));
-    let hung = status.workloads.iter().filter_map(|workload| hung(status, workload));
+    let hung = status
+        .workloads
+        .iter()
+        .filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
     together.chain(alone).chain(hung).collect()
 }
 
@@ -180,6 +183,15 @@ fn alone<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<'a> {
         });
     }
     Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() }
+}
+
+/// A guest that has a process, but does not run.
+fn paused<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
+    let (name, why) = (&workload.name, workload.guest.as_ref()?.paused.clone()?);
+    let mut problem = Problem::down(format!("{name} is paused on {}", workload.runs_on()?));
+    let alarms = alarms_about(status, &[AlarmCode::GuestPaused, AlarmCode::CheckFailed], name);
+    (problem.why, problem.for_ms) = (Some(why), alarms.iter().find_map(|alarm| alarm.for_ms));
+    Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
 }
 
 /// A workload that runs on this host and does not answer any more.

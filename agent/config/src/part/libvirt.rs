@@ -1,50 +1,94 @@
-//! `libvirt`: a transient domain, made from its XML.
+//! `libvirt`: a virtual machine.
 
 use std::path::PathBuf;
 
+use palisade_proto::Duration;
 use serde::Deserialize;
 
 use super::{HandOver, Kind, Starts, Thing};
 use crate::error::ConfigError;
 use crate::source::{Source, Text};
 
+/// QEMU slows a busy guest down step by step, and needs about this long until that helps.
+const MIGRATE_TIMEOUT: Duration = Duration::secs(120);
+
 /// A libvirt domain, never an autostarted one (SAFE-9).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Libvirt {
     /// The domain's name.
     pub domain: String,
-    /// The absolute path of its XML.
-    pub xml: PathBuf,
+    /// The absolute path of a file with its definition. `None`: the definition in libvirt counts, and travels with the guest.
+    pub xml: Option<PathBuf>,
+    /// The shared folder for its state. `None`: beside its first disk.
+    pub state: Option<PathBuf>,
     /// Whether a planned move migrates it live.
     pub migrate: bool,
+    /// A migration ends if it makes no progress for so long.
+    pub migrate_timeout: Duration,
+    /// Whether it stays off after a shutdown from inside.
+    pub stays_off: bool,
+}
+
+impl Libvirt {
+    /// The domain of this name, with the default settings.
+    #[must_use]
+    pub fn named(domain: &str) -> Self {
+        let domain = domain.to_owned();
+        Self {
+            domain,
+            xml: None,
+            state: None,
+            migrate: false,
+            migrate_timeout: MIGRATE_TIMEOUT,
+            stays_off: false,
+        }
+    }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Raw {
     domain: Text,
-    xml: Text,
+    xml: Option<Text>,
+    state: Option<Text>,
     #[serde(default)]
     migrate: bool,
+    migrate_timeout: Option<Text>,
+    on_shutdown: Option<Text>,
 }
 
 impl Kind for Libvirt {
     const NAME: &'static str = "libvirt";
-    const EXAMPLE: &'static str = "{ domain = \"vm\", xml = \"/srv/vm.xml\", migrate = true }";
-    const MEANING: &'static str =
-        "a virtual machine. With `migrate = true`, planned moves migrate the virtual machine live";
+    const EXAMPLE: &'static str = "{ domain = \"vm\", migrate = true }";
+    const MEANING: &'static str = "a virtual machine. Optional: `migrate = true` (planned moves are live migrations), `migrate_timeout` (2min: a migration ends if it makes no progress for so long), `on_shutdown` (restart or stay_off: after a shutdown from inside), `state` (a shared directory for its definition, UEFI variables and TPM, by default beside its first disk), and `xml` (a file from which it starts, instead of its definition in libvirt)";
 
     type Raw = Raw;
 
     fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
-        let domain = source.label(&raw.domain, "domain")?;
-        Ok(Self { domain, xml: source.absolute(&raw.xml)?, migrate: raw.migrate })
+        let path = |text: &Option<Text>| text.as_ref().map(|text| source.absolute(text)).transpose();
+        let mut guest = Self::named(&source.label(&raw.domain, "domain")?);
+        (guest.xml, guest.state, guest.migrate) = (path(&raw.xml)?, path(&raw.state)?, raw.migrate);
+        if let Some(text) = &raw.migrate_timeout {
+            guest.migrate_timeout = source.duration(text)?;
+        }
+        if let Some(text) = &raw.on_shutdown {
+            guest.stays_off =
+                source.choice(text, "value of `on_shutdown`", &[("restart", false), ("stay_off", true)])?;
+            if guest.stays_off && guest.xml.is_some() {
+                let what =
+                    "libvirt does not report why a guest with `xml` has ended, so the guest cannot stay off";
+                let help = format!("run `palisade guest add {}` first, which removes `xml`", guest.domain);
+                return Err(source.error(text.span(), what, help));
+            }
+        }
+        Ok(guest)
     }
 
     fn starts(raw: &Raw) -> Starts {
         let domain = raw.domain.get_ref();
         let thing = Thing::new(Self::NAME, domain, format!("domain `{domain}`"), "domain");
-        Starts { span: raw.domain.span(), things: vec![thing, Thing::machine_of(raw.xml.get_ref())] }
+        let file = raw.xml.iter().map(|xml| Thing::machine_of(xml.get_ref()));
+        Starts { span: raw.domain.span(), things: [thing].into_iter().chain(file).collect() }
     }
 
     fn migrates(&self) -> bool {

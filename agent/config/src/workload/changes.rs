@@ -4,11 +4,14 @@ use super::Workload;
 use crate::part::{Part, PartKind};
 
 impl PartKind {
-    /// Whether both start the same thing. The other settings of a database take effect while it runs.
+    /// Whether both start the same thing. The other settings of a database or a guest take effect while it runs.
     #[must_use]
     pub fn starts_the_same(&self, other: &Self) -> bool {
         if let (Self::Postgres(one), Self::Postgres(other)) = (self, other) {
             return (one.version, &one.name) == (other.version, &other.name);
+        }
+        if let (Self::Libvirt(one), Self::Libvirt(other)) = (self, other) {
+            return one.domain == other.domain;
         }
         self == other
     }

@@ -67,7 +67,8 @@ impl Engine {
         let runs = |id: &&WorkloadId| {
             self.workloads.here().get(*id).is_some_and(|here| *here != LocalWorkload::Unseen)
         };
-        if let Some(id) = self.workloads.here().keys().filter(runs).find(|id| new.workload(**id).is_none()) {
+        let is_abandoned = |id: &&WorkloadId| new.workload(**id).is_none() && !self.may_hand_back(**id);
+        if let Some(id) = self.workloads.here().keys().filter(runs).find(is_abandoned) {
             return Err(format!(
                 "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
                 self.what(*id)

@@ -238,6 +238,7 @@ impl Engine {
                 .map(|workload| self.workload_status(workload, now))
                 .collect(),
             witness: self.witness_status(now),
+            memory_for_guests: self.memory_for_guests(),
             stranded: self
                 .stranded_without_me()
                 .into_iter()
@@ -396,7 +397,12 @@ impl Engine {
             false if is_stopped || said.refused.contains(id) => (said.from, Busy::Otherwise),
             false => (said.from, Busy::Starts),
         });
+        let guest = self.guest_status(workload);
+        let (migrates, is_paused) = guest
+            .as_ref()
+            .map_or((false, false), |guest| (guest.migration.is_some(), guest.paused.is_some()));
         let mine = self.workloads.here().get(&id).map(|here| match here {
+            _ if migrates => (self.me, Busy::Runs),
             LocalWorkload::Running => (self.me, Busy::Runs),
             LocalWorkload::Claimed(_)
             | LocalWorkload::Intended(..)
@@ -421,6 +427,7 @@ impl Engine {
             claimed_on: those(&|busy| busy == Busy::Starts),
             waits_for: names(if is_stopped || runs { Vec::new() } else { self.awaits_proof_of(id) }),
             can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
+            lacks: self.lacks(workload),
             refusals: Some(self.refusals_of(workload).collect()),
             // Since when is not the engine's to say.
             down_for_ms: None,
@@ -432,6 +439,8 @@ impl Engine {
                 {
                     LocalState::Unknown
                 }
+                _ if migrates => LocalState::Running,
+                _ if is_paused => LocalState::Paused,
                 Some(LocalWorkload::Unseen) => LocalState::Unread,
                 Some(LocalWorkload::Claimed(_)) => LocalState::Claimed,
                 Some(LocalWorkload::Intended(..) | LocalWorkload::Starting | LocalWorkload::Broken(_)) => {
@@ -455,7 +464,8 @@ impl Engine {
                     announced_ms: None,
                 })
                 .collect(),
-            check: self.check_status(workload),
+            check: self.check_status(workload).filter(|_| !is_paused),
+            guest,
             copies: self.copies_status(workload),
         }
     }

@@ -136,13 +136,27 @@ pub enum AlarmCode {
     SiteLost,
     /// A copy of a workload's data is further behind than the workload's `target.loss` allows.
     CopyBehind,
+    /// This host lacks something that a guest needs, or the guest's saved definition may be older than its disks.
+    GuestCannotStart,
+    /// A running guest differs from its XML file.
+    GuestDiffers,
+    /// The newest state of a guest does not reach its other hosts.
+    GuestNotSaved,
+    /// A guest is paused.
+    GuestPaused,
+    /// A guest does not start, because no host has memory left for it.
+    GuestWaitsForMemory,
+    /// A guest stays on a drained host, because its live migration has failed.
+    MigrationFailed,
+    /// Workloads with the same `affinity` run on different hosts.
+    WorkloadsApart,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 64] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 71] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -208,9 +222,26 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 64] = [
     (AlarmCode::SiteLost, "zone"),
     // The names of later codes begin with `~` and a number, so that they come last.
     (AlarmCode::CopyBehind, "~01 copy behind"),
+    (AlarmCode::GuestCannotStart, "~02 guest cannot start"),
+    (AlarmCode::GuestDiffers, "~03 guest differs"),
+    (AlarmCode::GuestNotSaved, "~04 guest not saved"),
+    (AlarmCode::GuestPaused, "~05 guest paused"),
+    (AlarmCode::GuestWaitsForMemory, "~06 guest memory"),
+    (AlarmCode::MigrationFailed, "~07 migration"),
+    (AlarmCode::WorkloadsApart, "~08 apart"),
 ];
 
 impl AlarmCode {
+    /// The alarms of a host about one of its guests.
+    pub(crate) const OF_GUESTS: [Self; 6] = [
+        Self::GuestCannotStart,
+        Self::GuestDiffers,
+        Self::GuestNotSaved,
+        Self::GuestPaused,
+        Self::GuestWaitsForMemory,
+        Self::MigrationFailed,
+    ];
+
     /// The code in stored keys, such as `LinkClosed`. It follows from the name in JSON, which never changes.
     #[must_use]
     pub fn key(self) -> String {
@@ -289,6 +320,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::CopyBehind), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::WorkloadsApart), AlarmCode::Other as usize));
     }
 }

@@ -212,6 +212,10 @@ pub enum WorkloadReason {
         /// The caller that gave the order.
         by: String,
     },
+    /// It could not be migrated, and goes on running.
+    NotMoved,
+    /// Its guest has shut down from inside, and stays off.
+    ShutDown,
     /// One of a later version.
     #[serde(other)]
     Other,
@@ -251,6 +255,8 @@ impl WorkloadReason {
                 f,
                 "the workload is killed on {host}, because the other host may already run it after a live migration without a clear result",
             ),
+            Self::NotMoved => write!(f, "the workload could not be migrated, and goes on running on {host}"),
+            Self::ShutDown => f.write_str("the guest has shut down from inside, and stays off"),
             Self::NotAnswered => f.write_str("the service has not answered its check yet"),
             Self::Answers => f.write_str("the service answers its check"),
             Self::Killed { by } => write!(f, "a drill kills the workload, by an order of {by}"),

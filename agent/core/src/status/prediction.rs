@@ -273,6 +273,12 @@ pub enum StartRefusal {
     LacksDataToRead,
     /// The workload has failed too often on the host.
     FailedTooOften,
+    /// The host lacks something that the workload needs, such as a unit, a disk or a bridge.
+    Lacks,
+    /// The host has not read yet what the guest needs.
+    Unread,
+    /// The host has too little memory left for the guest.
+    Memory,
     /// The host has not reported its reason, or has one of a later release.
     #[serde(other)]
     Other,

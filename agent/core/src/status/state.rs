@@ -136,6 +136,8 @@ states! {
         Starting = "starting",
         /// It runs on this host.
         Running = "running",
+        /// Its guest is on this host, and is paused.
+        Paused = "paused",
         /// This host is stopping it.
         Stopping = "stopping",
         /// It has failed on this host, and does not run there.

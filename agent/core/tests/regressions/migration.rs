@@ -115,9 +115,9 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
     let no_route = || WorkloadReport::NotMigrated("no route".to_owned());
     let lost = || WorkloadReport::MayHaveMigrated("the connection was lost".to_owned());
     for (report, b_runs, ends) in [
-        (no_route(), false, WorkloadAction::Stop),
-        (no_route(), true, WorkloadAction::Kill),
-        (lost(), false, WorkloadAction::Kill),
+        (no_route(), false, None),
+        (no_route(), true, Some(WorkloadAction::Kill)),
+        (lost(), false, Some(WorkloadAction::Kill)),
     ] {
         let mut bench = bench();
         live(&mut bench, 300, false);
@@ -135,11 +135,12 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
         live(&mut bench, 300, b_runs);
         bench.engine.handle_workload(VM, report, Time(bench.now));
         bench.drain();
-        assert_eq!(asked(&mut bench), [ends]);
+        assert_eq!(asked(&mut bench), Vec::from_iter(ends));
+        assert_eq!(bench.has_alarm("guest vm stays on a"), ends.is_none());
     }
 }
 
-/// Host b looks as soon as the migration begins, and again when host a no longer has the guest.
+/// Host b looks as soon as host a announces the migration.
 #[test]
 fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_host_has_looked() {
     let mut bench = bench();
@@ -151,15 +152,18 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     let order = Request::Move { workload: VM, to: Some(to), reason: "a new board".to_owned(), by };
     bench.engine.handle_request(order, Time(bench.now)).unwrap();
     bench.drain();
-    assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { to }]);
     live_beside(&mut bench, 300, |word| {
         word.busy.insert(VM);
         word.place.push(Placement { workload: VM, on: life(1, 1) }).unwrap();
     });
+    assert_eq!(asked(&mut bench), []);
     live(&mut bench, 300, false);
+    assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { to }]);
     bench.engine.handle_workload(VM, WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
     live(&mut bench, 1_000, false);
+    assert!(bench.told().busy.contains(VM));
+    live(&mut bench, 300, true);
     assert_eq!(asked(&mut bench), []);
-    assert!(!bench.told().busy.contains(VM) && bench.told().refused.contains(VM));
+    assert!(!bench.told().busy.contains(VM));
 }

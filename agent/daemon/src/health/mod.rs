@@ -8,6 +8,7 @@ mod cluster;
 mod command;
 mod gateway;
 mod guard;
+mod guest_agent;
 mod http;
 mod job;
 mod libvirt;

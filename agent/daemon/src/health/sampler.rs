@@ -34,6 +34,8 @@ pub(crate) struct ProbeContext {
     pub(super) guard: Guard,
     /// Addresses by which only this host's own service may answer: those of the workload that is looked at.
     pub(super) own: Vec<IpAddr>,
+    /// The guest of the workload that is looked at.
+    pub(super) guest: Option<String>,
     /// The name of this host.
     pub(super) host: String,
     pub(super) bmc: bmc::Known,
@@ -52,8 +54,8 @@ impl ProbeContext {
     }
 
     /// One that looks at a workload of this host, which clients reach by these addresses.
-    pub(crate) fn of_workload(guard: Guard, own: Vec<IpAddr>) -> Self {
-        Self { guard, own, ..Self::default() }
+    pub(crate) fn of_workload(guard: Guard, own: Vec<IpAddr>, guest: Option<String>) -> Self {
+        Self { guard, own, guest, ..Self::default() }
     }
 
     /// Connects. While the workload's address is not on this host, another host may answer there: then there is no connection.

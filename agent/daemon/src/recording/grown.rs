@@ -14,6 +14,7 @@ pub(super) const OLDEST: u32 = 15;
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
     (23, "Reads", 4),
+    (23, "Workloads", 11),
     (22, "LocalCopy", 21),
     (21, "Alarms", 1),
     (20, "Admin", 2),

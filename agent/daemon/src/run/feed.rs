@@ -4,8 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::order::Wanted;
 use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
+use palisade_core::action::WorkloadReport;
 use palisade_core::action::{Request, Statement as Word};
 use palisade_core::config::Host;
+use palisade_core::guest::GuestReport;
 use palisade_core::record::{self, AlarmCode};
 use palisade_core::status::Status;
 use palisade_proto::Time;
@@ -19,6 +21,9 @@ use crate::identity::boottime_ms;
 use crate::journal::JournalHealth;
 use crate::order_deadline::in_time;
 use crate::systemd::{self, StopKind};
+
+/// A host that shuts down waits for a migration that goes on. This is `TimeoutStopSec=` of the unit, for what follows the migration.
+const AFTER_MIGRATION: std::time::Duration = std::time::Duration::from_secs(180);
 use crate::telemetry::Tell;
 
 /// How often this host's state is told while nothing happens.
@@ -41,6 +46,13 @@ impl Agent {
                 // `systemctl stop` cannot ask anybody.
                 if let palisade_core::Input::Leave(_) = &input {
                     self.engine.losses_of_stop().iter().for_each(|loss| tracing::warn!("{loss}"));
+                }
+                let migrates = matches!(
+                    input,
+                    palisade_core::Input::Workload(_, WorkloadReport::Guest(GuestReport::Migrating { .. }))
+                );
+                if migrates && self.engine.is_leaving() {
+                    systemd::extend_stop(AFTER_MIGRATION);
                 }
                 self.tell(input, now);
                 if is_about_neighbours {

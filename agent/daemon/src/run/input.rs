@@ -123,6 +123,7 @@ impl Agent {
                 Some(report) = self.events.workloads.recv() => match report {
                     Report::Workload(id, report) => Engine::Workload(id, report).into(),
                     Report::Copy(id, report) => Engine::Copy(id, report).into(),
+                    Report::GuestMemory(bytes) => Engine::GuestMemory(bytes).into(),
                     Report::Unfit(reasons) => Engine::Unfit(reasons).into(),
                     Report::Absent(alarms) => Input::Absent(alarms),
                     Report::Details(id, details) => Input::CopyDetails(id, details),

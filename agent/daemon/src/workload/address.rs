@@ -127,6 +127,10 @@ impl Drive for Address {
         // Whether something else adds the address cannot be found out here. The probe on the network finds it.
         Autostart::Off
     }
+
+    fn obstacle(&self) -> Option<String> {
+        interfaces::places_of(&self.configured).err()
+    }
 }
 
 impl Address {

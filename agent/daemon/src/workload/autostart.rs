@@ -7,6 +7,8 @@ use std::sync::Arc;
 use palisade_core::config::{Cluster, Workload};
 use palisade_proto::{HostId, WorkloadId};
 
+use palisade_core::action::WorkloadReport;
+
 use super::driver::Host;
 use super::parts::Parts;
 use super::{Options, Report, Spec};
@@ -67,6 +69,8 @@ pub(super) struct AutostartSettings {
     known: BTreeMap<WorkloadId, Option<Obstacle>>,
     /// The workloads whose settings were to be read while another task was under way with them.
     postponed: BTreeSet<WorkloadId>,
+    /// What this host lacks for each workload, as the engine knows it.
+    lacks: BTreeMap<WorkloadId, String>,
     reported_unfit: Option<Vec<String>>,
     reported_absent: Vec<String>,
 }
@@ -75,6 +79,27 @@ impl AutostartSettings {
     /// Drops the workloads that are no longer configured. Of the others, the earlier settings count until they are read again.
     pub(super) fn reload(&mut self, cluster: &Cluster) {
         self.known.retain(|id, _| cluster.workload(*id).is_some());
+        self.lacks.retain(|id, _| cluster.workload(*id).is_some());
+    }
+
+    /// The workloads that this host cannot start. They are read more often, so that a repair counts soon.
+    pub(super) fn lacking(&self) -> Vec<WorkloadId> {
+        self.lacks.keys().copied().collect()
+    }
+
+    /// Takes what this host lacks for a workload. A workload of `start_after` may still provide it.
+    pub(super) fn take_lack(
+        &mut self,
+        cluster: &Cluster,
+        me: HostId,
+        id: WorkloadId,
+        lack: Option<String>,
+    ) -> Option<Report> {
+        let is_certain =
+            cluster.workload(id).is_some_and(|one| one.hosts.contains(&me) && one.start_after.is_empty());
+        let (lack, before) = (lack.filter(|_| is_certain), self.lacks.remove(&id));
+        self.lacks.extend(lack.clone().map(|lack| (id, lack)));
+        (lack != before).then_some(Report::Workload(id, WorkloadReport::Lacks(lack)))
     }
 
     /// The question was interrupted, so it must be asked again.
@@ -164,7 +189,7 @@ async fn settings(cluster: &Cluster, options: Options) -> Vec<(&Workload, Autost
     let host = Arc::new(Host::new(options));
     let mut settings = Vec::new();
     for workload in &cluster.workloads {
-        settings.push((workload, Parts::new(&Spec::from(workload), &host).autostart().await));
+        settings.push((workload, Parts::new(&Spec::from(workload), &host).autostart().await.0));
     }
     settings
 }

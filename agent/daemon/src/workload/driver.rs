@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::with_part;
+use palisade_core::guest::Condition;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 use super::copies::Copies;
-use super::libvirt::Creation;
+use super::libvirt::{Creation, Keeper, States};
 use super::{Autostart, KILL_BUDGET, Observed, Options, PartSpec, STATUS_TIMEOUT, Spec, TaskError, cgroup};
 use crate::bus::{BusError, JobResult, Systemd};
 
@@ -55,11 +56,16 @@ impl From<String> for StartError {
 
 /// A live migration has failed.
 pub(super) enum MigrateError {
+    /// libvirt was not asked for it, so the workload is as it was.
+    NotBegun(String),
     /// The workload still runs on this host, and on no other.
     RunsHere(String),
     /// The other host may run the workload.
     MayRunThere(String),
 }
+
+/// Takes the bytes of a guest's memory during its migration: all of them, and those that are still to be sent.
+pub(super) type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
 /// An error if systemd has not completed the `job` that was to start or stop the unit.
 pub(super) fn done(what: &str, unit: &str, job: &JobResult) -> Result<(), String> {
@@ -76,6 +82,8 @@ pub(super) struct Host {
     bus: Mutex<Option<Systemd>>,
     /// By a domain's name. Here, because a start that libvirt has yet to answer outlives a reload that changes its workload.
     creations: std::sync::Mutex<BTreeMap<String, Arc<Creation>>>,
+    pub(super) domains: States,
+    pub(super) keeper: Keeper,
     /// The programs that keep copies of workloads' data. They outlive a reload, too.
     pub(super) copies: Copies,
     /// SAFE-12: the last look for a program. One on a storage that hangs holds one of the few threads for such work.
@@ -99,6 +107,8 @@ impl Host {
             place,
             bus: Mutex::new(None),
             creations: std::sync::Mutex::default(),
+            domains: States::default(),
+            keeper: Keeper::default(),
             copies: Copies::default(),
             looking: Mutex::default(),
         }
@@ -175,9 +185,20 @@ pub(super) trait Drive: Any + Send + Sync {
     }
     async fn autostart(&self) -> Autostart;
 
-    async fn migrate(&self, _to: &str) -> Result<(), MigrateError> {
+    /// What keeps this host from starting the part, although it is installed.
+    fn obstacle(&self) -> Option<String> {
+        None
+    }
+
+    async fn migrate(&self, _to: &str, _progress: Progress<'_>) -> Result<(), MigrateError> {
         Err(MigrateError::RunsHere("only a libvirt domain can be live-migrated".to_owned()))
     }
+    /// Of a guest: the reason for the state that was read last.
+    fn condition(&self) -> Option<Condition> {
+        None
+    }
+    /// Lets a guest go on that its storage has paused.
+    async fn resume(&self) {}
 }
 
 /// Makes the driver from the settings of a part. Each kind of settings implements it.
@@ -272,10 +293,11 @@ impl Driver {
     }
 
     /// A failed migration is not followed by a kill. The workload runs only on this host if it reads as running afterwards.
-    pub(super) async fn migrate(&self, to: &str) -> Result<Observed, TaskError> {
-        let result = self.0.migrate(to).await;
+    pub(super) async fn migrate(&self, to: &str, progress: Progress<'_>) -> Result<Observed, TaskError> {
+        let result = self.0.migrate(to, progress).await;
         let after = self.status().await;
         let why = match result {
+            Err(MigrateError::NotBegun(why)) => return Err(TaskError { why, after: Observed::Running }),
             // The workload has ended on this host, so it has arrived on the other one, whatever the result was.
             Ok(()) | Err(_) if after == Observed::Stopped => return Ok(after),
             Err(MigrateError::RunsHere(why)) => return Err(TaskError { why, after }),
@@ -318,6 +340,18 @@ impl Driver {
 
     pub(crate) async fn autostart(&self) -> Autostart {
         self.0.autostart().await
+    }
+
+    pub(super) fn obstacle(&self) -> Option<String> {
+        self.0.obstacle()
+    }
+
+    pub(super) fn condition(&self) -> Option<Condition> {
+        self.0.condition()
+    }
+
+    pub(super) async fn resume(&self) {
+        self.0.resume().await;
     }
 }
 

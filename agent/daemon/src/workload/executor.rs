@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use palisade_client::guests::FromKeeper;
 use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
+use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -18,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use super::autostart::AutostartSettings;
 use super::driver::{Host, Stops};
 use super::parts::Parts;
+use super::readings::Readings;
 use super::report::{Report, migrated, not_begun, stopped};
 use super::task::{Outcome, Precedence, Running, Task, carry_out};
 use super::{Observed, Options, Spec, TaskError};
@@ -69,8 +72,15 @@ pub(crate) async fn run(
     }
     let mut looked = executor.last_start;
     let copies_ended = executor.host.copies.ended.clone();
+    let mut news = Vec::new();
     loop {
-        let news = tokio::select! {
+        for report in std::mem::take(&mut executor.unread).into_iter().chain(news) {
+            // The channel is closed only when the agent ends.
+            if reports.send(report).await.is_err() {
+                return;
+            }
+        }
+        news = tokio::select! {
             biased;
             work = work.recv() => match work {
                 Some(Work::Order(id, act)) => executor.order(id, act).into_iter().collect(),
@@ -86,11 +96,13 @@ pub(crate) async fn run(
             },
             Some(ended) = ended.recv() => executor.ended(ended),
             Some(checked) = executor.checks.next() => executor.checked(&checked).into_iter().collect(),
+            Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
             _ = look.tick() => {
                 if executor.expects_changes() || looked.elapsed() >= LOOK {
                     looked = Instant::now();
                     executor.look();
                 }
+                executor.autostart.lacking().into_iter().for_each(|id| executor.read_autostart_of(id));
                 Vec::new()
             }
             () = copies_ended.notified() => {
@@ -102,12 +114,6 @@ pub(crate) async fn run(
                 Vec::new()
             }
         };
-        for report in news {
-            // The channel is closed only when the agent ends.
-            if reports.send(report).await.is_err() {
-                return;
-            }
-        }
     }
 }
 
@@ -124,6 +130,8 @@ struct Entry {
     leftover: Option<String>,
     /// Whether the state of the workload was read since the agent has started or has taken this configuration.
     was_read: bool,
+    /// The condition of its guest, as the engine knows it.
+    condition: Condition,
 }
 
 impl Entry {
@@ -136,6 +144,7 @@ impl Entry {
             waiting: None,
             leftover: None,
             was_read: false,
+            condition: Condition::Ordinary,
         }
     }
 
@@ -162,6 +171,10 @@ struct Executor {
     autostart: AutostartSettings,
     /// Of the workloads that run on this host.
     checks: ServiceChecks,
+    guests: Readings,
+    /// The reports about the new guests of a configuration. The engine gets them before any look at these guests.
+    unread: Vec<Report>,
+    from_keeper: (mpsc::Sender<FromKeeper>, mpsc::Receiver<FromKeeper>),
     looks: Arc<Semaphore>,
     /// Tasks that were begun.
     tasks: u64,
@@ -186,6 +199,9 @@ impl Executor {
             entries: BTreeMap::new(),
             autostart: AutostartSettings::default(),
             checks: ServiceChecks::new(),
+            guests: Readings::default(),
+            unread: Vec::new(),
+            from_keeper: mpsc::channel(REPORTS_MAX),
             looks: Arc::new(Semaphore::new(LOOKS_AT_ONCE)),
             tasks: 0,
             last_start: Instant::now(),
@@ -221,6 +237,8 @@ impl Executor {
             self.entries.insert(workload.id, entry);
         }
         self.host.copies.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
+        let guests = self.host.keeper.configure(&cluster, self.me, &self.from_keeper.0);
+        self.unread.extend(self.guests.reload(&cluster, guests));
         self.checks.reload(&cluster);
         self.autostart.reload(&cluster);
         self.cluster = cluster;
@@ -250,6 +268,7 @@ impl Executor {
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
             | WorkloadAction::Look
+            | WorkloadAction::Resume
             | WorkloadAction::Migrate { .. } => {}
         }
         self.begin_or_wait(id, act);
@@ -261,12 +280,35 @@ impl Executor {
         self.host.copies.order(workload, &self.host.options.run_dir, order);
     }
 
+    fn take_from_keeper(&mut self, message: FromKeeper) -> Option<Report> {
+        match message {
+            FromKeeper::Read(domain, reading) => self.guests.take(&domain, reading),
+            FromKeeper::Memory(bytes) => Some(Report::GuestMemory(bytes)),
+            FromKeeper::Changed(domain) => {
+                let id = self.guests.workload_of(&domain)?;
+                let entry = self.entries.get(&id)?;
+                // Any other task reads the state at its end.
+                if entry.waiting.is_none()
+                    && entry.task.as_ref().is_none_or(|running| running.task.only_reads())
+                {
+                    self.begin_or_wait(id, WorkloadAction::Look);
+                }
+                None
+            }
+            FromKeeper::Answer(..) => None,
+        }
+    }
+
     fn begin_or_wait(&mut self, id: WorkloadId, act: WorkloadAction) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if act != WorkloadAction::Look {
+        if !Task::Order(act).only_reads() {
+            entry.condition = Condition::Ordinary;
             self.checks.end(id);
         }
-        if act == WorkloadAction::Start {
+        // libvirt reports the end of a guest by itself.
+        if act == WorkloadAction::Start
+            && !self.cluster.workload(id).is_some_and(|one| one.parts.len() == 1 && one.has_guest())
+        {
             self.last_start = Instant::now();
         }
         let Some(running) = &entry.task else { return self.begin(id, Task::Order(act)) };
@@ -310,11 +352,9 @@ impl Executor {
                 // A start that was interrupted must not start a process after the kill has ended all processes.
                 drop(interrupted.await);
             }
-            let begins = |part: &str| {
-                // Only operators read this, so nothing waits until there is room for it.
-                drop(reports.try_send(Report::Workload(id, WorkloadReport::Starting(part.to_owned()))));
-            };
-            let outcome = carry_out(task, &parts, &cluster, &looks, &begins, awaits).await;
+            // Only operators read this, so nothing waits until there is room for it.
+            let tell = |report| drop(reports.try_send(Report::Workload(id, report)));
+            let outcome = carry_out(task, &parts, &cluster, &looks, &tell, awaits).await;
             // The executor is gone only when the agent ends.
             drop(ended.send(Ended { id, number, outcome }).await);
         });
@@ -347,12 +387,19 @@ impl Executor {
 
     /// Reads the setting of all workloads: they must not start by themselves on hosts where they may not run, either.
     fn read_autostart(&mut self) {
-        for id in self.entries.keys().copied().collect::<Vec<_>>() {
-            if self.entries.get(&id).is_some_and(|entry| entry.task.is_some()) {
-                self.autostart.postpone(id);
-            }
-            self.begin_if_idle(id, Task::ReadAutostart);
+        self.entries
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.read_autostart_of(id));
+    }
+
+    fn read_autostart_of(&mut self, id: WorkloadId) {
+        if self.entries.get(&id).is_some_and(|entry| entry.task.is_some()) {
+            self.autostart.postpone(id);
         }
+        self.begin_if_idle(id, Task::ReadAutostart);
     }
 
     /// Takes the result of a task, and begins what has waited for its end.
@@ -366,8 +413,9 @@ impl Executor {
         let waiting = entry.waiting.take();
         let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
         let mut reports = match outcome {
-            Outcome::Autostart(found) => {
-                let reports = self.autostart.take(&self.cluster, self.me, id, &found);
+            Outcome::Autostart(found, lacks) => {
+                let mut reports = self.autostart.take(&self.cluster, self.me, id, &found);
+                reports.extend(self.autostart.take_lack(&self.cluster, self.me, id, lacks));
                 if self.autostart.are_known(&self.cluster)
                     && self.entries.values().any(|entry| !entry.was_read)
                 {
@@ -377,7 +425,7 @@ impl Executor {
             }
             // The look is older than the order that waits.
             Outcome::Looked(_) if waiting.is_some() => Vec::new(),
-            Outcome::Looked(found) => self.looked(id, found).into_iter().collect(),
+            Outcome::Looked(found) => self.condition(id).into_iter().chain(self.looked(id, found)).collect(),
             // The stop comes next, and reports.
             Outcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
             Outcome::Started(result) => self.started(id, result).into_iter().collect(),
@@ -401,6 +449,18 @@ impl Executor {
             self.begin_if_idle(id, Task::ReadAutostart);
         }
         reports
+    }
+
+    /// A pause is reported at each look, because the engine may have dropped the last report for an order.
+    fn condition(&mut self, id: WorkloadId) -> Option<Report> {
+        let entry = self.entries.get_mut(&id)?;
+        let condition = entry.parts.condition()?;
+        let before = std::mem::replace(&mut entry.condition, condition.clone());
+        let is_news = match condition {
+            Condition::Ordinary | Condition::ShutDown => condition != before,
+            Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep => true,
+        };
+        is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
     fn looked(&mut self, id: WorkloadId, found: Observed) -> Option<Report> {

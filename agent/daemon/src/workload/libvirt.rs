@@ -1,28 +1,37 @@
-//! Workloads that are libvirt domains: transient ones, made from their XML by `virsh create`, so that nothing of them is left
-//! for libvirt to start by itself.
+//! Workloads that are libvirt domains. This driver starts, stops and kills a guest. Its definition, UEFI variables and TPM come from
+//! `palisade keep-guests` (`keeper`).
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use palisade_client::guests::{Start, Step};
 use palisade_core::config::part;
-use tokio::sync::{Mutex, Semaphore, oneshot};
+use palisade_core::guest::Condition;
+use tokio::sync::Mutex;
+use tokio::time::sleep;
 
-use super::driver::{Connect, Drive, Driver, Limits, MigrateError, Of, StartError};
+use super::driver::{Connect, Drive, Driver, Host, Limits, MigrateError, Of, Progress, StartError};
 use super::helper_program::HelperProgram;
 use super::process::{RunError, Unkillable};
 use super::{Autostart, Observed, STATUS_TIMEOUT};
-use crate::realtime::THREAD_STACK_BYTES;
-use virsh::{State, Virsh, is_ambiguous, was_never_handed_over, with_hint};
+use states::{Pause, State};
+use virsh::{Virsh, with_hint};
 
+pub(super) use keeper::Keeper;
+pub(super) use states::States;
+pub(crate) use virsh::is_ambiguous;
 pub use virsh::uuid_in;
 
+mod keeper;
+mod migration;
+mod states;
 mod virsh;
 
 /// Where libvirt's QEMU driver notes the processes of its domains.
@@ -31,6 +40,12 @@ const PID_DIR: &str = "/run/libvirt/qemu";
 const DESTROY: Duration = Duration::from_millis(2500);
 /// Between two looks at a guest that shuts down.
 const SHUTDOWN_LOOK: Duration = Duration::from_millis(500);
+/// The request to shut down is repeated after this time. A system that boots misses the power button, and libvirt may have been away.
+const SHUTDOWN_REPEAT: Duration = Duration::from_secs(10);
+/// The time in which a guest's state is saved.
+const SAVE: Duration = Duration::from_secs(20);
+/// QEMU pauses a resumed guest again within this time if its storage still fails.
+const RESUMED: Duration = Duration::from_secs(1);
 /// The time for a creation to end that a kill has cut short. It is part of the budget.
 const LAST_WORD: Duration = Duration::from_millis(500);
 
@@ -39,10 +54,11 @@ pub(super) type Creation = Mutex<Option<Unkillable>>;
 
 pub(super) struct Domain {
     virsh: Virsh,
-    xml: PathBuf,
+    settings: part::Libvirt,
+    host: Arc<Host>,
     limits: Limits,
-    /// One read of the XML at a time: at most one thread hangs per domain.
-    reading: Arc<Semaphore>,
+    /// The reason for the state that was read last.
+    condition: std::sync::Mutex<Condition>,
     creation: Arc<Creation>,
     /// Outside the agent's sandbox, which hides the SSH keys of root.
     aside: HelperProgram,
@@ -55,9 +71,10 @@ impl Connect for part::Libvirt {
         let description = format!("libvirt for Palisade workload {}", of.name);
         Driver::from(Domain {
             virsh: Virsh { uri: host.options.libvirt_uri.clone(), name: name.clone() },
-            xml: self.xml.clone(),
+            settings: self.clone(),
+            host: host.clone(),
             limits: of.limits(),
-            reading: Arc::new(Semaphore::new(1)),
+            condition: std::sync::Mutex::new(Condition::Ordinary),
             creation: host.creation(&name),
             aside: HelperProgram::new(host, unit, description, true),
         })
@@ -67,43 +84,56 @@ impl Connect for part::Libvirt {
 #[async_trait]
 impl Drive for Domain {
     async fn start(&self) -> Result<(), StartError> {
-        let xml = self.read_xml(STATUS_TIMEOUT).await?;
-        let named = name_in(&xml);
-        if named != Some(self.name()) {
-            // Created under another name it would run unseen.
-            let found = named.unwrap_or("no name");
-            let xml = self.xml.display();
-            return Err(format!("{xml}: expected the domain name {:?}, found {found:?}", self.name()).into());
-        }
-        match self.virsh.state(STATUS_TIMEOUT).await? {
+        match self.state().await? {
             // It arrived from the host that was lost a moment ago.
-            State::Active => return Ok(()),
+            State::Active | State::Asleep => return Ok(()),
             // A crashed guest keeps its name until it is destroyed.
             State::Crashed => drop(self.virsh.order("destroy", &[], DESTROY).await?),
-            State::Absent | State::Paused | State::Other(_) => {}
+            State::Off | State::ShutDown | State::Paused(_) | State::Other => {}
         }
-        Ok(self.create(&xml).await?)
+        let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
+        Ok(self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?)
     }
 
+    /// Neither an error of libvirt nor a `virsh shutdown` that waits for the guest agent shortens the time that the guest has.
     async fn stop(&self) -> Result<(), String> {
-        if self.virsh.state(STATUS_TIMEOUT).await? == State::Absent {
-            return Ok(());
-        }
-        self.virsh.order("shutdown", &[], STATUS_TIMEOUT).await?;
         let ended = async {
             loop {
-                match self.virsh.state(STATUS_TIMEOUT).await? {
-                    State::Absent | State::Crashed => return Ok(()),
-                    State::Active | State::Paused | State::Other(_) => {
-                        tokio::time::sleep(SHUTDOWN_LOOK).await
+                match self.state().await {
+                    Ok(State::Off | State::ShutDown) => return Ok(()),
+                    // None of these can shut down.
+                    Ok(State::Crashed | State::Paused(Pause::StorageFailed | Pause::Hangs)) => {
+                        return self.destroy().await;
                     }
+                    Ok(State::Paused(Pause::ByHand)) => {
+                        drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await)
+                    }
+                    Ok(State::Asleep) => drop(self.virsh.order("dompmwakeup", &[], STATUS_TIMEOUT).await),
+                    Ok(State::Active | State::Paused(Pause::Passing) | State::Other) | Err(_) => {}
                 }
+                sleep(SHUTDOWN_LOOK).await;
             }
         };
-        let late = |_| {
-            format!("the guest {} has not shut down within {} ms", self.name(), self.limits.stop.as_millis())
+        let asked = async {
+            loop {
+                let result = self.virsh.order("shutdown", &[], self.limits.stop).await;
+                sleep(if result.is_ok() { SHUTDOWN_REPEAT } else { 4 * SHUTDOWN_LOOK }).await;
+            }
         };
-        tokio::time::timeout(self.limits.stop, ended).await.map_err(late)?
+        let result = tokio::select! {
+            result = ended => result,
+            never = asked => never,
+            () = sleep(self.limits.stop) => {
+                Err(format!("the guest {} has not shut down within {} ms", self.name(), self.limits.stop.as_millis()))
+            }
+        };
+        if result.is_err() {
+            // The driver kills it anyway. Here that comes before its state is saved.
+            drop(self.destroy().await);
+        }
+        // The next host needs the last state, and the parts before this one may unmount its folder.
+        self.save().await;
+        result
     }
 
     async fn kill(&self) -> Result<(), String> {
@@ -124,82 +154,118 @@ impl Drive for Domain {
     async fn status(&self) -> Observed {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
-        match self.virsh.state(STATUS_TIMEOUT).await {
+        let state = self.state().await;
+        if let Ok(state) = state {
+            let condition = self.condition_of(state).await;
+            *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
+        }
+        match state {
             Ok(State::Active) => Observed::Running,
-            Ok(State::Paused) => Observed::Paused,
+            Ok(State::Paused(Pause::Hangs)) => Observed::Partly {
+                what: "the guest's watchdog has expired, or its kernel has reported a panic".to_owned(),
+            },
+            Ok(State::Paused(Pause::ByHand | Pause::StorageFailed | Pause::Passing) | State::Asleep) => {
+                Observed::Paused
+            }
             // A crashed guest executes nothing and is destroyed before the next start.
-            Ok(State::Absent | State::Crashed) => match creating {
+            Ok(State::Off | State::ShutDown | State::Crashed) => match creating {
                 None => Observed::Stopped,
                 Some(process) => Observed::Unknown { why: self.unanswered(process) },
             },
-            Ok(State::Other(state)) => Observed::Unknown {
-                why: format!("libvirt reports an unknown state of {}: {state:?}", self.name()),
+            Ok(State::Other) => Observed::Unknown {
+                why: format!(
+                    "libvirt reports an unknown state of {0}. `virsh domstate {0}` shows it",
+                    self.name()
+                ),
             },
             Err(why) => Observed::Unknown { why },
         }
     }
 
     async fn autostart(&self) -> Autostart {
-        match self.virsh.order("dominfo", &[], STATUS_TIMEOUT).await {
-            Ok(info) => autostart(self.name(), &info),
-            Err(why) => match self.virsh.state(STATUS_TIMEOUT).await {
-                Ok(State::Absent) => Autostart::Off,
-                Ok(State::Active | State::Paused | State::Crashed | State::Other(_)) | Err(_) => {
-                    Autostart::Unknown { why }
-                }
-            },
+        match self.host.domains.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
+            Ok(None) => Autostart::Off,
+            Ok(Some(uuid)) => {
+                let name = self.name();
+                let domain = if is_ambiguous(name) { &uuid } else { name };
+                let what = format!(
+                    "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
+                );
+                Autostart::On { what }
+            }
+            Err(why) => Autostart::Unknown { why },
         }
     }
 
-    /// libvirt's daemon does it, and goes on with it whatever becomes of `virsh`: what takes too long is given up with it.
-    async fn migrate(&self, to: &str) -> Result<(), MigrateError> {
-        let place = format!("qemu+ssh://{to}/system");
-        let words = ["--live", "--p2p", "--desturi", &place];
-        let Err(why) = self.virsh.order("migrate", &words, self.limits.stop).await else { return Ok(()) };
-        // This fails, too, if the migration has ended by itself.
-        let _ = self.virsh.order("domjobabort", &[], STATUS_TIMEOUT).await;
-        if self.is_only_here(&place).await {
-            return Err(MigrateError::RunsHere(why));
+    async fn migrate(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
+        self.migrate_to(to, progress).await
+    }
+
+    fn condition(&self) -> Option<Condition> {
+        Some(self.condition.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
+    async fn resume(&self) {
+        if self.state().await == Ok(State::Paused(Pause::StorageFailed)) {
+            drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await);
+            sleep(RESUMED).await;
         }
-        Err(MigrateError::MayRunThere(why))
     }
 }
 
 impl Domain {
-    /// On a thread of its own: the XML may lie on the shared storage that hangs, and fencing and kills must not wait for it.
-    pub(super) async fn read_xml(&self, limit: Duration) -> Result<String, String> {
-        let fail = |why: String| format!("{}: {why}", self.xml.display());
-        let Ok(permit) = self.reading.clone().try_acquire_owned() else {
-            return Err(fail("an earlier attempt to read this file still hangs".to_owned()));
-        };
-        let (path, (tell, told)) = (self.xml.clone(), oneshot::channel());
-        let builder = std::thread::Builder::new().name("domain-xml".into()).stack_size(THREAD_STACK_BYTES);
-        let reader = builder.spawn(move || {
-            let read = fs::read_to_string(path);
-            drop(permit);
-            // Nobody waits for it any more after the time limit.
-            let _ = tell.send(read);
-        });
-        reader.map_err(|error| fail(format!("cannot start a thread to read this file: {error}")))?;
-        match tokio::time::timeout(limit, told).await {
-            Ok(Ok(read)) => read.map_err(|error| fail(error.to_string())),
-            Ok(Err(_)) => Err(fail("reading this file failed".to_owned())),
-            Err(_) => Err(fail(format!("reading this file took longer than {} ms", limit.as_millis()))),
+    async fn state(&self) -> Result<State, String> {
+        self.host.domains.of(&self.virsh, self.settings.stays_off, STATUS_TIMEOUT).await
+    }
+
+    async fn condition_of(&self, state: State) -> Condition {
+        match state {
+            State::Paused(Pause::StorageFailed) => {
+                // Such as `vda: no space`.
+                let errors = self.virsh.order("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
+                let errors: Vec<&str> = errors.lines().filter(|line| line.contains(": ")).collect();
+                Condition::StorageFailed(if errors.is_empty() {
+                    "I/O error".to_owned()
+                } else {
+                    errors.join(", ")
+                })
+            }
+            State::Paused(Pause::ByHand) => Condition::PausedByHand,
+            State::Asleep => Condition::Asleep,
+            State::ShutDown => Condition::ShutDown,
+            State::Active
+            | State::Paused(Pause::Hangs | Pause::Passing)
+            | State::Off
+            | State::Crashed
+            | State::Other => Condition::Ordinary,
+        }
+    }
+
+    /// A failure has an alarm of its own, and does not keep the guest from stopping.
+    async fn save(&self) {
+        if let Err(why) = self.host.keeper.ask(self.name(), Step::Save, SAVE).await {
+            tracing::warn!("the state of guest {} is not saved: {why}", self.name());
         }
     }
 
     /// SAFE-1: `virsh create` is waited for and never killed. libvirt does what it was asked whether or not somebody waits, and a
     /// domain that reads as absent meanwhile comes up later.
-    async fn create(&self, xml: &str) -> Result<(), String> {
+    async fn create(&self, start: &Start) -> Result<(), String> {
         let mut creation = self.creation.lock().await;
         if let Some(process) = creation.as_mut().and_then(Unkillable::going_on) {
             return Err(self.unanswered(process));
         }
+        let (commands, xml) = match start {
+            Start::Defined(uuid) => (format!("start --domain {uuid}"), ""),
+            // `virsh` goes on after a command that fails. Unlike `start`, `create` can then not use an earlier definition.
+            Start::Define(xml) => ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str()),
+            Start::Create(xml) => ("create /dev/stdin".to_owned(), xml.as_str()),
+        };
         // The guest is created from the XML that was checked, and virsh cannot hang on the storage of the file.
         let input = in_memory(xml)
             .map_err(|error| format!("cannot pass the XML of {} to virsh: {error}", self.name()))?;
         // A libvirt that is silent for long is no reason to end either.
-        let argv = self.virsh.argv(&["-k", "0", "create", "/dev/stdin"]);
+        let argv = self.virsh.argv(&["-k", "0", &commands]);
         let failed = |source| with_hint(&RunError::Spawn { program: "virsh".to_owned(), source });
         let begun = creation.insert(Unkillable::begin(&argv, input).map_err(failed)?);
         let Ok(ended) = tokio::time::timeout(self.limits.start, begun.end()).await else {
@@ -231,24 +297,6 @@ impl Domain {
         )
     }
 
-    /// SAFE-1: whether a migration that has failed has left the guest on this host alone. If the last answer of the other host is lost,
-    /// libvirt resumes the guest here, although the guest may run there (`qemuMigrationSrcPerformPeer2Peer3` in libvirt's source).
-    async fn is_only_here(&self, place: &str) -> bool {
-        let state = self.virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await;
-        if state.is_ok_and(|state| was_never_handed_over(&state)) {
-            return true;
-        }
-        // Two guests must not write while the other host is asked.
-        let _ = self.virsh.order("suspend", &[], STATUS_TIMEOUT).await;
-        let ask = ["/usr/bin/virsh", "-q", "-c", place, "list", "--name"].map(str::to_owned);
-        match self.aside.run(&ask, &[], STATUS_TIMEOUT).await {
-            Ok((0, running)) if !running.lines().any(|name| name.trim() == self.name()) => {
-                self.virsh.order("resume", &[], STATUS_TIMEOUT).await.is_ok()
-            }
-            Ok(_) | Err(_) => false,
-        }
-    }
-
     fn name(&self) -> &str {
         &self.virsh.name
     }
@@ -258,8 +306,8 @@ impl Domain {
         let process = kill_process(Path::new(PID_DIR), self.name());
         match self.virsh.order("destroy", &[], DESTROY).await {
             Ok(_) => Ok(()),
-            Err(why) => match (process, self.virsh.state(STATUS_TIMEOUT).await) {
-                (_, Ok(State::Absent)) => Ok(()),
+            Err(why) => match (process, self.state().await) {
+                (_, Ok(state)) if state.is_off() => Ok(()),
                 (Some(pid), _) => {
                     let domain = self.name();
                     tracing::warn!(
@@ -281,29 +329,6 @@ fn in_memory(text: &str) -> std::io::Result<File> {
     let mut file = File::from(memfd_create(c"domain.xml", MFdFlags::MFD_CLOEXEC)?);
     file.write_all(text.as_bytes())?;
     Ok(file)
-}
-
-fn autostart(name: &str, info: &str) -> Autostart {
-    let field = |field| info.lines().find_map(|line| line.strip_prefix(field)).map(str::trim);
-    let domain = field("UUID:").filter(|_| is_ambiguous(name)).unwrap_or(name);
-    match field("Autostart:") {
-        Some("disable") => Autostart::Off,
-        Some("enable") => Autostart::On {
-            what: format!(
-                "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
-            ),
-        },
-        Some(_) | None => Autostart::Unknown {
-            why: format!("`virsh dominfo {domain}` does not show its autostart setting"),
-        },
-    }
-}
-
-/// The text of the first `name` element: in libvirt's XML, the domain's.
-fn name_in(xml: &str) -> Option<&str> {
-    let (_, after) = xml.split_once("<name>")?;
-    let (name, _) = after.split_once("</name>")?;
-    Some(name.trim())
 }
 
 /// SIGKILL to the process that libvirt noted for a domain, if that process still is this domain's.

@@ -5,6 +5,7 @@
 //!   makes the report for the engine (`report`).
 //! - `parts` starts and stops the parts of a workload in their order.
 //! - `driver` does what is the same for every kind of part. A kind has one file, such as `unit.rs`, which implements `Drive`.
+//! - For guests, the program `palisade keep-guests` does all work with files (`libvirt/keeper.rs`).
 //!
 //! Every result is a state that was read after the work (`Observed`). Nothing here decides which workload runs on which host.
 
@@ -21,6 +22,7 @@ pub mod ocf;
 mod parts;
 mod podman;
 pub(crate) mod process;
+mod readings;
 mod report;
 mod task;
 mod unit;

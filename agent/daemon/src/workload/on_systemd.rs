@@ -52,9 +52,9 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(workload.autostart().await, Autostart::Off);
+        assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["enable", unit]);
-        assert!(matches!(workload.autostart().await, Autostart::On { .. }));
+        assert!(matches!(workload.autostart().await.0, Autostart::On { .. }));
         systemctl(&["disable", unit]);
         for _ in 0..2 {
             assert_eq!(workload.status().await, Observed::Stopped);
@@ -298,13 +298,13 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(workload.autostart().await, Autostart::Off);
+        assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["start", socket]);
-        let found = workload.autostart().await;
+        let found = workload.autostart().await.0;
         let names = |what: &str| what.contains("systemctl disable --now palisade-test-served.socket");
         assert!(matches!(&found, Autostart::On { what } if names(what)), "{found:?}");
         assert_eq!(start(&workload).await, Ok(Observed::Running));
-        assert_eq!(workload.autostart().await, Autostart::Off, "the agent itself started the unit");
+        assert_eq!(workload.autostart().await.0, Autostart::Off, "the agent itself started the unit");
         assert_eq!(workload.stop().await, Ok(Observed::Stopped));
         assert!(!is_active(socket));
     });
@@ -323,7 +323,7 @@ fn on_systemd_a_unit_that_is_missing_or_fails_is_an_error_and_stopped() {
         ] {
             let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
             let workload = Parts::new(&spec(kind), &host(&dir));
-            assert_eq!(workload.autostart().await, autostart);
+            assert_eq!(workload.autostart().await.0, autostart);
             let error = start(&workload).await.unwrap_err();
             assert!(error.why.contains(unit) && error.why.contains(said), "{error}");
             assert_eq!(error.after, Observed::Stopped, "{error}");

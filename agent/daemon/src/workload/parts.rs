@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use palisade_core::config::PartKind;
+use palisade_core::guest::Condition;
 
 use super::autostart::Autostart;
-use super::driver::{Driver, Host, Stops};
+use super::driver::{Driver, Host, Progress, Stops};
 use super::{Observed, PartSpec, Spec, TaskError};
 use changes::Changes;
 pub(super) use changes::NotAdded;
@@ -36,6 +37,8 @@ struct Part {
     name: String,
     /// Whether an earlier part is a resource agent, which may mount the file system that this part is on.
     may_be_mounted: bool,
+    /// Whether an earlier part may mount it in another way, or may make its network interface.
+    may_come_later: bool,
     /// A likely reason if this part does not start. Empty if there is none.
     hint: String,
 }
@@ -48,7 +51,14 @@ impl Parts {
                 if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", at + 1) };
             let before = spec.parts.iter().take(at);
             let may_be_mounted = before.into_iter().any(|part| matches!(part.kind, PartKind::Ocf(_)));
-            Some(Part { driver: Driver::new(spec, at, host)?, name, may_be_mounted, hint: hint(spec, at) })
+            let may_come_later = spec.parts.iter().take(at).any(|part| may_provide(&part.kind));
+            Some(Part {
+                driver: Driver::new(spec, at, host)?,
+                name,
+                may_be_mounted,
+                may_come_later,
+                hint: hint(spec, at),
+            })
         };
         let parts = (0..spec.parts.len()).filter_map(one).map(Arc::new).collect();
         Self {
@@ -181,23 +191,41 @@ impl Parts {
         }
     }
 
-    /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed.
-    pub(crate) async fn autostart(&self) -> Autostart {
-        let mut absent = Autostart::Off;
+    /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed. Also a part that certainly
+    /// cannot start here.
+    pub(crate) async fn autostart(&self) -> (Autostart, Option<String>) {
+        let (mut absent, mut lacks) = (Autostart::Off, None);
         for part in &self.parts {
+            let mut obstacle = part.driver.obstacle();
             match part.driver.autostart().await {
                 Autostart::Off => {}
                 Autostart::Absent { .. } if part.may_be_mounted => {}
-                found @ Autostart::Absent { .. } => absent = found,
-                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return found,
+                Autostart::Absent { what } => {
+                    obstacle = Some(format!("{what} does not exist"));
+                    absent = Autostart::Absent { what };
+                }
+                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, lacks),
             }
+            lacks = lacks.or(obstacle.filter(|_| !part.may_come_later));
         }
-        absent
+        (absent, lacks)
     }
 
-    pub(super) async fn migrate(&self, to: &str) -> Result<Observed, TaskError> {
+    /// The reason for the state of its guests, as it was read last.
+    pub(super) fn condition(&self) -> Option<Condition> {
+        let conditions = self.active().iter().filter_map(|part| part.driver.condition());
+        conditions.max_by_key(|condition| *condition != Condition::Ordinary)
+    }
+
+    pub(super) async fn resume(&self) {
+        for part in self.active() {
+            part.driver.resume().await;
+        }
+    }
+
+    pub(super) async fn migrate(&self, to: &str, progress: Progress<'_>) -> Result<Observed, TaskError> {
         match self.parts.as_slice() {
-            [part] if !self.has_removed() => part.driver.migrate(to).await,
+            [part] if !self.has_removed() => part.driver.migrate(to, progress).await,
             _ => Err(TaskError {
                 why: "only a workload that consists of a single virtual machine can be live-migrated"
                     .to_owned(),
@@ -221,6 +249,18 @@ impl Part {
             Err(TaskError { why, after }) => (why, after),
         };
         Err(TaskError { why: format!("{}: {why}", self.name), after })
+    }
+}
+
+/// Whether a part may mount a file system or make a network interface for the parts after it.
+fn may_provide(kind: &PartKind) -> bool {
+    match kind {
+        PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::OwnCopy(_) => true,
+        PartKind::Libvirt(_)
+        | PartKind::Podman(_)
+        | PartKind::Address(_)
+        | PartKind::Postgres(_)
+        | PartKind::Drbd(_) => false,
     }
 }
 

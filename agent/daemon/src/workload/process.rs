@@ -48,7 +48,9 @@ pub(crate) struct Program<'a> {
 pub(crate) enum Output<'a> {
     /// To the agent, which keeps the first part. For programs that leave no process behind.
     Kept,
-    /// The same for a document, which is needed as a whole.
+    /// The same for a long list, which is needed as a whole.
+    List,
+    /// The same for a document, without the standard error.
     Document,
     /// To a file. For programs that start a workload, because SIGPIPE would end the workload if its output ended with the agent.
     File(&'a Path),
@@ -173,6 +175,16 @@ impl Unkillable {
     }
 }
 
+/// Starts a command of Palisade that the agent talks to over its standard input and output. It ends when its handle is dropped.
+pub(super) fn companion(program: &str, command: &str) -> io::Result<Child> {
+    let mut companion = Command::new(program);
+    companion.arg(command).env_clear().env("PATH", PATH).env("LANG", "C").current_dir("/");
+    companion.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    // SAFETY: as in `spawn`.
+    unsafe { companion.pre_exec(|| leave_the_agent(None)) };
+    companion.spawn()
+}
+
 fn spawn(program: &Program<'_>, input: Stdio, kill_on_drop: bool) -> io::Result<(Child, Sink)> {
     let Program { argv, environment, cgroup, output, timeout: _ } = program;
     let mut command = Command::new(argv.first().map_or("", String::as_str));
@@ -258,6 +270,11 @@ impl Sink {
         match output {
             Output::Kept => {
                 let (sink, writer) = Self::pipe()?;
+                command.stdout(writer.try_clone()?).stderr(writer);
+                Ok(sink)
+            }
+            Output::List => {
+                let (sink, writer) = Self::pipe_of(DOCUMENT_BYTES)?;
                 command.stdout(writer.try_clone()?).stderr(writer);
                 Ok(sink)
             }

@@ -15,6 +15,8 @@ pub(crate) enum Report {
     Copy(WorkloadId, CopyReport),
     /// About this host's copy of a workload's data, for people.
     Details(WorkloadId, Box<CopyDetails>),
+    /// The bytes of memory that the guests of this host may use together, for the engine.
+    GuestMemory(u64),
     /// Why this host must not be armed (SAFE-9), for the engine.
     Unfit(Vec<String>),
     /// Alarms about workloads that may run on this host and are not installed.
@@ -27,7 +29,7 @@ pub(crate) fn not_begun(act: WorkloadAction, why: String) -> WorkloadReport {
         WorkloadAction::Start | WorkloadAction::Restart { .. } => WorkloadReport::StartFailed(why),
         WorkloadAction::Stop | WorkloadAction::Kill => WorkloadReport::StopFailed(why),
         WorkloadAction::Migrate { .. } => WorkloadReport::NotMigrated(why),
-        WorkloadAction::Look => WorkloadReport::Seen(RunState::Unknown(why)),
+        WorkloadAction::Look | WorkloadAction::Resume => WorkloadReport::Seen(RunState::Unknown(why)),
     }
 }
 
@@ -52,7 +54,9 @@ pub(super) fn stopped(result: Result<Observed, TaskError>) -> WorkloadReport {
 pub(super) fn migrated(result: Result<Observed, TaskError>) -> WorkloadReport {
     match result {
         Ok(Observed::Stopped) | Err(TaskError { after: Observed::Stopped, .. }) => WorkloadReport::Stopped,
-        Err(TaskError { why, after: Observed::Running }) => WorkloadReport::NotMigrated(why),
+        Err(TaskError { why, after: Observed::Running | Observed::Paused }) => {
+            WorkloadReport::NotMigrated(why)
+        }
         // SAFE-1: the other host may run it.
         Ok(after) => WorkloadReport::MayHaveMigrated(format!("after the migration, it was {after}")),
         Err(error) => WorkloadReport::MayHaveMigrated(error.why),

@@ -2,8 +2,9 @@
 
 use std::pin::pin;
 
-use palisade_core::action::WorkloadAction;
+use palisade_core::action::{WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
+use palisade_core::guest::GuestReport;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -24,9 +25,9 @@ pub(super) enum Task {
 }
 
 impl Task {
-    /// Whether it changes nothing, so that it may be interrupted at any time.
+    /// Whether it starts and stops nothing, so that it may be interrupted at any time.
     pub(super) fn only_reads(self) -> bool {
-        matches!(self, Self::Order(WorkloadAction::Look) | Self::ReadAutostart)
+        matches!(self, Self::Order(WorkloadAction::Look | WorkloadAction::Resume) | Self::ReadAutostart)
     }
 }
 
@@ -61,6 +62,7 @@ impl Precedence {
             | WorkloadAction::Restart { .. }
             | WorkloadAction::Stop
             | WorkloadAction::Migrate { .. }
+            | WorkloadAction::Resume
             | WorkloadAction::Look => Self::Waits,
         }
     }
@@ -83,21 +85,23 @@ pub(super) enum Outcome {
     Killed(Result<Observed, TaskError>),
     Migrated(Result<Observed, TaskError>),
     Looked(Observed),
-    Autostart(Autostart),
+    /// With what this host lacks for a start.
+    Autostart(Autostart, Option<String>),
     StoppedRemoved(Result<(), TaskError>),
     /// The added parts did not start, and the others run as before.
     NotAdded(String),
 }
 
-/// Carries out a task. `begins` is called with the name of each part that begins to start.
+/// Carries out a task. `tell` takes the reports about its progress.
 pub(super) async fn carry_out(
     task: Task,
     parts: &Parts,
     cluster: &Cluster,
     looks: &Semaphore,
-    begins: &(impl Fn(&str) + Sync),
+    tell: &(impl Fn(WorkloadReport) + Sync),
     stops: Stops,
 ) -> Outcome {
+    let begins = &|part: &str| tell(WorkloadReport::Starting(part.to_owned()));
     match task {
         Task::Order(WorkloadAction::Start) => Outcome::Started(parts.start(begins, stops).await),
         Task::Order(WorkloadAction::Restart { from })
@@ -116,7 +120,15 @@ pub(super) async fn carry_out(
         Task::Order(WorkloadAction::Stop) => Outcome::Stopped(parts.stop().await),
         Task::Order(WorkloadAction::Kill) => Outcome::Killed(parts.kill().await),
         Task::Order(WorkloadAction::Migrate { to }) => {
-            Outcome::Migrated(parts.migrate(cluster.host(to).map_or("", |host| host.name.as_str())).await)
+            let progress =
+                |total, remaining| tell(WorkloadReport::Guest(GuestReport::Migrating { total, remaining }));
+            Outcome::Migrated(
+                parts.migrate(cluster.host(to).map_or("", |host| host.name.as_str()), &progress).await,
+            )
+        }
+        Task::Order(WorkloadAction::Resume) => {
+            parts.resume().await;
+            Outcome::Looked(parts.status().await)
         }
         Task::Order(WorkloadAction::Look) => {
             // The semaphore is never closed, so the permit always comes.
@@ -133,7 +145,8 @@ pub(super) async fn carry_out(
         }
         Task::ReadAutostart => {
             let _permit = looks.acquire().await;
-            Outcome::Autostart(parts.autostart().await)
+            let (autostart, lacks) = parts.autostart().await;
+            Outcome::Autostart(autostart, lacks)
         }
     }
 }

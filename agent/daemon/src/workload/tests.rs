@@ -145,7 +145,7 @@ fn a_workload_starts_runs_and_stops() {
             assert_eq!(workload.status().await, Observed::Running);
             assert_eq!(workload.stop().await, Ok(Observed::Stopped));
             assert!(!alive(&pid));
-            assert_eq!(workload.autostart().await, Autostart::Off);
+            assert_eq!(workload.autostart().await.0, Autostart::Off);
         });
     }
 }
@@ -258,10 +258,10 @@ fn a_program_that_is_missing_is_named() {
         let mut mounted = spec.clone();
         mounted.parts.insert(0, parts::resource("Dummy", &[]));
         let workload = Parts::new(&mounted, &bench.host());
-        assert_eq!(workload.autostart().await, Autostart::Off);
+        assert_eq!(workload.autostart().await.0, Autostart::Off);
         let workload = Parts::new(&spec, &bench.host());
         let absent = Autostart::Absent { what: "/nonexistent/db".into() };
-        assert_eq!(workload.autostart().await, absent);
+        assert_eq!(workload.autostart().await.0, absent);
         assert_eq!(workload.status().await, Observed::Stopped, "it was never here");
         let error = start(&workload).await.unwrap_err();
         assert!(error.why.starts_with("/nonexistent/db: No such file"), "{error}");

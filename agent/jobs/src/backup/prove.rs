@@ -72,6 +72,7 @@ fn prove(
         let fetched = restore::fetch(
             tool,
             &Fetch {
+                is_whole: true,
                 snapshot: &snapshot,
                 at: None,
                 path,

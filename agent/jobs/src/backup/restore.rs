@@ -200,6 +200,7 @@ impl<'a> Restore<'a> {
             without: &without,
             stage: &place.stage,
             destination: &place.target,
+            is_whole: self.is_whole,
         };
         let fetched = fetch(self.tool.as_ref(), &wanted, run)?;
         if !exists(&staged) || !is_inside(&staged) {

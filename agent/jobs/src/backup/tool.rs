@@ -129,6 +129,8 @@ pub(super) struct Fetch<'a> {
     pub(super) stage: &'a Path,
     /// Where the path lies in the end.
     pub(super) destination: &'a Path,
+    /// All other paths of the backup are restored too.
+    pub(super) is_whole: bool,
 }
 
 /// What a restore has brought back.
@@ -155,6 +157,11 @@ pub(super) enum Identity {
 impl Fetch<'_> {
     pub(super) fn target(&self) -> PathBuf {
         below(self.stage, self.path)
+    }
+
+    /// Whether the path replaces the live one.
+    fn is_live(&self) -> bool {
+        self.destination == crate::layout::resolved(self.path)
     }
 
     fn done(&self) -> Fetched {

@@ -199,7 +199,13 @@ fn problems(status: &Status) -> Vec<(Seen, Duration)> {
     let others =
         status.view.iter().filter(|name| **name != status.host && status.quorate).filter(failed_probes);
     let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();
-    let of_cluster = Verdict::of_cluster(status, |name| others.iter().any(|other| other.host == name));
+    // A guest that migrates is not down. Its own host reports a guest that is paused.
+    let mut known = status.clone();
+    let hosts = status.hosts_with_news_of_guests();
+    hosts.iter().filter_map(|name| agent::status_at(name).ok()).for_each(|there| known.add_guests_of(&there));
+    let elsewhere = known.workloads.iter_mut().filter(|one| one.runs_on() != Some(&status.host));
+    elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.paused = None);
+    let of_cluster = Verdict::of_cluster(&known, |name| others.iter().any(|other| other.host == name));
     let verdicts =
         [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
     let mut all: Vec<(Seen, Duration)> = Vec::new();

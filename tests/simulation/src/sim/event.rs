@@ -71,6 +71,15 @@ pub(super) enum Event {
         step: u64,
         fails: bool,
     },
+    /// A look that the engine has ordered is over.
+    GuestSeen {
+        host: usize,
+        process: u64,
+        id: WorkloadId,
+    },
+    MigrationEnds {
+        step: u64,
+    },
     DogBites {
         host: usize,
         boot: u64,
@@ -129,6 +138,7 @@ impl Event {
             Self::Tick { host, .. }
             | Self::Durable { host, .. }
             | Self::WorkloadDone { host, .. }
+            | Self::GuestSeen { host, .. }
             | Self::Copy { host }
             | Self::Reload { host }
             | Self::StartAgent { host, .. }
@@ -145,6 +155,7 @@ impl Event {
             | Self::Fault(_)
             | Self::Replication
             | Self::PowerLossAmidOrders { .. }
+            | Self::MigrationEnds { .. }
             | Self::Compare
             | Self::Judge => None,
         }

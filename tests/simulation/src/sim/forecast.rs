@@ -102,6 +102,7 @@ impl World {
         let known = Self::noticed_after(&self.setup, &fault).map_or(Micros::MAX, |after| self.now + after);
         self.report.forecasts.voided += u64::from(self.comparison.disturb(known));
         let promise = self.loss_in(&fault).and_then(|(hosts, departure)| self.ask_members(&hosts, departure));
+        self.guests.disturb();
         self.strike(fault);
         match promise {
             Some(promise) if is_knowable && self.has_begun(&promise) => {
@@ -225,6 +226,8 @@ impl World {
                 || (hosts.len() == 1 && !departure.is_planned()))
                 && engine.admin_state().drained == 0
                 && !self.setup.probes
+                // A workload that still stops may free a better host.
+                && self.machines.iter().all(|machine| !machine.runs.keys().any(stopped))
                 && prediction.workloads.iter().all(|workload| workload.fate == Fate::Starts)
                 && engine.view().len() == reports.len()
                 && answers.iter().all(|(_, other)| other.workloads == prediction.workloads);
@@ -310,6 +313,13 @@ impl World {
         for workload in promise.prediction.workloads.iter().filter(|_| is_compared) {
             let id = self.cluster.workload_named(&workload.name).expect("configured").id;
             let on = self.new_host(promise, id).map(|host| NAMES[host]);
+            // A fenced host may be back before the workload has started.
+            if self
+                .new_host(promise, id)
+                .is_some_and(|host| !promise.survivors.iter().any(|who| Some(*who) == self.machines[host].me))
+            {
+                continue;
+            }
             self.report.forecasts.hosts_compared += 1;
             if on != workload.starts_on.as_deref() {
                 self.fail(format!("forecast: w{id} runs on {on:?}, after {:?}", promise.prediction));

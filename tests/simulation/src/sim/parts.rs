@@ -151,7 +151,12 @@ impl World {
 
     /// What the agent's shell sees of a workload. It ends what a failed start has left, and tells the engine afterwards.
     pub(super) fn look_at(&mut self, host: usize, id: WorkloadId) -> Option<RunState> {
-        let Some(run) = self.machines[host].runs.get(&id).copied() else { return Some(RunState::Stopped) };
+        let Some(run) = self.machines[host].runs.get(&id).copied() else {
+            return Some(self.without_run(host, id));
+        };
+        if self.migrates_from(host, id) {
+            return None;
+        }
         if !self.is_partial(id, &run) {
             return Some(RunState::Running);
         }

@@ -101,6 +101,8 @@ pub struct Setup {
     pub addresses: bool,
     /// They all have the same one: no host may start any of them.
     pub shared_address: bool,
+    /// All workloads are virtual machines that migrate.
+    pub guests: bool,
     /// Each host looks at two things, of which one drains it and one has it fence itself.
     pub probes: bool,
     /// Rate of each host's clock and of the witness's (last), in parts per million.
@@ -151,6 +153,7 @@ impl Setup {
             isolated_from: IsolatedFrom::Network,
             addresses: false,
             shared_address: false,
+            guests: false,
             probes: false,
             clock_ppm: vec![0; hosts + 1],
             wild: false,
@@ -221,6 +224,7 @@ impl Setup {
             },
             addresses: rng.aside(11).chance(500),
             shared_address: rng.aside(12).chance(50),
+            guests: false,
             probes: rng.aside(5).chance(200),
             clock_ppm,
             wild,
@@ -389,6 +393,7 @@ impl Setup {
             };
             let program = match copies_data {
                 true => "postgres = \"15/main\"".to_owned(),
+                false if self.guests => format!("libvirt = {{ domain = \"w{id}\", migrate = true }}"),
                 false => {
                     format!("command = {{ start = [\"/s\", \"{id}\"], stop = [\"/s\"], status = [\"/s\"] }}")
                 }

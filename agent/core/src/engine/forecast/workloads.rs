@@ -134,8 +134,13 @@ impl<'a> Forecast<'a> {
         let rank = |candidate: &Candidate| {
             let on = candidate.on;
             let reads_primary = workload.reads_from.is_some_and(|source| self.would_run(source, on, placed));
-            let preference =
-                self.engine.preference(workload, on, reads_primary, self.has_room(workload, on, placed));
+            let is_apart = self.parts_from_companions(workload, on, placed, delay);
+            let preference = self.engine.preference(
+                workload,
+                on,
+                reads_primary || is_apart,
+                self.has_room(workload, on, placed),
+            );
             // Among drained hosts, the first one takes the workload.
             (candidate.is_last_resort, Some(preference).filter(|_| !candidate.is_last_resort))
         };
@@ -186,11 +191,17 @@ impl<'a> Forecast<'a> {
             | StartRefusal::Storage
             | StartRefusal::HeldBack
             | StartRefusal::StateUnknown
+            | StartRefusal::Lacks
+            | StartRefusal::Unread
+            | StartRefusal::Memory
             | StartRefusal::FailedTooOften => false,
         };
         let refusals = self.refusals(on, workload);
         if let Some(refusal) = refusals.iter().find(|refusal| !passes(refusal)) {
             return Err(Obstacle::Refuses(*refusal));
+        }
+        if !self.guest_fits(workload, on, placed) {
+            return Err(Obstacle::Refuses(StartRefusal::Memory));
         }
         let loses_writes =
             self.takeover(workload, on, refusals.contains(&StartRefusal::LacksWrites), delay)?;
@@ -217,6 +228,44 @@ impl<'a> Forecast<'a> {
 
     fn would_run(&self, id: WorkloadId, on: Incarnation, placed: &Placed) -> bool {
         self.engine.is_busy(on, id) || placed.contains(&(id, on))
+    }
+
+    fn parts_from_companions(
+        &self,
+        workload: &Workload,
+        on: Incarnation,
+        placed: &Placed,
+        delay: Duration,
+    ) -> bool {
+        self.engine.companions(workload).any(|other| {
+            let mut staying = self.survivors.iter().filter(|who| !self.hosts.contains(&who.host));
+            match staying.find(|who| self.would_run(other.id, **who, placed)) {
+                Some(home) => *home != on,
+                None => {
+                    !other.hosts.contains(&on.host) || self.candidate(other, on.host, placed, delay).is_err()
+                }
+            }
+        })
+    }
+
+    /// By the memory that the host itself has measured and read.
+    fn guest_fits(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {
+        let (engine, report) = (self.engine, self.report(on).filter(|_| on != self.engine.me));
+        let measured = if on == engine.me {
+            engine.memory_for_guests()
+        } else {
+            report.and_then(|report| report.memory_for_guests)
+        };
+        let needs = |one: &Workload| {
+            let reported = report.and_then(|report| report.workload_named(&one.name)?.guest.as_ref()?.memory);
+            reported.or_else(|| engine.memory_of_guest(one))
+        };
+        let others = engine
+            .cluster
+            .workloads
+            .iter()
+            .filter(|other| other.id != workload.id && self.would_run(other.id, on, placed));
+        engine.guest_fits((workload, on.host), measured, others, needs)
     }
 
     fn has_room(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {

@@ -241,7 +241,8 @@ impl Engine {
             self.admin.told = told;
         }
         // PROTOCOL, "Leaving and restarting": "(in maintenance: on every heartbeat)".
-        if self.is_in_maintenance(self.me.host) {
+        // A host that leaves shuts a guest down if its migration fails. So guests move first, as in a drain.
+        if self.is_in_maintenance(self.me.host) && !self.has_guests_to_migrate() {
             self.leave_for_maintenance();
         }
     }

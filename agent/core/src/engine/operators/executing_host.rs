@@ -51,7 +51,9 @@ impl Engine {
             Request::Unfence { .. } if !self.is_coordinator(now) => {
                 self.quorum.view().first().map(|who| who.host).filter(|host| *host != self.me.host)
             }
-            Request::Move { workload, .. } | Request::Kill { workload, .. }
+            Request::Move { workload, .. }
+            | Request::MoveOrRestart { workload, .. }
+            | Request::Kill { workload, .. }
                 if self.workloads.here().get(workload) != Some(&LocalWorkload::Running) =>
             {
                 self.runs_on_another(*workload)
@@ -63,6 +65,7 @@ impl Engine {
             | Request::CopyTask { .. }
             | Request::Unfence { .. }
             | Request::Move { .. }
+            | Request::MoveOrRestart { .. }
             | Request::Confirm { .. }
             | Request::Desire { .. }
             | Request::Drain { .. }

@@ -67,6 +67,7 @@ impl Engine {
             | Request::Maintain { .. }
             | Request::Desire { run: true, .. }
             | Request::Move { .. }
+            | Request::MoveOrRestart { .. }
             | Request::Confirm { .. }
             | Request::Exempt { .. }
             | Request::Kill { .. }

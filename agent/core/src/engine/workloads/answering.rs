@@ -218,7 +218,7 @@ impl Engine {
     /// The agent does something with a workload: what its checks said before is old.
     pub(super) fn forget_answers(&mut self, id: WorkloadId, act: WorkloadAction) {
         match act {
-            WorkloadAction::Look => {}
+            WorkloadAction::Look | WorkloadAction::Resume => {}
             WorkloadAction::Restart { .. } => {
                 if let Some(service) = self.workloads.services.get_mut(&id) {
                     service.says = None;

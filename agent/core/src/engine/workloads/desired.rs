@@ -8,6 +8,10 @@ use crate::record;
 impl Engine {
     /// DESIGN, "Workloads": "desired state, which persists: what an operator stopped stays stopped".
     pub(in crate::engine) fn desire(&mut self, id: WorkloadId, run: bool, by: &str) {
+        self.set_desired(id, run, format!("operator {by}"));
+    }
+
+    pub(super) fn set_desired(&mut self, id: WorkloadId, run: bool, by: String) {
         let changed = if run {
             self.workloads.desired.stopped.remove(id)
         } else {
@@ -20,7 +24,7 @@ impl Engine {
         if changed || run {
             self.workloads.desired.version = self.workloads.desired.version.saturating_add(1);
             self.dirty = true;
-            self.record_desired(format!("operator {by}"));
+            self.record_desired(by);
         }
     }
 

@@ -9,6 +9,7 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
 use super::{LocalWorkload, Move};
 use crate::action::RequestRefused;
+use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::WorkloadReason;
 
@@ -17,11 +18,18 @@ const BY_ITS_UNIT: Duration = Duration::secs(90);
 /// Beside the stop and the start themselves: what it takes to hear that nobody runs it, and to claim it.
 const TAKEN_WITHIN: Duration = Duration::secs(10);
 
+/// The time for the stop of a workload, and for its start on another host.
+pub(super) fn time_for_move(workload: &Workload) -> Duration {
+    let limits = workload.parts.iter().flat_map(|part| [part.stop_timeout, part.start_timeout]);
+    Duration(limits.map(|limit| limit.unwrap_or(BY_ITS_UNIT).0).fold(TAKEN_WITHIN.0, u64::saturating_add))
+}
+
 impl Engine {
     pub(in crate::engine) fn move_by_hand(
         &mut self,
         id: WorkloadId,
         to: Option<HostId>,
+        may_restart: bool,
         by: &str,
     ) -> Result<String, RequestRefused> {
         if !self.is_quorate(self.now) {
@@ -38,25 +46,48 @@ impl Engine {
                 None => RequestRefused::NotRunning { why: self.not_running(workload) },
             });
         }
-        let takes = |who: &&Incarnation| {
-            **who != self.me && to.is_none_or(|to| who.host == to) && self.may_place(workload, **who)
+        let runs_here =
+            |other: &&Workload| self.workloads.here.get(&other.id) == Some(&LocalWorkload::Running);
+        let companions =
+            self.companions(workload).filter(runs_here).filter_map(|other| cluster.workload(other.id));
+        let group: Vec<&Workload> = [workload].into_iter().chain(companions).collect();
+        let others =
+            self.quorum.view().iter().filter(|who| **who != self.me && to.is_none_or(|to| who.host == to));
+        let refused = |on: &Incarnation| group.iter().copied().find(|one| !self.may_move(one, *on));
+        let able = others.clone().filter(|on| refused(on).is_none());
+        let Some(destination) = able.min_by_key(|on| workload.hosts.iter().position(|host| *host == on.host))
+        else {
+            let stays =
+                others.filter(|on| self.may_move(workload, **on)).find_map(refused).unwrap_or(workload);
+            let why = to.map_or_else(|| self.obstacles_elsewhere(stays), |to| self.obstacle(stays, to));
+            let together = (stays.id != id).then(|| format!("it moves together with {}, and ", stays.name));
+            return Err(RequestRefused::NoDestination { why: together.unwrap_or_default() + &why });
         };
-        let Some(executing_host) = self.quorum.view().iter().find(takes) else {
-            let why = match to {
-                Some(to) => self.obstacle(workload, to),
-                None => self.obstacles_elsewhere(workload),
-            };
-            return Err(RequestRefused::NoDestination { why });
-        };
-        let named = to.map(|_| self.name(executing_host.host).to_owned());
-        let place = format!("{} takes it over", named.as_deref().unwrap_or("another host"));
-        let limits = workload.parts.iter().flat_map(|part| [part.stop_timeout, part.start_timeout]);
-        let lasts = limits.map(|limit| limit.unwrap_or(BY_ITS_UNIT).0).fold(0, u64::saturating_add);
-        let until = self.now.after(Duration(lasts.saturating_add(TAKEN_WITHIN.0)));
-        self.workloads.moves.insert(id, Move { to, until });
-        self.give_away(id, WorkloadReason::Moved { by: by.to_owned(), to: named });
+        let to = to.or((group.len() > 1).then_some(destination.host));
+        let named = to.map(|to| self.name(to).to_owned());
+        for one in &group {
+            self.workloads.moves.insert(one.id, Move { to, until: self.now.after(time_for_move(one)) });
+            self.migrate_or_stop(
+                one.id,
+                WorkloadReason::Moved { by: by.to_owned(), to: named.clone() },
+                may_restart,
+            );
+        }
         self.dirty = true;
-        Ok(format!("workload {} stops on {}, and {place}", workload.name, self.name(self.me.host)))
+        let how = if self.guest(id).is_some_and(|guest| guest.migration.is_some()) {
+            "migrates live from"
+        } else {
+            "stops on"
+        };
+        let with =
+            group.iter().skip(1).map(|one| format!(". {} moves with it", one.name)).collect::<String>();
+        let (here, there) = (self.name(self.me.host), named.as_deref().unwrap_or("another host"));
+        Ok(format!("workload {} {how} {here}, and {there} takes it over{with}", workload.name))
+    }
+
+    /// A guest that migrates does not start, so it waits for no other workload.
+    fn may_move(&self, workload: &Workload, on: Incarnation) -> bool {
+        if workload.migrates() { self.may_take(workload, on) } else { self.may_place(workload, on) }
     }
 
     /// The other host that runs it.
@@ -99,7 +130,9 @@ impl Engine {
         own.or_else(|| {
             let said = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
             // Of one who coordinated a moment ago `place` may still be an order of then: such a host does not refuse it.
-            let mut requested = said.filter(|said| said.refused.contains(id)).flat_map(|said| &said.place);
+            let refusing = said.filter(|said| said.refused.contains(id));
+            let mut requested =
+                refusing.flat_map(|said| said.place.iter().filter(|place| place.on != said.from));
             requested.find(|place| place.workload == id).map(|place| place.on)
         })
     }

@@ -119,6 +119,7 @@ impl Engine {
                 Some(on) if *on != self.me => {
                     format!("{name} cannot start it: see `palisade status` on {name}")
                 }
+                Some(_) if let Some(lacks) = self.lacks(workload) => format!("on {name}, {lacks}"),
                 Some(_) if self.lacks_data_to_read(workload) => {
                     format!(
                         "{name} has neither the primary nor a standby that is recent enough for `reads_from`"
@@ -200,7 +201,7 @@ impl Engine {
     }
 
     /// The same, whatever has to start before it.
-    fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
+    pub(super) fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
         self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host) && self.could_run(workload, on)
     }
 
@@ -268,21 +269,23 @@ impl Engine {
         }
         let able = self.quorum.view().iter().copied().filter(|on| self.may_place(workload, *on));
         able.min_by_key(|on| {
-            self.preference(workload, *on, self.reads_primary_on(workload, *on), self.has_room(workload, *on))
+            let is_avoided =
+                self.reads_primary_on(workload, *on) || self.parts_from_companions(workload, *on);
+            self.preference(workload, *on, is_avoided, self.has_room(workload, *on))
         })
     }
 
     /// The lowest value wins: the healthiest of the hosts that have room, or if none has, of all of them. Too little memory is better
-    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Readers
-    /// go to a standby before all else.
+    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Before
+    /// all else, a host `is_avoided` where a reader would use the primary, or where the workload would be apart from its `affinity`.
     pub(in crate::engine) fn preference(
         &self,
         workload: &Workload,
         on: Incarnation,
-        reads_primary: bool,
+        is_avoided: bool,
         has_room: bool,
     ) -> (bool, bool, HealthClass, bool, Option<usize>) {
         let rank = workload.hosts.iter().position(|host| *host == on.host);
-        (reads_primary, !has_room, self.health_of(on), self.last_primary(workload.id) != Some(on.host), rank)
+        (is_avoided, !has_room, self.health_of(on), self.last_primary(workload.id) != Some(on.host), rank)
     }
 }

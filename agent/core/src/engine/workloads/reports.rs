@@ -14,7 +14,10 @@ impl Engine {
     pub fn handle_workload(&mut self, id: WorkloadId, report: WorkloadReport, now: Time) {
         self.begin(now);
         let state = self.workloads.here.get(&id).copied();
-        if !matches!(report, WorkloadReport::Answering(_)) {
+        if !matches!(
+            report,
+            WorkloadReport::Answering(_) | WorkloadReport::Guest(_) | WorkloadReport::Lacks(_)
+        ) {
             self.workloads.starting_parts.remove(&id);
         }
         match report {
@@ -33,6 +36,7 @@ impl Engine {
                 }
             }
             WorkloadReport::StartFailed(why) => self.take_ended(id, state, &why),
+            WorkloadReport::Stopped if self.take_migrated(id, state) => {}
             WorkloadReport::Stopped => self.take_stopped(id, state, String::new()),
             WorkloadReport::Killed(why) => {
                 let detail = format!("the agent killed the workload, because it could not be stopped: {why}");
@@ -50,6 +54,12 @@ impl Engine {
             WorkloadReport::NotMigrated(why) => self.take_not_migrated(id, state, &why),
             WorkloadReport::MayHaveMigrated(why) => self.take_doubtful_migration(id, state, &why),
             WorkloadReport::Answering(answering) => self.take_answering(id, state, answering),
+            WorkloadReport::Lacks(part) => {
+                self.workloads.not_installed.remove(&id);
+                self.workloads.not_installed.extend(part.map(|part| (id, part)));
+                self.dirty = true;
+            }
+            WorkloadReport::Guest(report) => self.take_guest_report(id, report),
             WorkloadReport::Starting(part) => {
                 if state == Some(LocalWorkload::Starting) {
                     self.workloads.starting_parts.insert(id, part.clone());
@@ -90,7 +100,7 @@ impl Engine {
         }
     }
 
-    fn take_stopped(&mut self, id: WorkloadId, state: Option<LocalWorkload>, detail: String) {
+    pub(super) fn take_stopped(&mut self, id: WorkloadId, state: Option<LocalWorkload>, detail: String) {
         if matches!(state, Some(LocalWorkload::Stopping { .. })) {
             self.workloads.here.remove(&id);
             self.workloads.unseen.remove(id);

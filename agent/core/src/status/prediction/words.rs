@@ -418,6 +418,9 @@ impl StartRefusal {
             Self::LacksWrites => "has no copy with every acknowledged write",
             Self::LacksDataToRead => "has no copy that is recent enough for `reads_from`",
             Self::FailedTooOften => "has failed too often to run it",
+            Self::Lacks => "lacks something that it needs",
+            Self::Unread => "has not read yet what it needs",
+            Self::Memory => "has too little memory left for it",
             Self::Other => "cannot run it now",
         }
     }

@@ -1,10 +1,12 @@
 //! Domains on a real libvirt daemon with its test hypervisor, in a mount namespace of the test's own; and what virsh's words
 //! are taken for.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use super::super::driver::{Driver, Host, ProcessPlace};
 use super::super::{Options, PartKind, Spec, TaskError};
+use super::virsh::was_never_handed_over;
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -93,13 +95,28 @@ fn host(uri: &str) -> Arc<Host> {
     Arc::new(Host::placed(options, ProcessPlace::Sessions))
 }
 
+/// Takes the place of `palisade keep-guests`, and has each guest start from this file.
+fn fake_keeper(host: &Host, xml: PathBuf) {
+    let mut questions = host.keeper.unanswered.lock().unwrap().take().unwrap();
+    std::thread::spawn(move || {
+        while let Some(question) = questions.blocking_recv() {
+            assert!(xml.ends_with(format!("{}.xml", question.domain)));
+            let start =
+                (question.step == Step::Prepare).then(|| Start::Create(fs::read_to_string(&xml).unwrap()));
+            drop(question.answer.send(Ok(start)));
+        }
+    });
+}
+
 fn spec(xml: PathBuf) -> Spec {
-    let kind = PartKind::Libvirt(part::Libvirt { domain: "db".into(), xml, migrate: false });
+    let kind = PartKind::Libvirt(part::Libvirt { xml: Some(xml), ..part::Libvirt::named("db") });
     Spec::one(palisade_proto::WorkloadId(1), "db", kind, LONG)
 }
 
 fn driver(uri: &str, xml: PathBuf) -> Driver {
-    Driver::new(&spec(xml), 0, &host(uri)).unwrap()
+    let host = host(uri);
+    fake_keeper(&host, xml.clone());
+    Driver::new(&spec(xml), 0, &host).unwrap()
 }
 
 #[test]
@@ -115,12 +132,17 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
         let again = driver
             .of::<Domain>()
             .virsh
-            .run(&["create", &driver.of::<Domain>().xml.to_string_lossy()], LONG)
+            .run(&["create", &libvirt.dir.path().join("db.xml").to_string_lossy()], LONG)
             .await
             .unwrap_err();
         assert!(again.contains("virsh create db: exit status 1: ") && again.contains("already"), "{again}");
         libvirt.virsh(&["suspend", "db"]);
-        assert_eq!(driver.status().await, Observed::Paused);
+        assert_eq!(
+            (driver.status().await, driver.condition()),
+            (Observed::Paused, Some(Condition::PausedByHand))
+        );
+        assert_eq!(driver.stop().await, Ok(Observed::Stopped), "a paused guest is resumed for its shutdown");
+        assert_eq!(driver.start().await, Ok(Observed::Running));
         assert_eq!(driver.kill().await, Ok(Observed::Stopped));
         assert_eq!(driver.start().await, Ok(Observed::Running));
         assert_eq!(driver.stop().await, Ok(Observed::Stopped));
@@ -140,6 +162,7 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
     let mut restore =
         restore.args(["-q", "-c", &uri, "restore"]).arg(&image).stderr(Stdio::null()).spawn().unwrap();
     let host = host(&uri);
+    fake_keeper(&host, xml.clone());
     let mut limited = spec(xml.clone());
     limited.parts[0].start_timeout = Some(Duration::from_millis(500));
     let limited = Driver::new(&limited, 0, &host).unwrap();
@@ -241,56 +264,12 @@ fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
         let error = nowhere.kill().await.unwrap_err();
         assert!(matches!(&error.after, Observed::Unknown { .. }), "{error}");
         let error = nowhere.start().await.unwrap_err();
-        assert!(error.why.contains("/nonexistent/db.xml: No such file"), "{error}");
+        assert!(error.why.contains("failed to connect"), "{error}");
     });
 }
 
 #[test]
-fn xml_that_hangs_holds_up_nothing_else_and_one_thread_at_most() {
-    let dir = TempDir::new();
-    let path = dir.path().join("db.xml");
-    // Opening it for reading blocks until somebody writes.
-    nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let driver = driver("test:///default", path.clone());
-    let domain = driver.of::<Domain>();
-    run(async {
-        let late = domain.read_xml(Duration::from_millis(20)).await.unwrap_err();
-        assert!(late.contains("took longer than 20 ms"), "{late}");
-        let again = domain.read_xml(LONG).await.unwrap_err();
-        assert!(again.contains("still hangs"), "{again}");
-        // It comes back, and what it then holds is read.
-        std::fs::write(&path, XML).unwrap();
-        std::fs::remove_file(&path).unwrap();
-        std::fs::write(&path, XML).unwrap();
-        while let Err(error) = domain.read_xml(LONG).await {
-            assert!(error.contains("still hangs"), "{error}");
-            tokio::task::yield_now().await;
-        }
-    });
-}
-
-#[test]
-fn xml_of_another_domain_is_refused() {
-    let dir = TempDir::new();
-    let path = dir.path().join("db.xml");
-    std::fs::write(&path, XML.replace("<name>db<", "<name>web<")).unwrap();
-    let error = run(driver("test:///default", path).start()).unwrap_err();
-    assert!(error.why.contains("expected the domain name \"db\", found \"web\""), "{error}");
-}
-
-#[test]
-fn virshs_words_are_read_in_full() {
-    for word in ["running", "idle", "in shutdown", "pmsuspended"] {
-        assert_eq!(State::from(word), State::Active);
-    }
-    assert_eq!(State::from("paused"), State::Paused);
-    assert_eq!(State::from("shut off"), State::Absent);
-    assert_eq!(State::from("crashed"), State::Crashed);
-    assert_eq!(State::from("no state"), State::Other("no state".into()));
-    assert_eq!(autostart("db", "Autostart:      disable\n"), Autostart::Off);
-    assert!(matches!(autostart("db", "Name: db\n"), Autostart::Unknown { .. }));
-    assert_eq!(name_in("<domain><name> db </name><x><name>y</name>"), Some("db"));
-    assert_eq!(name_in("<domain/>"), None);
+fn only_a_guest_that_was_never_paused_was_never_handed_over() {
     for (state, never) in [("booted", true), ("unpaused", true), ("migration canceled", false)] {
         assert_eq!(was_never_handed_over(&format!("running ({state})")), never, "{state}");
     }
@@ -323,8 +302,10 @@ fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one
     for name in ["1", uuid, "--all"] {
         let xml = define(name, "");
         let mut spec = spec(xml.clone());
-        spec.parts[0].kind = PartKind::Libvirt(part::Libvirt { domain: name.into(), xml, migrate: false });
-        let driver = Driver::new(&spec, 0, &host(&Libvirt::uri_in(path))).unwrap();
+        spec.parts[0].kind = PartKind::Libvirt(part::Libvirt::named(name));
+        let host = host(&Libvirt::uri_in(path));
+        fake_keeper(&host, xml);
+        let driver = Driver::new(&spec, 0, &host).unwrap();
         run(async {
             assert_eq!(driver.status().await, Observed::Stopped, "{name}");
             assert_eq!(driver.start().await, Ok(Observed::Running), "{name}");

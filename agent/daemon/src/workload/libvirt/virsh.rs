@@ -13,25 +13,6 @@ pub(super) struct Virsh {
 }
 
 impl Virsh {
-    pub(super) async fn state(&self, timeout: Duration) -> Result<State, String> {
-        match self.order("domstate", &[], timeout).await {
-            Ok(state) => Ok(State::from(state.as_str())),
-            // virsh says the same whether libvirt knows no such domain or could not look: only the list of all tells. The second one is about a
-            // domain that has ended since it was found.
-            Err(why)
-                if ["failed to get domain", "Domain not found"].iter().any(|said| why.contains(said)) =>
-            {
-                let all = self.run(&["list", "--all", "--name"], timeout).await?;
-                if !all.lines().any(|name| name.trim() == self.name) {
-                    return Ok(State::Absent);
-                }
-                // A migration may have brought it here between the two questions.
-                self.order("domstate", &[], timeout).await.map(|state| State::from(state.as_str()))
-            }
-            Err(why) => Err(why),
-        }
-    }
-
     /// Runs a command of `virsh` that is about this domain.
     pub(super) async fn order(
         &self,
@@ -58,7 +39,7 @@ impl Virsh {
 
     pub(super) async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, String> {
         let argv = self.argv(arguments);
-        let program = Program { argv: &argv, environment: &[], cgroup: None, output: Output::Kept, timeout };
+        let program = Program { argv: &argv, environment: &[], cgroup: None, output: Output::List, timeout };
         self.answer(arguments.first().unwrap_or(&""), run(program).await)
     }
 
@@ -72,7 +53,8 @@ impl Virsh {
         if ended.status.success() {
             return Ok(ended.output);
         }
-        let said = ended.output.replace('\n', "; ");
+        let lines = ended.output.lines().map(|line| line.trim().trim_start_matches("error: "));
+        let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
         Err(format!("virsh {command} {}: {}: {said}", self.name, ended.how()))
     }
 }
@@ -84,35 +66,8 @@ pub(super) fn with_hint(error: &RunError) -> String {
     format!("{error}{hint}")
 }
 
-/// The state from `virsh domstate`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    /// A process is there that may write.
-    Active,
-    /// Suspended, or arriving from another host.
-    Paused,
-    /// Not there.
-    Absent,
-    /// There, executing nothing.
-    Crashed,
-    /// A word we do not know.
-    Other(String),
-}
-
-impl From<&str> for State {
-    fn from(word: &str) -> Self {
-        match word {
-            "running" | "idle" | "in shutdown" | "pmsuspended" => Self::Active,
-            "paused" => Self::Paused,
-            "shut off" => Self::Absent,
-            "crashed" => Self::Crashed,
-            other => Self::Other(other.to_owned()),
-        }
-    }
-}
-
 /// Whether `virsh` would look for another domain first: one with this id, or with this UUID.
-pub(super) fn is_ambiguous(name: &str) -> bool {
+pub(crate) fn is_ambiguous(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_digit()) || name.len() == UUID_LEN
 }
 

@@ -106,8 +106,13 @@ pub(super) fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
 }
 
 /// The description of a guest like this one, with the disks that were restored below `scratch`. It has no network and no device of the host. Its
-/// serial console is written to `console`.
-pub(super) fn for_proof(xml: &str, name: &str, scratch: &Path, console: &Path) -> Result<String, String> {
+/// serial console is written to `console`. libvirt creates the file with its UEFI `variables`, unless that was restored too.
+pub(super) fn for_proof(
+    xml: &str,
+    name: &str,
+    (scratch, variables): (&Path, &Path),
+    console: &Path,
+) -> Result<String, String> {
     let document = parse(xml)?;
     let root = document.root_element();
     let copied =
@@ -128,11 +133,9 @@ pub(super) fn for_proof(xml: &str, name: &str, scratch: &Path, console: &Path) -
             with("firmware", os.attribute("firmware")),
             copied(children(os, &FIRMWARE))
         );
-        // The variables of UEFI begin anew, in a file of the proof.
-        for variables in children(os, &["nvram"]) {
-            let file = escaped(&scratch.join("nvram").to_string_lossy());
-            let _ =
-                write!(text, "<nvram{}>{file}</nvram>", with("template", variables.attribute("template")));
+        for live in children(os, &["nvram"]) {
+            let file = escaped(&variables.to_string_lossy());
+            let _ = write!(text, "<nvram{}>{file}</nvram>", with("template", live.attribute("template")));
         }
         text += "</os>";
     }
@@ -176,7 +179,13 @@ mod tests {
 
     #[test]
     fn the_guest_of_a_proof_reaches_nothing_of_the_live_one() {
-        let text = for_proof(GUEST, "proof", Path::new("/scratch"), Path::new("/scratch/console")).unwrap();
+        let text = for_proof(
+            GUEST,
+            "proof",
+            (Path::new("/scratch"), Path::new("/scratch/nvram")),
+            Path::new("/scratch/console"),
+        )
+        .unwrap();
         let restored = Disk {
             target: "vda".to_owned(),
             file: "/scratch/live/a&b".into(),

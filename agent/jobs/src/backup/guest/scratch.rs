@@ -49,11 +49,16 @@ pub(crate) fn daemon() -> Result<PathBuf, String> {
 }
 
 /// Starts a guest like the one of this description with the disks below `scratch`, and lets the check ask it.
-pub(crate) fn try_out(xml: &str, scratch: &Path, check: &Check<'_>, run: &Run<'_>) -> Result<(), Stopped> {
+pub(crate) fn try_out(
+    xml: &str,
+    (scratch, variables): (&Path, &Path),
+    check: &Check<'_>,
+    run: &Run<'_>,
+) -> Result<(), Stopped> {
     let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
     let sandbox = prepare(scratch, &own)?;
     let (file, console) = (own.join("guest.xml"), own.join("console"));
-    let xml = description::for_proof(xml, &name, scratch, &console)?;
+    let xml = description::for_proof(xml, &name, (scratch, variables), &console)?;
     for disk in description::disks(&xml)?.0 {
         lchown(&disk.file, Some(0), Some(0)).map_err(at(&disk.file))?;
     }

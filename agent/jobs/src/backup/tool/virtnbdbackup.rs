@@ -11,6 +11,7 @@ mod next;
 mod point;
 mod restore;
 mod save;
+mod state;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -24,10 +25,10 @@ use std::time::Duration;
 
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::Cause;
-use palisade_core::config::{PartKind, Repository};
+use palisade_core::config::Repository;
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
-use crate::backup::guest::description::{self, Disk};
+use crate::backup::guest::description;
 use crate::backup::guest::{scratch, virsh};
 use crate::backup::{BackupHere, prove};
 use crate::job::Stopped;
@@ -118,37 +119,16 @@ impl<'a> VirtNbdBackup<'a> {
         }
     }
 
-    /// After a snapshot or a block copy, the running guest has other files than the XML from which it starts the next time.
-    fn check_is_used(&self, disk: &Disk) -> Result<(), String> {
-        let cluster = crate::configuration()?;
-        let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts);
-        let mut guests = parts
-            .filter_map(|part| if let PartKind::Libvirt(guest) = &part.kind { Some(guest) } else { None });
-        let Some(xml) = guests.find(|guest| guest.domain == self.domain).map(|guest| &guest.xml) else {
-            return Ok(());
-        };
-        let disks = description::disks(&fs::read_to_string(xml).unwrap_or_default()).unwrap_or_default().0;
-        match disks.iter().find(|one| one.target == disk.target) {
-            Some(used) if (&used.file, &used.format) != (&disk.file, &disk.format) => Err(format!(
-                "the backup has disk {} as the {} image {}, but {} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that file first, or restore with `--as`",
-                disk.target,
-                disk.format,
-                disk.file.display(),
-                xml.display(),
-                used.format,
-                used.file.display()
-            )),
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    fn fetch_disk(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<(), Stopped> {
+    fn fetch_path(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<(), Stopped> {
         let (folder, point) = self.chains().named(&fetch.snapshot.id)?;
+        if point.state.as_deref() == Some(fetch.path) {
+            return self.fetch_state(&folder, &point, fetch, run);
+        }
         let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
         let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
         let (disk, target) = (point.disk(&folder, name, run)?, fetch.target());
-        if fetch.destination == crate::layout::resolved(fetch.path) {
-            self.check_is_used(&disk)?;
+        if fetch.is_live() {
+            self.check_is_used(&disk, fetch.is_whole && point.state.is_some())?;
         }
         // Other users can pass the folders of a stage.
         let closed = fetch.stage.join(crate::backup::restore::STAGE);
@@ -212,7 +192,7 @@ impl Tool for VirtNbdBackup<'_> {
                 snapshots.extend(match chains.point(&chain, number) {
                     Ok(point) => point.time().map(|time| Snapshot {
                         bytes: Some(point.bytes),
-                        ..new(time, point.disks.values().cloned().collect())
+                        ..new(time, point.disks.values().chain(&point.state).cloned().collect())
                     }),
                     // The other backups of the chain do not need this note. The job `verify` reports it.
                     Err(_) => {
@@ -263,7 +243,7 @@ impl Tool for VirtNbdBackup<'_> {
 
     fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
         let advice = "Restore an earlier backup, or use the other repository";
-        self.fetch_disk(fetch, run).map_err(|why| self.after_damage(why, advice)).map(|()| fetch.done())
+        self.fetch_path(fetch, run).map_err(|why| self.after_damage(why, advice)).map(|()| fetch.done())
     }
 
     fn try_out(
@@ -274,7 +254,12 @@ impl Tool for VirtNbdBackup<'_> {
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let (folder, point) = self.chains().named(&snapshot.id)?;
-        scratch::try_out(&point.xml(&folder, run)?, scratch, check, run)
+        let variables = point
+            .state
+            .as_ref()
+            .map(|state| super::below(scratch, state).join(palisade_guests::backup::VARIABLES));
+        let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
+        scratch::try_out(&point.xml(&folder, run)?, (scratch, &variables), check, run)
     }
 
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {

@@ -177,7 +177,7 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };
     let drained = |journal: Journal| journal.at(100_000).admin_orders(&["b"], &[], "host c");
     let drain = drained(Journal::of("b"))
-        .stops(WorkloadReason::GivenAway { why: "in other words".to_owned(), drained: true });
+        .stops(WorkloadReason::GivenAway { why: "an operator drains this host".to_owned(), drained: true });
     // The clock of c is ahead.
     let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
     let left = Journal::of("b").at(100_000).admin_orders(&[], &["b"], "host c");

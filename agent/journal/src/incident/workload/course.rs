@@ -104,7 +104,9 @@ impl<'a> Course<'a> {
     /// Whether a live migration took it to another host.
     pub(in super::super) fn migrated(&self) -> bool {
         let migrates = self.each::<Workload>().any(|one| migrated_to(&one.record.detail).is_some());
-        let failed = self.each::<Workload>().any(|one| one.reason == Some(WorkloadReason::NotMigrated));
+        let failed = self
+            .each::<Workload>()
+            .any(|one| matches!(one.reason, Some(WorkloadReason::NotMigrated | WorkloadReason::NotMoved)));
         self.arrived() || (migrates && !failed)
     }
 

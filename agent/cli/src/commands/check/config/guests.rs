@@ -49,7 +49,7 @@ fn has_lock_manager(settings: &str) -> bool {
 /// Why guests cannot be migrated to this host.
 fn unreachable(host: &str) -> Option<String> {
     let instead = format!(
-        "guests cannot be migrated live to host `{host}`, and are shut down and started there instead"
+        "guests cannot be migrated live to host `{host}`, so a move there fails unless you add --restart"
     );
     // Without a terminal, ssh asks for no password.
     let place = format!("qemu+ssh://{host}/system?no_tty=1");

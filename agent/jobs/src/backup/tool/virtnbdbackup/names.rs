@@ -16,6 +16,11 @@ pub(super) fn description(number: Option<u32>) -> String {
     format!("vmconfig.{}.xml", backup(number))
 }
 
+/// The file with the guest's state, which Palisade adds.
+pub(super) fn state(number: Option<u32>) -> String {
+    format!("state.{}.json", backup(number))
+}
+
 pub(super) fn number_of_description(name: &str) -> Option<u32> {
     number(name.strip_prefix("vmconfig.")?.strip_suffix(".xml")?)
 }
@@ -72,6 +77,7 @@ pub(super) fn is_of_backup(name: &str, domain: &str, boot_files: &[String]) -> b
         && (rest.strip_suffix(".data").is_some_and(is_level)
             || rest.strip_suffix(".qcow.json").is_some_and(is_backup))
         || is_description(name)
+        || first == "state" && rest.strip_suffix(".json").is_some_and(is_backup)
         || first == "autostart" && is_backup(rest)
         || first == "backup" && rest.strip_suffix(".log").is_some_and(is_log)
         || name.strip_suffix(".cpt") == Some(domain)

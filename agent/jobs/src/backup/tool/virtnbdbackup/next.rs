@@ -80,7 +80,7 @@ impl Next {
             description::boot_files(&xml).into_iter().map(|name| names::boot_file(&name, self.number));
         for name in settings
             .chain(boot_files)
-            .chain([point.description.clone()])
+            .chain([point.description.clone(), names::state(self.number)])
             .filter(|name| folder.join(name).is_file())
         {
             sums.insert(name.clone(), sum_of(&folder.join(name), run)?);

@@ -37,6 +37,9 @@ pub(super) struct Point {
     /// By the target of the disk.
     #[serde(default)]
     pub(super) images: BTreeMap<String, LiveImage>,
+    /// The folder with the guest's state. Absent: the backup has only disks.
+    #[serde(default)]
+    pub(super) state: Option<PathBuf>,
 }
 
 /// The image of a disk at the time of a backup.
@@ -62,7 +65,7 @@ impl Point {
                 .chain(point.disks.keys())
                 .chain([&point.description]);
             names.all(|name| !name.contains('/'))
-                && point.disks.values().all(|file| is_plain(file))
+                && point.disks.values().chain(&point.state).all(|file| is_plain(file))
                 && !point.disks.is_empty()
                 && point.time().is_some()
                 && point.number() < CHAIN_MAX

@@ -71,7 +71,10 @@ impl VirtNbdBackup<'_> {
         let (id, before) = (format!("{}/{number}", next.chain), bytes_in(&folder));
         next.point.time =
             humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
+        // The tool makes a full backup only into an empty folder, so the state is written afterwards.
+        let state = palisade_guests::backup::capture(self.domain)?;
         self.run_tool(&guest, next.number, &folder, run)?;
+        next.add_state(state, &folder)?;
 
         let after = Guest::read(self.domain, run)?;
         if !after.is_same(&guest) {

@@ -1,0 +1,173 @@
+//! `palisade guest add`: brings running virtual machines under protection.
+
+mod plan;
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_client::status::Status;
+use palisade_core::guest::StatePlace;
+use palisade_guests::adoption::{Candidate, Fitness, Found};
+
+use super::ask;
+use crate::command::{Ended, Failure, print};
+use crate::commands::push::push_with;
+use crate::files::written;
+use crate::guests::Task;
+use crate::hosts::{Host, Hosts, of_cluster};
+use crate::socket;
+use plan::{Plan, Seen};
+
+/// For so long the command waits until the hosts have checked the new guests.
+const CHECKED_WITHIN: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Protect running guests, without a restart.
+///
+/// The command looks at all hosts, says what it will change and what stands against it, and asks. It then saves the state of each guest beside
+/// its disks, switches its autostart off, and adds a workload to cluster.toml on every host. For a guest that has `xml` in cluster.toml, it
+/// removes that setting.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The names of the guests, as `virsh list` shows them on any host.
+    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
+    names: Vec<String>,
+    /// Add all running guests of all hosts that are not protected yet.
+    #[arg(long)]
+    all: bool,
+    /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
+    #[arg(long, value_name = "DIR")]
+    state: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    if let Some(folder) = options.state.as_ref().filter(|folder| !folder.starts_with('/')) {
+        return Err(Failure::usage(format!(
+            "--state {folder}: write the whole path, which begins with a slash"
+        )));
+    }
+    let before = written()?;
+    if !socket::status(Path::new(SOCKET))?.quorate {
+        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+    }
+    let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
+    let found = hosts.all().iter().map(|host| Ok((host, Task::Survey.on::<Vec<Found>>(&hosts, host)?)));
+    let found = found.collect::<Result<Vec<_>, Failure>>()?;
+    let mut plan = Plan::new(before);
+    let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
+    for host in hosts.all() {
+        let guests: Vec<_> =
+            chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
+        if !guests.is_empty() {
+            let candidates: Vec<Candidate> = Task::Examine(guests.clone()).on(&hosts, host)?;
+            let judged = judge(&hosts, host, &candidates);
+            Task::Unmark(candidates.clone()).on::<()>(&hosts, host)?;
+            for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
+                plan.add(Seen { guest, candidate, on: host, others });
+            }
+        }
+    }
+    print(&plan.in_words());
+    // A guest that was named must not be left out silently in a script.
+    if !plan.objections.is_empty() && (!options.all || plan.guests.is_empty()) {
+        return Err(Failure::failed("nothing was changed"));
+    }
+    if plan.guests.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    ask(options.yes)?;
+    adopt(&hosts, &plan).inspect_err(|_| undo(&hosts, &plan))?;
+    await_protection(&plan.guests)
+}
+
+/// For each candidate, what each other host makes of it.
+fn judge<'a>(
+    hosts: &'a Hosts,
+    on: &Host,
+    candidates: &[Candidate],
+) -> Result<Vec<Vec<(&'a Host, Fitness)>>, Failure> {
+    let mut judged = vec![Vec::new(); candidates.len()];
+    for other in hosts.all().iter().filter(|other| *other != on) {
+        let fitness: Vec<Fitness> = Task::Judge(candidates.to_vec()).on(hosts, other)?;
+        judged.iter_mut().zip(fitness).for_each(|(all, one)| all.push((other, one)));
+    }
+    Ok(judged)
+}
+
+fn adopt(hosts: &Hosts, plan: &Plan<'_>) -> Result<(), Failure> {
+    let mut places: Vec<(&Seen<'_>, StatePlace)> = Vec::new();
+    for host in hosts.all() {
+        let its = || plan.guests.iter().filter(|seen| seen.on == host);
+        let saved: Vec<StatePlace> =
+            Task::Adopt(its().map(|seen| seen.guest.clone()).collect()).on(hosts, host)?;
+        places.extend(its().zip(saved));
+    }
+    for host in hosts.all() {
+        let shared = places.iter().filter(|(seen, _)| seen.sharing().any(|other| other == host));
+        Task::Learn(shared.map(|(_, place)| place.clone()).collect()).on::<()>(hosts, host)?;
+    }
+    push_with(hosts, plan.new.cluster(), plan.new.text().as_bytes(), &[], Some("palisade guest add"), &|_| {
+        Ok(())
+    })
+}
+
+/// Without a workload, a guest needs its autostart again.
+fn undo(hosts: &Hosts, plan: &Plan<'_>) {
+    let new: Vec<_> = plan
+        .guests
+        .iter()
+        .filter(|seen| !plan.had(&seen.guest.domain))
+        .map(|seen| seen.guest.clone())
+        .collect();
+    for host in hosts.all() {
+        if let Err(failure) = Task::HandBack(new.clone()).on::<Vec<Option<bool>>>(hosts, host) {
+            eprintln!(
+                "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
+                failure.message
+            );
+        }
+    }
+}
+
+/// Reads from the agents that each guest runs as before, and that the hosts which were fit could start it.
+fn await_protection(guests: &[Seen<'_>]) -> Ended {
+    let begun = Instant::now();
+    let is_protected = |status: &Status, seen: &Seen<'_>| {
+        let is_fit = seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
+        status.workload_named(&seen.guest.workload).is_some_and(|one| {
+            one.runs_on() == Some(&seen.on.name)
+                && (!is_fit || one.can_run_on.iter().flatten().next().is_some())
+        })
+    };
+    let status = loop {
+        let status = socket::status(Path::new(SOCKET))?;
+        if guests.iter().all(|seen| is_protected(&status, seen)) || begun.elapsed() > CHECKED_WITHIN {
+            break status;
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    };
+    for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.guest.workload)) {
+        let name = &workload.name;
+        print(&match (workload.runs_on(), workload.can_run_on.as_deref().unwrap_or_default()) {
+            (Some(host), []) => {
+                format!("{name} runs on {host}, but is NOT PROTECTED: no other host can start it now\n")
+            }
+            (Some(host), others) => {
+                format!("{name} runs on {host}, and can also run on {}\n", others.join(", "))
+            }
+            (None, _) => format!("no agent reports that {name} runs\n"),
+        });
+    }
+    match guests.iter().all(|seen| is_protected(&status, seen)) {
+        true => Ok(ExitCode::SUCCESS),
+        false => Err(Failure::failed(
+            "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
+        )),
+    }
+}

@@ -1,0 +1,230 @@
+//! What `palisade guest add` will change, and what stands against it. Nothing here asks a host.
+
+use std::collections::BTreeSet;
+
+use palisade_client::guests::Guest;
+use palisade_core::config::Written;
+use palisade_guests::adoption::{Candidate, Fitness, Found};
+
+use super::super::changed;
+use crate::command::Failure;
+use crate::guests::configured;
+use crate::hosts::Host;
+
+/// A running guest, as all hosts see it.
+pub(super) struct Seen<'a> {
+    pub(super) guest: Guest,
+    pub(super) candidate: Candidate,
+    pub(super) on: &'a Host,
+    pub(super) others: Vec<(&'a Host, Fitness)>,
+}
+
+impl<'a> Seen<'a> {
+    /// The other hosts that have its disks.
+    pub(super) fn sharing(&self) -> impl Iterator<Item = &'a Host> {
+        self.others.iter().filter(|(_, fitness)| !matches!(fitness, Fitness::Apart(_))).map(|(host, _)| *host)
+    }
+
+    fn objection(&self) -> Option<String> {
+        if self.candidate.folder.is_none() {
+            return Some(
+                "none of its disks is a file. Name a shared directory for its state with --state DIR"
+                    .to_owned(),
+            );
+        }
+        if let Some(why) = &self.candidate.unwritable {
+            return Some(format!(
+                "its state cannot be saved in {why}. Name a shared directory that root may write with --state DIR"
+            ));
+        }
+        let apart = self.others.iter().filter_map(|(host, fitness)| match fitness {
+            Fitness::Apart(why) => Some(format!(" {}: {why}.", host.name)),
+            Fitness::Fit | Fitness::Lacks(_) => None,
+        });
+        // Such a guest has no disks on the other hosts while it runs here.
+        (self.sharing().next().is_none() && !self.guest.gets_disks_later).then(|| {
+            format!(
+                "no other host has its disks.{} Move the disks to shared storage first",
+                apart.collect::<String>()
+            )
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let of_hosts = self.others.iter().filter_map(|(host, fitness)| match fitness {
+            Fitness::Fit => None,
+            Fitness::Lacks(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
+            Fitness::Apart(why) => Some(format!("it will not run on {}: {why}", host.name)),
+        });
+        let tied =
+            self.candidate.is_tied.then(|| "it has a device of its host, so a move restarts it".to_owned());
+        let cached = self.candidate.cached_disks.iter().map(|disk| {
+            format!("libvirt may refuse a live migration, because disk {disk} uses the host's cache. Set its cache mode to `none`")
+        });
+        of_hosts.chain(tied).chain(cached).collect()
+    }
+
+    /// The lines of its new workload.
+    fn workload(&self) -> String {
+        let hosts: Vec<String> =
+            [self.on].into_iter().chain(self.sharing()).map(|host| quoted(&host.name)).collect();
+        let state =
+            self.guest.state.iter().map(|folder| format!(", state = {}", quoted(&folder.to_string_lossy())));
+        let options: String = (!self.candidate.is_tied)
+            .then(|| ", migrate = true".to_owned())
+            .into_iter()
+            .chain(state)
+            .collect();
+        let name = quoted(&self.guest.domain);
+        format!("name = {name}\nhosts = [{}]\nlibvirt = {{ domain = {name}{options} }}\n", hosts.join(", "))
+    }
+}
+
+/// A string of JSON is a string of TOML.
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+pub(super) struct Plan<'a> {
+    /// The guests of the configuration before the command.
+    configured: Vec<Guest>,
+    pub(super) new: Written,
+    lines: String,
+    pub(super) guests: Vec<Seen<'a>>,
+    /// Each guest that cannot be added, and why.
+    pub(super) objections: Vec<(String, String)>,
+    notes: Vec<String>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(before: Written) -> Self {
+        let configured = configured(before.cluster());
+        Self {
+            configured,
+            new: before,
+            lines: String::new(),
+            guests: Vec::new(),
+            objections: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    pub(super) fn had(&self, domain: &str) -> bool {
+        self.configured.iter().any(|guest| guest.domain == domain)
+    }
+
+    /// The running guests with these names, each with its host. Without names: all that the configuration lacks.
+    pub(super) fn choose(
+        &mut self,
+        found: &[(&'a Host, Vec<Found>)],
+        names: &[String],
+        state: Option<&str>,
+    ) -> Result<Vec<(&'a Host, Guest)>, Failure> {
+        let all = || found.iter().flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)));
+        let known: BTreeSet<&String> = all().map(|(_, guest)| &guest.name).collect();
+        if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
+            let known: Vec<&str> = known.iter().map(|name| name.as_str()).collect();
+            let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+            return Err(Failure::usage(format!(
+                "no host has a guest `{unknown}`. The guests in libvirt: {known}"
+            )));
+        }
+        let mut chosen = Vec::new();
+        for name in known.into_iter().filter(|name| names.is_empty() || names.contains(name)) {
+            let configured = self.configured.iter().find(|guest| guest.domain == *name);
+            let same = || all().filter(|(_, guest)| guest.name == *name);
+            let running: Vec<(&Host, &Found)> = same().filter(|(_, guest)| guest.is_active).collect();
+            let objection = match (configured, running.as_slice()) {
+                (Some(guest), _) if guest.xml.is_none() || names.is_empty() => {
+                    self.notes
+                        .extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
+                    continue;
+                }
+                (_, []) if names.is_empty() => {
+                    self.notes.push(format!("{name} does not run, and is left to libvirt"));
+                    continue;
+                }
+                (_, []) => "it does not run. Start it on the host that has its newest definition".to_owned(),
+                (_, [(host, guest)]) => match same().find(|(_, other)| other.uuid != guest.uuid) {
+                    Some((other, _)) => format!(
+                        "{} has another guest of this name. Rename that one with `virsh domrename`",
+                        other.name
+                    ),
+                    None => {
+                        let (domain, workload, state) = (name.clone(), name.clone(), state.map(Into::into));
+                        let new = Guest {
+                            domain,
+                            workload,
+                            xml: None,
+                            state,
+                            storage: None,
+                            gets_disks_later: false,
+                        };
+                        chosen.push((
+                            *host,
+                            configured.map_or(new, |guest| Guest { xml: None, ..guest.clone() }),
+                        ));
+                        continue;
+                    }
+                },
+                (_, [(one, _), (other, _), ..]) => {
+                    format!(
+                        "a guest of this name runs on {} and on {}. Shut one down, and rename it with `virsh domrename`",
+                        one.name, other.name
+                    )
+                }
+            };
+            self.objections.push((name.clone(), objection));
+        }
+        Ok(chosen)
+    }
+
+    /// Adds a guest, unless something stands against it.
+    pub(super) fn add(&mut self, seen: Seen<'a>) {
+        let name = &seen.guest.domain;
+        let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
+            let changed = changed(&self.new, |edit| match self.had(name) {
+                true => edit.remove_xml(&seen.guest.workload, name),
+                false => edit.add_workload(&seen.workload()),
+            });
+            changed.map_err(|why| format!("cluster.toml would not be valid with it:\n{why}"))
+        });
+        match changed {
+            Ok((new, lines)) => {
+                self.new = new;
+                self.lines += &lines;
+                self.guests.push(seen);
+            }
+            Err(why) => self.objections.push((name.clone(), why)),
+        }
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let mut lines = self.notes.clone();
+        for seen in &self.guests {
+            let what = match seen.candidate.has {
+                (false, false) => "definition",
+                (true, false) => "definition, UEFI variables",
+                (false, true) => "definition, TPM",
+                (true, true) => "definition, UEFI variables, TPM",
+            };
+            let folder = seen.candidate.folder.clone().unwrap_or_default();
+            lines.push(format!(
+                "{} runs on {}. Its {what} and list of snapshots are saved in {}",
+                seen.guest.domain,
+                seen.on.name,
+                folder.display()
+            ));
+            lines.extend(seen.warnings().iter().map(|warning| format!("  warning: {warning}")));
+        }
+        if !self.guests.is_empty() {
+            lines.push("No guest is restarted. Autostart is switched off, because from now on only Palisade starts these guests.".to_owned());
+            lines.push(format!("cluster.toml changes on every host:\n{}", self.lines.trim_end()));
+        }
+        lines.extend(self.objections.iter().map(|(name, why)| format!("{name} is NOT ADDED: {why}")));
+        if lines.is_empty() {
+            lines.push("no host runs a guest that cluster.toml lacks".to_owned());
+        }
+        lines.join("\n") + "\n"
+    }
+}

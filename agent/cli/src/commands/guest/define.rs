@@ -1,0 +1,46 @@
+//! `palisade guest define`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+
+use crate::command::{Ended, Failure, print};
+use crate::files::{CONFIG, configuration};
+use crate::{guests, socket};
+
+/// Define a stopped guest in this host's libvirt, so that you can edit it here.
+///
+/// A stopped guest is defined only on the host that has run it last. You need this command if that host is lost.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The guest's name.
+    guest: String,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let guest = guests::named(&configuration(Path::new(CONFIG))?, &options.guest)?;
+    let (status, name) = (socket::status(Path::new(SOCKET))?, &guest.workload);
+    if let Some(xml) = &guest.xml {
+        return Err(Failure::failed(format!(
+            "guest {} starts from {}. Edit that file on every host",
+            guest.domain,
+            xml.display()
+        )));
+    }
+    let may_run = status
+        .workload_named(name)
+        .is_none_or(|one| one.is_wanted() || !one.on.is_empty() || !one.waits_for.is_empty());
+    if may_run || !status.quorate {
+        return Err(Failure::failed(format!(
+            "workload {name} may be running. Run `palisade workload stop {name} --reason TEXT` first"
+        )));
+    }
+    palisade_guests::adoption::define(&status.host, &guest).map_err(Failure::failed)?;
+    print(&format!(
+        "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name} --reason TEXT`\n",
+        guest.domain, status.host
+    ));
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,116 @@
+//! `palisade guest list`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_client::status::{Status, WorkloadStatus};
+use palisade_core::config::{BackupTask, Cluster};
+use serde::Serialize;
+
+use crate::command::{Ended, Failure, ago, print, table};
+use crate::files::{CONFIG, configuration};
+use crate::socket;
+
+/// Show for each guest where it runs, where else it could run, and its last proven backup. This host asks the other hosts.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Serialize)]
+struct Listed<'a> {
+    workload: &'a str,
+    state: &'static str,
+    runs_on: Option<&'a str>,
+    /// Absent without a quorum.
+    can_run_on: Option<&'a [String]>,
+    /// What each host lacks for a start.
+    lacks: BTreeMap<&'a str, &'a str>,
+    has_backup: bool,
+    /// How long ago a backup was last restored and has answered.
+    proven_ms: Option<u64>,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (cluster, socket) = (configuration(Path::new(CONFIG))?, Path::new(SOCKET));
+    let mut status = socket::status(socket)?;
+    let others = status
+        .view
+        .iter()
+        .filter(|host| **host != status.host)
+        .filter_map(|host| socket::status_at(socket, host).ok());
+    let all: Vec<Status> = others.chain([status.clone()]).collect();
+    all.iter().for_each(|there| status.add_guests_of(there));
+    let guests = status.workloads.iter().filter(|workload| workload.guest.is_some());
+    let guests: Vec<Listed<'_>> = guests.map(|workload| listed(workload, &all, &cluster)).collect();
+    print(&match guests.as_slice() {
+        guests if options.json => serde_json::to_string(guests).map_err(Failure::unreadable)? + "\n",
+        [] => "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
+            .to_owned(),
+        guests => in_words(guests),
+    });
+    Ok(ExitCode::SUCCESS)
+}
+
+fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster) -> Listed<'a> {
+    let (name, guest) = (workload.name.as_str(), workload.guest.clone().unwrap_or_default());
+    let backups =
+        cluster.backups.iter().filter(|backup| backup.workload.is_some_and(|id| id.0 == workload.id));
+    let proofs: Vec<String> = backups.map(|backup| BackupTask::Prove.job(&backup.name)).collect();
+    let jobs = all
+        .iter()
+        .flat_map(|there| &there.jobs)
+        .filter(|job| proofs.contains(&job.name) && job.proof.is_some());
+    let lacks =
+        |there: &'a Status| Some((there.host.as_str(), there.workload_named(name)?.lacks.as_deref()?));
+    Listed {
+        workload: name,
+        state: match workload.runs_on() {
+            Some(_) if guest.paused.is_some() => "paused",
+            _ if guest.migration.is_some() => "migrating",
+            Some(_) => "running",
+            None if !workload.claimed_on.is_empty() => "starting",
+            None if !workload.on.is_empty() => "stopping",
+            None if workload.is_wanted() => "down",
+            None => "stopped",
+        },
+        runs_on: workload.runs_on(),
+        can_run_on: workload.can_run_on.as_deref(),
+        lacks: all.iter().filter_map(lacks).collect(),
+        has_backup: !proofs.is_empty(),
+        proven_ms: jobs.filter_map(|job| job.succeeded_ms).min(),
+    }
+}
+
+fn in_words(guests: &[Listed<'_>]) -> String {
+    let mut rows =
+        vec![["GUEST", "STATE", "ON", "CAN ALSO RUN ON", "LAST PROVEN BACKUP"].map(str::to_owned).to_vec()];
+    let mut notes = String::new();
+    for guest in guests {
+        let others = match guest.can_run_on {
+            None => "unknown".to_owned(),
+            Some([]) => "no other host".to_owned(),
+            Some(hosts) => hosts.join(", "),
+        };
+        let proven = if guest.has_backup { ago(guest.proven_ms) } else { "no backup".to_owned() };
+        rows.push(vec![
+            guest.workload.to_owned(),
+            guest.state.to_owned(),
+            guest.runs_on.unwrap_or("-").to_owned(),
+            others,
+            proven,
+        ]);
+        notes.extend(
+            guest
+                .lacks
+                .iter()
+                .map(|(host, why)| format!("{} cannot start on {host}: {why}\n", guest.workload)),
+        );
+    }
+    table(&rows) + &notes
+}

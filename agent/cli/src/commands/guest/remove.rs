@@ -1,0 +1,88 @@
+//! `palisade guest remove`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_core::config::Workload;
+use palisade_guests::adoption::Found;
+
+use super::{ask, changed};
+use crate::command::{Ended, Failure, print};
+use crate::commands::push::push_with;
+use crate::files::written;
+use crate::guests::{self, Task};
+use crate::hosts::{Hosts, of_cluster};
+
+/// Hand guests back to libvirt, without a restart.
+///
+/// A guest stays defined on the host that runs it, or has run it last. If libvirt started it at boot before `palisade guest add`, it does so
+/// again. No disk is deleted.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The names of the guests.
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (before, mut removed, mut lines) = (written()?, Vec::new(), String::new());
+    let mut new = before.clone();
+    for name in &options.names {
+        let guest = guests::named(before.cluster(), name)?;
+        let workload = &guest.workload;
+        if guest.xml.is_some() {
+            return Err(Failure::failed(format!(
+                "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
+                guest.domain
+            )));
+        }
+        if !before.cluster().workload_named(workload).is_some_and(Workload::can_be_handed_back) {
+            return Err(Failure::failed(format!(
+                "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
+            )));
+        }
+        if !removed.contains(&guest) {
+            let (after, differing) = changed(&new, |edit| edit.remove_workload(workload)).map_err(|why| {
+                Failure::failed(format!(
+                    "cluster.toml would not be valid without workload {workload}:\n{why}"
+                ))
+            })?;
+            (new, lines) = (after, lines + &differing);
+            removed.push(guest);
+        }
+    }
+    let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
+    print(&format!(
+        "No host starts {} any more when a host is lost, and no backup is made. No guest is restarted.\ncluster.toml changes on every host:\n{lines}",
+        options.names.join(", ")
+    ));
+    ask(options.yes)?;
+    push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest remove"), &|_| Ok(()))?;
+    let mut kept = Vec::new();
+    for host in hosts.all() {
+        let held: Vec<Option<bool>> = Task::HandBack(removed.clone()).on(&hosts, host)?;
+        let found: Vec<Found> = Task::Survey.on(&hosts, host)?;
+        let is_held = |one: &&Found| {
+            removed.iter().zip(&held).any(|(guest, held)| guest.domain == one.name && held.is_some())
+        };
+        for Found { name, is_active, has_autostart, .. } in found.iter().filter(is_held) {
+            let (state, boot) =
+                (if *is_active { "runs" } else { "is shut off" }, if *has_autostart { "on" } else { "off" });
+            print(&format!(
+                "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {boot}\n",
+                host.name
+            ));
+            kept.push(name.clone());
+        }
+    }
+    match removed.iter().find(|guest| !kept.contains(&guest.domain)) {
+        None => Ok(ExitCode::SUCCESS),
+        Some(guest) => Err(Failure::failed(format!(
+            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: GUESTS.md, \"Where the state is\"",
+            guest.domain
+        ))),
+    }
+}

@@ -1,0 +1,121 @@
+//! The messages between an agent and `palisade keep-guests`, the program that saves the state of its guests. Each message is one line of JSON
+//! on that program's standard input or output. Both programs come from one package.
+
+use std::path::{Path, PathBuf};
+
+use palisade_core::config::{Cluster, PartKind};
+use palisade_core::guest::GuestReading;
+use palisade_proto::HostId;
+use serde::{Deserialize, Serialize};
+
+use crate::{Status, routes};
+
+/// A guest that this host may run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guest {
+    /// Its name in libvirt.
+    pub domain: String,
+    /// The name of its workload.
+    pub workload: String,
+    /// The file from which it starts, if it has one.
+    pub xml: Option<PathBuf>,
+    /// The setting `state`.
+    pub state: Option<PathBuf>,
+    /// The path of its workload's first storage.
+    pub storage: Option<PathBuf>,
+    /// Whether its disks appear only when an earlier part, or another workload, has started on this host.
+    pub gets_disks_later: bool,
+}
+
+/// The guests that a host may run.
+#[must_use]
+pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
+    let mut guests = Vec::new();
+    for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me)) {
+        let storage = cluster.storages.iter().find(|storage| workload.storage.first() == Some(&storage.name));
+        // A guest does not mount anything for another one.
+        let after = workload.start_after.iter().filter_map(|id| cluster.workload(*id));
+        let mut gets_disks_later = after.into_iter().any(|earlier| !earlier.has_guest());
+        for part in &workload.parts {
+            if let PartKind::Libvirt(guest) = &part.kind {
+                guests.push(Guest {
+                    domain: guest.domain.clone(),
+                    workload: workload.name.clone(),
+                    xml: guest.xml.clone(),
+                    state: guest.state.clone(),
+                    storage: storage.map(|storage| storage.path.clone()),
+                    gets_disks_later,
+                });
+            }
+            gets_disks_later |= !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
+        }
+    }
+    guests
+}
+
+/// A message of the agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ToKeeper {
+    /// All guests of this host, instead of the previous ones.
+    Configure {
+        /// The name of this host.
+        host: String,
+        /// The guests.
+        guests: Vec<Guest>,
+    },
+    /// A step with one guest.
+    Ask {
+        /// Quoted in the answer.
+        number: u64,
+        /// The guest.
+        domain: String,
+        /// The step.
+        step: Step,
+        /// After this time the agent no longer waits, and another host may start the guest.
+        within_ms: u64,
+    },
+}
+
+/// What the agent needs around a start, a stop or a migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// This host is about to start the guest: give it the newest state.
+    Prepare,
+    /// Save the guest's state now. This also undoes [`Self::Release`].
+    Save,
+    /// Save the state, and remove the list of snapshots from libvirt, which migrates no guest that has any.
+    Release,
+}
+
+/// How the agent starts a guest that is prepared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Start {
+    /// libvirt has the right definition already. The guest has this UUID.
+    Defined(String),
+    /// Define the guest with this XML, and start it.
+    Define(String),
+    /// Start it from this XML, without a lasting definition.
+    Create(String),
+}
+
+/// A message of the program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FromKeeper {
+    /// The result of the step with this number. Only [`Step::Prepare`] has a value.
+    Answer(u64, Result<Option<Start>, String>),
+    /// The check of the guest with this name has another result than before.
+    Read(String, GuestReading),
+    /// The guest with this name may have started, paused or ended.
+    Changed(String),
+    /// The bytes of memory that all guests of this host may use together.
+    Memory(u64),
+}
+
+/// Completes a status with what only the host of a guest knows: that the guest migrates, or is paused.
+pub fn ask_their_hosts(socket: &Path, status: &mut Status) {
+    for host in status.hosts_with_news_of_guests() {
+        if let Ok(there) = routes::status().at(&host).send(socket) {
+            status.add_guests_of(&there);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Removes the workload of a virtual machine, or its setting `xml`.
+
+use std::ops::Range;
+
+use super::{Edit, field};
+
+impl Edit<'_> {
+    /// Removes a workload's table.
+    pub fn remove_workload(&mut self, workload: &str) {
+        let lines =
+            self.named("workload", workload).map(|table| self.without_gap(self.whole("workload", table)));
+        self.changes.extend(lines.map(|lines| (lines, String::new())));
+    }
+
+    /// Removes `xml` from the part `libvirt` that has this domain.
+    pub fn remove_xml(&mut self, workload: &str, domain: &str) {
+        let place = self.place_of_xml(workload, domain);
+        self.changes.extend(place.map(|place| (place, String::new())));
+    }
+
+    fn place_of_xml(&self, workload: &str, domain: &str) -> Option<Range<usize>> {
+        let table = self.named("workload", workload)?;
+        let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
+        let mut guests = parts.into_iter().flatten().chain([table]).filter_map(|part| field(part, "libvirt"));
+        let guest = guests
+            .find(|guest| field(guest, "domain").and_then(|name| name.get_ref().as_str()) == Some(domain));
+        let (key, value) = guest?.get_ref().as_table()?.get_key_value("xml")?;
+        let (start, end) = (key.span().start, value.span().end);
+        let (before, after) =
+            (self.text.get(..start).unwrap_or_default(), self.text.get(end..).unwrap_or_default());
+        Some(match after.trim_start().strip_prefix(',') {
+            _ if !guest.is_some_and(|guest| self.is_inline(guest)) => {
+                self.line_start(start)..self.line_end(end)
+            }
+            Some(rest) => start..self.text.len() - rest.trim_start().len(),
+            None => before.trim_end().trim_end_matches(',').len()..end,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_xml_goes_however_the_part_is_written() {
+        for (before, after) in [
+            (
+                "libvirt = { domain = \"vm\", xml = \"/x\" } # kept\n",
+                "libvirt = { domain = \"vm\" } # kept\n",
+            ),
+            (
+                "parts = [{ libvirt = { xml = \"/x\", domain = \"vm\" } }]\n",
+                "parts = [{ libvirt = { domain = \"vm\" } }]\n",
+            ),
+            ("[workload.libvirt]\nxml = \"/x\"\ndomain = \"vm\"\n", "[workload.libvirt]\ndomain = \"vm\"\n"),
+            ("libvirt.domain = \"vm\"\r\nlibvirt.xml = \"/x\"\r\n", "libvirt.domain = \"vm\"\r\n"),
+        ] {
+            let text = format!("[[workload]]\nname = \"shop\"\n{before}");
+            let mut edit = Edit::of(&text).unwrap();
+            edit.remove_xml("shop", "vm");
+            assert_eq!(edit.text(), text.replace(before, after));
+        }
+    }
+}

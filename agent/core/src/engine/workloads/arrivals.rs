@@ -1,0 +1,233 @@
+//! Guests that arrive: a guest that `virsh migrate` or another agent has moved goes on running where it arrived.
+//!
+//! A guest that is gone from one host may have arrived on another a moment ago. So before anybody starts it again, every host that may
+//! run it has looked, after it was gone: until then each says that it is busy with it, which keeps a claim from being cleared (SAFE-1).
+
+use std::collections::BTreeSet;
+
+use palisade_proto::{Duration, Heartbeat, Incarnation, Time, WorkloadId};
+
+use super::LocalWorkload;
+use crate::action::{RunState, WorkloadAction};
+use crate::config::PartKind;
+use crate::engine::Engine;
+use crate::record::{AlarmCode, WorkloadReason, WorkloadState};
+
+/// For so long two hosts may say that they run one guest: where it was from is asked to look again, which takes as long at most. Then
+/// the one that came later was started past the agent.
+const HANDED_OVER: Duration = Duration::secs(6);
+/// A guest that runs elsewhere so soon after it was gone here has moved, and not failed.
+const MOVED_WITHIN: Duration = Duration::secs(5);
+/// So soon after the beginning of a migration, the other host has a process for the guest.
+const SENT_WITHIN: Duration = Duration::secs(5);
+
+impl Engine {
+    pub(super) fn may_arrive(&self, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| {
+            let is_guest =
+                matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Libvirt(_)));
+            is_guest && workload.hosts.contains(&self.me.host)
+        })
+    }
+
+    /// The host that says it runs a guest, by its last word, also if it is silent now.
+    pub(super) fn runner(&self, id: WorkloadId) -> Option<Incarnation> {
+        let mut others = self.electorate.living().filter(|who| *who != self.me);
+        others.find(|who| self.heartbeat_of(*who).is_some_and(|said| said.runs(id)))
+    }
+
+    /// A member has spoken twice: what it ran before, and runs no more, may be here.
+    pub(in crate::engine) fn look_for_arrivals(&mut self, before: &Heartbeat, now: &Heartbeat) {
+        let unchanged = before.busy == now.busy && before.place == now.place;
+        if unchanged {
+            return;
+        }
+        let left: Vec<WorkloadId> =
+            before.busy.iter().chain(now.busy.iter().filter(|id| !before.busy.contains(*id))).collect();
+        let left: Vec<WorkloadId> =
+            left.into_iter().filter(|id| self.may_have_left(*id, before, now)).collect();
+        if !self.is_admitted() || self.departure.has_begun() {
+            return;
+        }
+        left.into_iter().for_each(|id| self.look_for(id));
+        let new = now.busy.iter().filter(|id| now.runs(*id) && !before.runs(*id));
+        let new: Vec<WorkloadId> = new.filter(|id| self.may_arrive(*id)).collect();
+        for id in new {
+            // Has it left this host?
+            if self.workloads.here.get(&id) == Some(&LocalWorkload::Running) {
+                self.act(id, WorkloadAction::Look);
+            }
+            let moved = |last: Time| self.now < last.after(MOVED_WITHIN);
+            if let Some((count, last)) =
+                self.workloads.failures.get(&id).copied().filter(|(_, last)| moved(*last))
+            {
+                match count {
+                    0 | 1 => self.forgive(id),
+                    more => drop(self.workloads.failures.insert(id, (more - 1, last))),
+                }
+            }
+        }
+    }
+
+    /// Whether a guest may have left the host of these heartbeats. The end of a mere look is no reason for another one: two hosts would
+    /// answer each other's looks for ever.
+    fn may_have_left(&mut self, id: WorkloadId, before: &Heartbeat, now: &Heartbeat) -> bool {
+        if !self.may_arrive(id) {
+            return false;
+        }
+        let is_arriving = self.guest(id).is_some_and(|guest| guest.is_arriving);
+        let (not_run_by, key) = (&mut self.workloads.guests.not_run_by, (now.from.host, id));
+        match (before.busy.contains(id), now.busy.contains(id)) {
+            _ if now.runs(id) => {
+                not_run_by.remove(&key);
+                false
+            }
+            (false, _) => {
+                not_run_by.insert(key);
+                false
+            }
+            (true, true) => before.runs(id),
+            (true, false) => !not_run_by.remove(&key) || is_arriving,
+        }
+    }
+
+    /// This host is busy with a guest until it has seen whether the guest is here.
+    pub(super) fn look_for(&mut self, id: WorkloadId) {
+        self.withdraw_claim(id, "a live migration may have brought the workload here");
+        match self.workloads.here.get(&id) {
+            // A look that is under way may have begun too early.
+            None | Some(LocalWorkload::Unseen) => {
+                self.dirty |= self.workloads.here.insert(id, LocalWorkload::Unseen).is_none();
+                self.act(id, WorkloadAction::Look);
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// A look found a guest that this host has not started, or that it has taken a moment ago. True: that is dealt with.
+    pub(super) fn take_arrival(
+        &mut self,
+        id: WorkloadId,
+        state: Option<LocalWorkload>,
+        seen: &RunState,
+    ) -> bool {
+        if !matches!(state, None | Some(LocalWorkload::Unseen)) || !self.may_arrive(id) {
+            return false;
+        }
+        let guest = self.workloads.guests.each.get_mut(&id);
+        let (was_arriving, is_paused) = guest
+            .map_or((false, false), |guest| (std::mem::take(&mut guest.is_arriving), guest.pause.is_some()));
+        let (runner, is_stopped) = (self.runner(id), self.workloads.desired.stopped.contains(id));
+        let was_expected = was_arriving || state.is_some();
+        // The administrator switches a guest on again in libvirt, as the administrator has switched it off there.
+        let is_switched_on = is_stopped
+            && !was_expected
+            && runner.is_none()
+            && self
+                .cluster
+                .workload(id)
+                .is_some_and(|workload| workload.guests().any(|guest| guest.stays_off));
+        if !self.is_quorate(self.now) {
+            return false;
+        }
+        match seen {
+            RunState::Stopped | RunState::Partly(_) | RunState::Unknown(_) => return false,
+            // Its memory is being copied. This host is busy with it until it runs, or until libvirt removes it.
+            RunState::Paused if !is_paused => {
+                let comes = self.electorate.living().any(|who| who != self.me && self.is_busy(who, id));
+                if comes {
+                    self.guest_mut(id).is_arriving = true;
+                    self.dirty |= self.workloads.here.insert(id, LocalWorkload::Unseen).is_none();
+                }
+                return comes;
+            }
+            RunState::Running | RunState::Paused if is_switched_on => {
+                self.set_desired(id, true, "the agent, because the guest was started in libvirt".to_owned());
+            }
+            RunState::Running | RunState::Paused if is_stopped && !was_expected => return false,
+            RunState::Running | RunState::Paused => {}
+        }
+        self.workloads.here.insert(id, LocalWorkload::Running);
+        self.dirty = true;
+        let reason = WorkloadReason::Arrived;
+        let from = match runner {
+            Some(who) => {
+                self.workloads.arrivals.insert(id, self.now);
+                format!("{reason}, while {} still reports the workload as running", self.name(who.host))
+            }
+            None => format!("{reason}, because it was migrated or started by hand"),
+        };
+        self.tell(id, WorkloadState::Running, from, Some(reason));
+        true
+    }
+
+    /// SAFE-1: a host is dead or isolated whose last word was that a guest leaves it. The guest may have arrived here just before.
+    fn look_after_losses(&mut self) {
+        let is_leaving = |who: Incarnation, id| {
+            self.heartbeat_of(who).is_some_and(|said| said.busy.contains(id) && !said.runs(id))
+        };
+        let guests =
+            self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| self.may_arrive(*id));
+        let leaving: BTreeSet<(Incarnation, WorkloadId)> = guests
+            .flat_map(|id| self.electorate.living().map(move |who| (who, id)))
+            .filter(|(who, id)| is_leaving(*who, *id) && !self.is_harmless_to(*who, *id))
+            .collect();
+        for (who, id) in std::mem::replace(&mut self.workloads.guests.leaving, leaving) {
+            let is_lost = !self.electorate.living().any(|one| one == who) || self.is_harmless_to(who, id);
+            if is_lost && self.may_arrive(id) && self.is_admitted() && !self.departure.has_begun() {
+                self.look_for(id);
+            }
+        }
+    }
+
+    /// SAFE-1: whether this host has to put off its leaving, because another host may be sending it a guest. No migration to a host begins once
+    /// that host leaves. So after a while, a kill ends whatever has arrived unseen.
+    pub(in crate::engine) fn awaits_arrivals(&mut self) -> bool {
+        let guests = &mut self.workloads.guests;
+        let until = *guests.arrivals_until.get_or_insert(self.now.after(SENT_WITHIN));
+        if guests.leaving.is_empty() || guests.has_ended_arrivals {
+            return false;
+        }
+        if self.now < until {
+            self.wake_at(until);
+            return true;
+        }
+        guests.has_ended_arrivals = true;
+        let expected: BTreeSet<WorkloadId> = guests.leaving.iter().map(|(_, id)| *id).collect();
+        for id in expected {
+            if !self.workloads.here.contains_key(&id) {
+                self.kill(id);
+            }
+        }
+        false
+    }
+
+    /// Kills a guest that runs here and elsewhere for longer than a migration takes to end: somebody started it without the agent.
+    pub(in crate::engine) fn run_arrivals(&mut self) {
+        self.look_after_losses();
+        let arrivals: Vec<_> = self.workloads.arrivals.iter().map(|(id, since)| (*id, *since)).collect();
+        for (id, since) in arrivals {
+            let runner =
+                self.runner(id).filter(|_| self.workloads.here.get(&id) == Some(&LocalWorkload::Running));
+            let Some(runner) = runner else {
+                self.workloads.arrivals.remove(&id);
+                continue;
+            };
+            let until = since.after(HANDED_OVER);
+            // A host that is silent may have lost the guest just before.
+            if self.now < until || self.hears(runner).is_none() {
+                self.wake_at(until);
+                continue;
+            }
+            self.workloads.arrivals.remove(&id);
+            let what = format!(
+                "workload {} is killed on {}, because the agent did not start it there and {} already runs it. Look for an autostart setting or a timer that starts the workload",
+                self.what(id),
+                self.name(self.me.host),
+                self.name(runner.host)
+            );
+            self.alarms.raise_for(&mut self.actions, (id, AlarmCode::StartedOutside), what);
+            self.kill(id);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Virtual machines in the status.
+
+use serde::{Deserialize, Serialize};
+
+use super::Status;
+use crate::guest::StatePlace;
+
+/// The guest of a workload, as the reporting host knows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestStatus {
+    /// The memory that counts for it, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<u64>,
+    /// Why it is paused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<String>,
+    /// Its live migration to another host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationStatus>,
+    /// Why its last planned move has failed, after which it went on running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_moved: Option<String>,
+    /// Where its state is saved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub saved_in: Vec<StatePlace>,
+}
+
+/// A live migration that is under way.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationStatus {
+    /// The host that gets the guest.
+    pub to: String,
+    /// The guest's memory in bytes. Zero until libvirt has reported it.
+    pub total: u64,
+    /// The bytes that are still to be sent.
+    pub remaining: u64,
+}
+
+impl Status {
+    /// The other hosts that may know more about a guest than their heartbeats say: it may be migrating, or paused.
+    #[must_use]
+    pub fn hosts_with_news_of_guests(&self) -> Vec<String> {
+        let guests = || self.workloads.iter().filter(|workload| workload.guest.is_some());
+        let has_news = |host: &&super::HostStatus| {
+            guests().any(|one| {
+                one.not_yet_on.contains(&host.name) || (host.needs_attention && one.on.contains(&host.name))
+            })
+        };
+        self.hosts
+            .iter()
+            .filter(|host| host.name != self.host)
+            .filter(has_news)
+            .map(|host| host.name.clone())
+            .collect()
+    }
+
+    /// Adds what another host reports about the guests that it runs.
+    pub fn add_guests_of(&mut self, there: &Self) {
+        for workload in self.workloads.iter_mut().filter(|workload| workload.on.contains(&there.host)) {
+            let reported =
+                there.workload_named(&workload.name).filter(|one| one.runs_on() == Some(&there.host));
+            if let Some(guest) = reported.and_then(|one| one.guest.clone()) {
+                workload.not_yet_on.retain(|host| *host != there.host);
+                workload.claimed_on.retain(|host| *host != there.host);
+                (workload.guest, workload.down_for_ms) = (Some(guest), None);
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The connection to `palisade keep-guests`. That program reads and writes the shared storage for guests, so it may hang without harm to the
+//! agent. It runs as a child of the agent for as long as this host may run a guest.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use palisade_client::guests::{FromKeeper, Guest, Start, Step, ToKeeper, guests_of};
+use palisade_core::config::Cluster;
+use palisade_core::guest::GuestReading;
+use palisade_proto::{HostId, MAX_WORKLOADS};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::super::process;
+
+/// SAFE-12: the longest line of the program. A definition has at most 1 MiB.
+const LINE_MAX: u64 = 2 << 20;
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+type Answer = Result<Option<Start>, String>;
+
+/// A step that waits for the program.
+pub(super) struct Question {
+    pub(super) domain: String,
+    pub(super) step: Step,
+    within: Duration,
+    pub(super) answer: oneshot::Sender<Answer>,
+}
+
+/// The name of this host, and its guests.
+type Configured = (String, Vec<Guest>);
+
+pub(in crate::workload) struct Keeper {
+    configured: watch::Sender<Configured>,
+    questions: mpsc::Sender<Question>,
+    /// Until the program is first needed.
+    pub(super) unanswered: Mutex<Option<mpsc::Receiver<Question>>>,
+}
+
+impl Default for Keeper {
+    fn default() -> Self {
+        let (questions, unanswered) = mpsc::channel(MAX_WORKLOADS);
+        Self { configured: watch::Sender::default(), questions, unanswered: Mutex::new(Some(unanswered)) }
+    }
+}
+
+impl Keeper {
+    /// Tells the program the guests of this host, and returns them. Its other messages than answers go to `news`.
+    pub(in crate::workload) fn configure(
+        &self,
+        cluster: &Cluster,
+        me: HostId,
+        news: &mpsc::Sender<FromKeeper>,
+    ) -> Vec<Guest> {
+        let guests = guests_of(cluster, me);
+        self.configured.send_replace((
+            cluster.host(me).map(|host| host.name.clone()).unwrap_or_default(),
+            guests.clone(),
+        ));
+        let mut unanswered = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(questions) = unanswered.take_if(|_| !guests.is_empty()) {
+            tokio::spawn(keep_running(self.configured.subscribe(), questions, news.clone()));
+        }
+        guests
+    }
+
+    pub(super) async fn ask(&self, domain: &str, step: Step, within: Duration) -> Answer {
+        let (answer, answered) = oneshot::channel();
+        let asked = async {
+            self.questions.send(Question { domain: domain.to_owned(), step, within, answer }).await.ok()?;
+            answered.await.ok()
+        };
+        match tokio::time::timeout(within, asked).await {
+            Ok(Some(answer)) => answer,
+            Ok(None) => {
+                Err("`palisade keep-guests` has ended. `journalctl -u palisade` may show why".to_owned())
+            }
+            Err(_) => Err(format!(
+                "the saved state of {domain} was not read or written within {} ms. Check its storage, and libvirt",
+                within.as_millis()
+            )),
+        }
+    }
+}
+
+async fn keep_running(
+    mut configured: watch::Receiver<Configured>,
+    mut questions: mpsc::Receiver<Question>,
+    news: mpsc::Sender<FromKeeper>,
+) {
+    while configured.wait_for(|(_, guests)| !guests.is_empty()).await.is_ok() {
+        let Err(why) = converse(&mut configured, &mut questions, &news).await else { continue };
+        tracing::warn!("`palisade keep-guests` starts again: {why}");
+        let guests = configured.borrow().1.clone();
+        for Guest { domain, .. } in guests {
+            let why = Some(format!("`palisade keep-guests` does not run: {why}"));
+            drop(
+                news.send(FromKeeper::Read(
+                    domain,
+                    GuestReading { obstacle: why.clone(), unsaved: why, ..GuestReading::default() },
+                ))
+                .await,
+            );
+        }
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
+/// Runs the program until it fails, or until this host has no guests.
+async fn converse(
+    configured: &mut watch::Receiver<Configured>,
+    questions: &mut mpsc::Receiver<Question>,
+    news: &mpsc::Sender<FromKeeper>,
+) -> Result<(), String> {
+    let mut child = process::companion(&super::super::copies::program(), "keep-guests")
+        .map_err(|error| error.to_string())?;
+    let (mut input, output) = child.stdin.take().zip(child.stdout.take()).ok_or("it has no pipes")?;
+    let (mut output, mut line) = (BufReader::new(output).take(LINE_MAX), Vec::new());
+    let (mut waiting, mut number) = (BTreeMap::<u64, oneshot::Sender<Answer>>::new(), 0);
+    configured.mark_changed();
+    loop {
+        let message = tokio::select! {
+            biased;
+            changed = configured.changed() => {
+                let (host, guests) = configured.borrow_and_update().clone();
+                if changed.is_err() || guests.is_empty() {
+                    return Ok(());
+                }
+                ToKeeper::Configure { host, guests }
+            }
+            read = output.read_until(b'\n', &mut line) => {
+                if read.is_err() || line.last() != Some(&b'\n') {
+                    return Err("it has ended".to_owned());
+                }
+                match serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| error.to_string())? {
+                    FromKeeper::Answer(number, result) => drop(waiting.remove(&number).map(|answer| answer.send(result))),
+                    other @ (FromKeeper::Read(..) | FromKeeper::Changed(_) | FromKeeper::Memory(_)) => drop(news.send(other).await),
+                }
+                output.set_limit(LINE_MAX);
+                continue;
+            }
+            Some(Question { domain, step, within, answer }) = questions.recv() => {
+                waiting.retain(|_, answer| !answer.is_closed());
+                if answer.is_closed() {
+                    continue;
+                }
+                number += 1;
+                waiting.insert(number, answer);
+                ToKeeper::Ask { number, domain, step, within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) }
+            }
+        };
+        let mut text = serde_json::to_vec(&message).map_err(|error| error.to_string())?;
+        text.push(b'\n');
+        input.write_all(&text).await.map_err(|error| error.to_string())?;
+    }
+}

@@ -1,0 +1,103 @@
+//! A live migration. libvirt's daemon does it, and goes on with it whatever becomes of `virsh`.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use palisade_client::guests::Step;
+use tokio::time::{Instant, sleep};
+
+use super::super::driver::{MigrateError, Progress};
+use super::Domain;
+use super::states::State;
+use super::virsh::was_never_handed_over;
+use super::{SAVE, STATUS_TIMEOUT};
+
+/// How often the progress is read.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a libvirt is asked that has not answered.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// `virsh migrate` is limited by its progress alone.
+const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
+
+impl Domain {
+    pub(super) async fn migrate_to(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
+        if self.state().await.map_err(MigrateError::NotBegun)? != State::Active {
+            return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
+        }
+        // Without its newest state, the other host could not keep the guest's definition.
+        let released = self.host.keeper.ask(self.name(), Step::Release, SAVE).await;
+        let place = format!("qemu+ssh://{to}/system");
+        let failure = match released {
+            Err(why) => MigrateError::NotBegun(why),
+            Ok(_) => match self.send(&place, progress).await {
+                Ok(()) => return Ok(()),
+                Err(why) if self.is_only_here(&place).await => MigrateError::RunsHere(why),
+                Err(why) => return Err(MigrateError::MayRunThere(why)),
+            },
+        };
+        self.save().await;
+        Err(failure)
+    }
+
+    /// The migration goes on for as long as the rest of the guest's memory shrinks.
+    async fn send(&self, place: &str, progress: Progress<'_>) -> Result<(), String> {
+        let limit = Duration::from_millis(self.settings.migrate_timeout.0);
+        let mut words = vec!["--live", "--p2p", "--auto-converge", "--desturi", place];
+        words.extend(self.settings.xml.is_none().then_some("--persistent"));
+        let stalls = async {
+            let (mut least, mut since) = (u64::MAX, Instant::now());
+            while since.elapsed() < limit {
+                sleep(POLL_INTERVAL).await;
+                let job =
+                    self.virsh.order("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
+                let field = |name: &str| {
+                    job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+                };
+                let Some((total, remaining)) = field("data_total:").zip(field("data_remaining:")) else {
+                    continue;
+                };
+                progress(total, remaining);
+                if total > 0 && remaining < least {
+                    (least, since) = (remaining, Instant::now());
+                }
+            }
+        };
+        let mut sending = pin!(self.virsh.order("migrate", &words, UNLIMITED));
+        let why = tokio::select! {
+            sent = &mut sending => match sent {
+                Ok(_) => return Ok(()),
+                Err(why) => why,
+            },
+            () = stalls => format!(
+                "the migration has made no progress for {}. The guest may change its memory faster than the network sends it. Try again at a quieter time, or raise `migrate_timeout`",
+                self.settings.migrate_timeout
+            ),
+        };
+        // A libvirt that restarts is waited for, because a doubt costs the guest.
+        let begun = Instant::now();
+        while self.state().await.is_err() && begun.elapsed() < limit {
+            sleep(RETRY_DELAY).await;
+        }
+        // This fails, too, if the migration has ended by itself.
+        let _ = self.virsh.order("domjobabort", &[], STATUS_TIMEOUT).await;
+        Err(why)
+    }
+
+    /// SAFE-1: whether a migration that has failed has left the guest on this host alone. If the last answer of the other host is lost,
+    /// libvirt resumes the guest here, although the guest may run there (`qemuMigrationSrcPerformPeer2Peer3` in libvirt's source).
+    async fn is_only_here(&self, place: &str) -> bool {
+        let state = self.virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await;
+        if state.is_ok_and(|state| was_never_handed_over(&state)) {
+            return true;
+        }
+        // Two guests must not write while the other host is asked.
+        let _ = self.virsh.order("suspend", &[], STATUS_TIMEOUT).await;
+        let ask = ["/usr/bin/virsh", "-q", "-c", place, "list", "--name"].map(str::to_owned);
+        match self.aside.run(&ask, &[], STATUS_TIMEOUT).await {
+            Ok((0, running)) if !running.lines().any(|name| name.trim() == self.name()) => {
+                self.virsh.order("resume", &[], STATUS_TIMEOUT).await.is_ok()
+            }
+            Ok(_) | Err(_) => false,
+        }
+    }
+}

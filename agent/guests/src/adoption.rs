@@ -1,0 +1,252 @@
+//! The steps of `palisade guest` on one host. The command runs them on each host over ssh.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use palisade_client::guests::Guest;
+use palisade_core::guest::StatePlace;
+use serde::{Deserialize, Serialize};
+
+use crate::custody::Custody;
+use crate::definition::Definition;
+use crate::libvirt::{self, Domain};
+use crate::needs::Host;
+use crate::state::{FILE, Own};
+use crate::{at, unique};
+
+/// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
+const MARK: &str = ".palisade-shared-";
+
+/// A guest that the libvirt of a host knows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Found {
+    /// Its name.
+    pub name: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// Whether it has a process.
+    pub is_active: bool,
+    /// Whether libvirt starts it at boot.
+    pub has_autostart: bool,
+}
+
+/// A running guest that is to be protected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// Its name.
+    pub name: String,
+    /// Its definition.
+    pub xml: String,
+    /// The folder for its state. `None`: it has no image file, and needs `state`.
+    pub folder: Option<PathBuf>,
+    /// A new file in each folder that the other hosts must share.
+    pub marks: Vec<PathBuf>,
+    /// Why its state cannot be saved.
+    pub unwritable: Option<String>,
+    /// Whether it has UEFI variables, and whether it has a TPM.
+    pub has: (bool, bool),
+    /// Whether devices of the host are passed through, so that it cannot migrate.
+    pub is_tied: bool,
+    /// Its disks for which libvirt may refuse a migration.
+    pub cached_disks: Vec<String>,
+}
+
+/// What another host makes of a candidate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fitness {
+    /// It could start the guest.
+    Fit,
+    /// It has the disks, but lacks this.
+    Lacks(String),
+    /// It does not have the disks, for this reason.
+    Apart(String),
+}
+
+/// All guests of this host. A host without libvirt has none.
+///
+/// # Errors
+/// libvirt does not answer.
+pub fn survey() -> Result<Vec<Found>, String> {
+    if palisade_os::program::find("virsh").is_none() || !Path::new(libvirt::DEFINITIONS).exists() {
+        return Ok(Vec::new());
+    }
+    let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);
+    let found = |guest: (String, String)| Found {
+        is_active: active.contains(&guest),
+        has_autostart: autostarted.contains(&guest),
+        uuid: guest.0,
+        name: guest.1,
+    };
+    Ok(libvirt::list(&["--all"])?.into_iter().map(found).collect())
+}
+
+fn custody(me: &str, guest: &Guest) -> Custody {
+    Custody::new(me, guest.clone(), Arc::default())
+}
+
+/// Looks at a guest that runs here, and marks its folders. [`unmark`] must follow.
+///
+/// # Errors
+/// libvirt does not answer.
+pub fn examine(guest: &Guest) -> Result<Candidate, String> {
+    let domain = Domain::read(&guest.domain)?.and_then(|domain| domain.lasting.or(domain.running));
+    let (custody, definition) = (
+        custody("", guest),
+        domain.ok_or_else(|| format!("libvirt no longer has the guest {}", guest.domain))?,
+    );
+    let folder =
+        Some(custody.folder_for(&definition, None)).filter(|folder| *folder != custody.own.unshared());
+    let mut shared: Vec<PathBuf> = custody
+        .disks_of(&definition)
+        .iter()
+        .filter_map(|image| Some(image.path.parent()?.to_owned()))
+        .collect();
+    let of_state = guest.state.as_deref().or_else(|| folder.as_deref()?.ancestors().nth(2));
+    shared.extend(of_state.map(Path::to_owned));
+    shared.sort();
+    shared.dedup();
+    let (name, mut marks, mut unwritable) = (format!("{MARK}{}", unique()?), Vec::new(), None);
+    for folder in shared {
+        match fs::write(folder.join(&name), "") {
+            Ok(()) => marks.push(folder.join(&name)),
+            Err(error) if Some(folder.as_path()) == of_state => unwritable = Some(at(&folder)(error)),
+            // An NFS server may keep root from the images.
+            Err(_) => {}
+        }
+    }
+    Ok(Candidate {
+        name: guest.domain.clone(),
+        folder,
+        marks,
+        unwritable,
+        has: (definition.has_uefi, definition.tpm.is_some()),
+        is_tied: definition.passed_through() > 0,
+        cached_disks: definition
+            .disks
+            .iter()
+            .filter(|disk| disk.is_cached)
+            .map(|disk| disk.target.clone())
+            .collect(),
+        xml: definition.xml,
+    })
+}
+
+/// Removes the files that [`examine`] has made.
+pub fn unmark(candidate: &Candidate) {
+    let is_mark =
+        |path: &&PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(MARK));
+    candidate.marks.iter().filter(is_mark).for_each(|mark| drop(fs::remove_file(mark)));
+}
+
+/// Whether this host could start the guests that run on other hosts.
+///
+/// # Errors
+/// A definition cannot be read.
+pub fn judge(candidates: &[Candidate]) -> Result<Vec<Fitness>, String> {
+    let (host, has_libvirt) = (Host::default(), libvirt::list(&[]).is_ok());
+    let scratch = PathBuf::from(format!("/run/palisade-guest-{}.xml", std::process::id()));
+    let judge = |candidate: &Candidate| {
+        // NFS lists a folder anew when it is opened.
+        let is_seen = |mark: &&PathBuf| fs::read_dir(mark.parent().unwrap_or(mark)).is_ok() && mark.exists();
+        if let Some(folder) =
+            candidate.marks.iter().find(|mark| !is_seen(mark)).and_then(|mark| mark.parent())
+        {
+            return Ok(Fitness::Apart(format!("it does not share {}", folder.display())));
+        }
+        Ok(match host.obstacle(&Definition::parse(&candidate.xml)?, false, &scratch) {
+            _ if !has_libvirt => Fitness::Apart("libvirt does not answer there".to_owned()),
+            Some(obstacle) if obstacle.is_storage => Fitness::Apart(obstacle.why),
+            Some(obstacle) => Fitness::Lacks(obstacle.why),
+            None => Fitness::Fit,
+        })
+    };
+    let judged = candidates.iter().map(judge).collect();
+    drop(fs::remove_file(scratch));
+    judged
+}
+
+/// Saves the state of a guest that runs on this host, named `me`, and switches its autostart off.
+///
+/// # Errors
+/// libvirt does not answer, or the state cannot be written.
+pub fn adopt(me: &str, guest: &Guest) -> Result<StatePlace, String> {
+    let mut custody = custody(me, guest);
+    let _lock = custody.own.lock()?;
+    // A state that an earlier stay in the cluster has left is outdated.
+    let mut saved = match custody.find()?.filter(|saved| custody.own.holds(&saved.state)) {
+        Some(saved) => custody.take_over(Some(saved))?,
+        None => custody.take_over(None)?,
+    };
+    custody.save(&mut saved)?;
+    saved.state.had_autostart |= has_autostart(&guest.domain)?.is_some();
+    saved.state.write(&saved.folder)?;
+    disable_autostart(&guest.domain).map(|()| custody.place_of(&saved))
+}
+
+fn has_autostart(name: &str) -> Result<Option<String>, String> {
+    Ok(libvirt::list(&["--all", "--autostart"])?
+        .into_iter()
+        .find(|(_, other)| other == name)
+        .map(|(uuid, _)| uuid))
+}
+
+fn disable_autostart(name: &str) -> Result<(), String> {
+    let Some(uuid) = has_autostart(name)? else { return Ok(()) };
+    libvirt::virsh(&["autostart", "--disable", "--domain", &uuid])?;
+    has_autostart(name)?.map_or(Ok(()), |_| Err(format!("libvirt still starts {name} at boot")))
+}
+
+/// Tells this host where another host has saved a guest. This host must not start a definition of its own at boot.
+///
+/// # Errors
+/// This host's disk takes no file, or libvirt does not answer.
+pub fn learn(place: &StatePlace) -> Result<(), String> {
+    let own = Own::of(&place.domain);
+    let _lock = own.lock()?;
+    own.note_place(place)?;
+    if libvirt::is_defined(&place.domain) { disable_autostart(&place.domain) } else { Ok(()) }
+}
+
+/// Defines a guest that runs nowhere in the libvirt of this host, named `me`.
+///
+/// # Errors
+/// This host does not have the state, or libvirt rejects it.
+pub fn define(me: &str, guest: &Guest) -> Result<(), String> {
+    let mut custody = custody(me, guest);
+    let _lock = custody.own.lock()?;
+    custody.define().map(drop)
+}
+
+/// Ends what this host does for a guest that the configuration no longer has. If this host holds the claim, its libvirt keeps the guest, the
+/// saved state is removed, and the result is whether libvirt starts the guest at boot again.
+///
+/// # Errors
+/// libvirt does not answer, or rejects the guest. The saved state then stays.
+pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
+    let mut custody = custody(me, guest);
+    let lock = custody.own.lock()?;
+    let mut has_autostart = None;
+    if custody
+        .find()?
+        .is_some_and(|saved| custody.own.holds(&saved.state) || libvirt::is_active(&guest.domain))
+    {
+        let found = custody.find()?.filter(|saved| !custody.own.holds(&saved.state));
+        found.map(|saved| custody.take_over(Some(saved))).transpose()?;
+        let saved = custody.define()?;
+        if let Some(domain) = Domain::read(&guest.domain)?.filter(|_| saved.state.had_autostart) {
+            domain.order(&["autostart"])?;
+        }
+        has_autostart = Some(saved.state.had_autostart);
+        fs::remove_file(saved.folder.join(FILE)).map_err(at(&saved.folder))?;
+        // These fail while other files are left.
+        saved
+            .folder
+            .ancestors()
+            .take(1 + usize::from(guest.state.is_none()))
+            .for_each(|folder| drop(fs::remove_dir(folder)));
+    }
+    custody.own.forget();
+    drop(lock);
+    Ok(has_autostart)
+}

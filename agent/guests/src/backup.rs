@@ -1,0 +1,91 @@
+//! The state of a guest in a backup. It is restored as the folder in which the state is saved, so it is swapped together with the disks.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use palisade_core::guest::StatePlace;
+use palisade_os::file::{self, Access, Survives};
+
+use crate::libvirt::Domain;
+use crate::state::{Own, Reader, State};
+use crate::{at, unique};
+
+/// The file with the UEFI variables in a state that is restored to another place.
+pub const VARIABLES: &str = "UEFI_VARS.fd";
+
+/// The folder in which the state of a running guest is saved, and the state as libvirt has it now.
+///
+/// # Errors
+/// libvirt does not answer.
+pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
+    let own = Own::of(name);
+    let folder = own.place().map_or_else(|| own.unshared(), |place| place.folder.into());
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
+    let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
+    // The backup has the disks of the running guest.
+    let guest = domain.lasting.as_ref().filter(|lasting| lasting.has_disks_of(running)).unwrap_or(running);
+    let mut state = State {
+        definition: guest.without_backing_files(),
+        snapshots: domain.snapshots(name)?,
+        ..State::default()
+    };
+    state.take_files(running, SystemTime::UNIX_EPOCH);
+    Ok((folder, state.encode()?))
+}
+
+/// The definition from which a guest without `xml` starts next, if this host has its state.
+#[must_use]
+pub fn saved_definition(name: &str) -> Option<String> {
+    Some(Reader::default().read(Path::new(&Own::of(name).place()?.folder)).ok()??.definition)
+}
+
+/// Makes the new folder `target` from a state in a backup. That folder is to take the place of `folder`. The restored disks have no
+/// snapshots, so the list is left out.
+///
+/// # Errors
+/// The state is damaged, or the folder cannot be written.
+pub fn restore(name: &str, bytes: &[u8], folder: &Path, target: &Path) -> Result<(), String> {
+    let (own, state) = (Own::of(name), State::decode(bytes)?);
+    let _lock = own.lock()?;
+    let place = match own.place() {
+        Some(place) if Path::new(&place.folder) != folder => {
+            return Err(format!(
+                "the backup has the state of {name} in {}, but it is in {} now. Restore with `--as`",
+                folder.display(),
+                place.folder
+            ));
+        }
+        Some(place) => place,
+        // After the loss of a whole cluster, the other hosts learn the place from this one.
+        None => {
+            StatePlace { domain: name.to_owned(), folder: folder.display().to_string(), series: unique()? }
+        }
+    };
+    own.note_place(&place)?;
+    State { series: place.series, snapshots: Vec::new(), ..state }.write(target)
+}
+
+/// Makes the new folder `target` with a file for each part of a state in a backup.
+///
+/// # Errors
+/// The state is damaged, or the folder cannot be written.
+pub fn unpack(bytes: &[u8], target: &Path) -> Result<(), String> {
+    let state = State::decode(bytes)?;
+    let mut files = state.files(Some(target.join(VARIABLES)), Some(&target.join("tpm")))?;
+    files.push((target.join("definition.xml"), state.definition.into_bytes()));
+    let numbered = state.snapshots.into_iter().zip(1..);
+    files.extend(numbered.map(|(snapshot, number)| {
+        (target.join(format!("snapshots/{number}.xml")), snapshot.xml.into_bytes())
+    }));
+    for (path, content) in files {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path.parent().unwrap_or(target))
+            .map_err(at(target))?;
+        file::replace(&path, &content, Access::Private, Survives::Crash).map_err(at(&path))?;
+    }
+    Ok(())
+}

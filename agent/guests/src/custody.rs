@@ -1,0 +1,276 @@
+//! One guest on this host: saving its state, claiming the state, and giving it to libvirt before a start.
+//!
+//! The claim is taken only when the agent starts the guest here, or has accepted it as running here. So a guest that somebody starts by hand
+//! from an old definition never overwrites the state.
+
+mod start;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use palisade_client::guests::Guest;
+use palisade_core::guest::StatePlace;
+
+use crate::definition::Definition;
+use crate::images::{self, Image};
+use crate::libvirt::{self, Domain};
+use crate::needs::Host;
+use crate::state::{BESIDE_DISKS, Claim, Own, Reader, State};
+use crate::unique;
+
+/// A state is followed through so many moves, and a definition is read so often while its disks change.
+const TURNS_MAX: usize = 8;
+
+pub(crate) struct Custody {
+    /// The name of this host.
+    me: String,
+    pub(crate) guest: Guest,
+    pub(crate) own: Own,
+    pub(crate) host: Arc<Host>,
+    reader: Reader,
+}
+
+/// A state in its folder.
+#[derive(Clone)]
+pub(crate) struct Saved {
+    pub(crate) folder: PathBuf,
+    pub(crate) state: State,
+}
+
+fn boot() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+impl Custody {
+    pub(crate) fn new(me: &str, guest: Guest, host: Arc<Host>) -> Self {
+        Self { me: me.to_owned(), own: Own::of(&guest.domain), guest, host, reader: Reader::default() }
+    }
+
+    fn name(&self) -> &str {
+        &self.guest.domain
+    }
+
+    /// Whether its definition in libvirt counts, and not a file.
+    pub(crate) fn travels(&self) -> bool {
+        self.guest.xml.is_none()
+    }
+
+    /// The saved state. `None`: this host knows of none.
+    pub(crate) fn find(&mut self) -> Result<Option<Saved>, String> {
+        let place = self.own.place();
+        let configured = self.guest.state.as_ref().map(|state| state.join(self.name()));
+        let of_file = self.file().ok().flatten().map(|(file, _)| self.folder_for(&file, None));
+        let known = place.as_ref().map(|place| PathBuf::from(&place.folder));
+        for mut folder in [known, configured, of_file].into_iter().flatten() {
+            for _ in 0..TURNS_MAX {
+                let Some(state) = self.reader.read(&folder)? else { break };
+                if let Some(new) = state.moved_to {
+                    folder = new;
+                } else if self.travels() && place.as_ref().is_some_and(|place| place.series != state.series) {
+                    break;
+                } else {
+                    let saved = Saved { folder, state };
+                    self.own.note_place(&self.place_of(&saved))?;
+                    return Ok(Some(saved));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn place_of(&self, saved: &Saved) -> StatePlace {
+        StatePlace {
+            domain: self.name().to_owned(),
+            folder: saved.folder.display().to_string(),
+            series: saved.state.series.clone(),
+        }
+    }
+
+    /// Where the state of this definition belongs. It stays in its `present` folder for as long as a disk lies beside it.
+    pub(crate) fn folder_for(&self, guest: &Definition, present: Option<&Path>) -> PathBuf {
+        let images = self.host.images(guest);
+        let folders =
+            images.iter().filter_map(|(_, image)| image.path.parent()).chain(self.guest.storage.as_deref());
+        let possible: Vec<PathBuf> =
+            folders.map(|folder| folder.join(BESIDE_DISKS).join(self.name())).collect();
+        let kept = present
+            .filter(|present| possible.is_empty() || possible.iter().any(|folder| folder == present))
+            .map(Path::to_owned);
+        let configured = self.guest.state.as_ref().map(|state| state.join(self.name()));
+        configured.or(kept).or(possible.into_iter().next()).unwrap_or_else(|| self.own.unshared())
+    }
+
+    pub(crate) fn disks_of(&self, guest: &Definition) -> Vec<Image> {
+        self.host.images(guest).into_iter().map(|(_, image)| image).collect()
+    }
+
+    /// A state for a guest that has none, or whose state is lost. The other hosts hear of it at once, so that they do not start the guest
+    /// from a definition of their own, also if the state cannot be written.
+    fn begin(&self, guest: &Definition) -> Result<Saved, String> {
+        let series = self.own.place().map_or_else(unique, |place| Ok(place.series))?;
+        let state = State { series, definition: guest.xml.clone(), ..State::default() };
+        let saved = Saved { folder: self.folder_for(guest, None), state };
+        self.own.note_place(&self.place_of(&saved)).map(|()| saved)
+    }
+
+    fn write(&self, saved: &mut Saved) -> Result<(), String> {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        if let Some(claim) = &mut saved.state.claim {
+            (claim.boot, claim.saved_ms) = (boot(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+        }
+        let folder = self.folder_for(&saved.state.definition()?, Some(&saved.folder));
+        saved.state.write(&folder)?;
+        let before = std::mem::replace(&mut saved.folder, folder.clone());
+        if before != folder && before.exists() {
+            // The previous storage may be gone already. The other hosts also learn the new place from the status.
+            drop(State { moved_to: Some(folder), ..State::default() }.write(&before));
+        }
+        self.own.note_place(&self.place_of(saved))
+    }
+
+    fn claim(&self, saved: &mut Saved) -> Result<(), String> {
+        let token = unique()?;
+        saved.state.claim = Some(Claim { host: self.me.clone(), token: token.clone(), ..Claim::default() });
+        self.write(saved)?;
+        self.own.note_claim(&token)
+    }
+
+    /// Saves the UEFI variables and the TPM of a state that this host has claimed. This needs no answer of libvirt, so it is quick.
+    pub(crate) fn save_files(&self, saved: &mut Saved) -> Result<(), String> {
+        let (guest, before) = (saved.state.definition()?, saved.state.clone());
+        let earlier_boot =
+            before.claim.as_ref().filter(|claim| claim.boot != boot() && !libvirt::is_active(self.name()));
+        // After a power failure, the files of this host may lack what the state has.
+        let since =
+            SystemTime::UNIX_EPOCH + Duration::from_millis(earlier_boot.map_or(0, |claim| claim.saved_ms));
+        saved.state.take_files(&guest, since);
+        if earlier_boot.is_some() {
+            saved.state.give_files(&guest, &saved.folder, &self.own)?;
+        }
+        if saved.state != before || earlier_boot.is_some() { self.write(saved) } else { Ok(()) }
+    }
+
+    /// Saves all of a state that this host has claimed. Returns the guest as it runs.
+    pub(crate) fn save(&self, saved: &mut Saved) -> Result<Option<Definition>, String> {
+        self.save_files(saved)?;
+        let before = saved.state.clone();
+        let domain = self.read_into(&mut saved.state)?;
+        let listed =
+            domain.as_ref().map_or(Ok(()), |domain| self.exchange_snapshots(domain, &mut saved.state));
+        let has_moved = self.folder_for(&saved.state.definition()?, Some(&saved.folder)) != saved.folder;
+        if saved.state != before || has_moved {
+            self.write(saved)?;
+        }
+        listed.map(|()| domain.and_then(|domain| domain.running))
+    }
+
+    /// Takes libvirt's definition. The images around its disks are noted first, so that a later write to one of them is noticed.
+    fn read_into(&self, state: &mut State) -> Result<Option<Domain>, String> {
+        for _ in 0..TURNS_MAX {
+            let noted = state.definition()?;
+            let around = images::around(&self.disks_of(&noted), &self.host.raw_images());
+            let Some(domain) = Domain::read(self.name())? else { return Ok(None) };
+            let next = match (&domain.lasting, &domain.running) {
+                (Some(lasting), _) if self.travels() => lasting,
+                (None, Some(running)) if self.travels() => {
+                    let kept = if noted.uuid == running.uuid && noted.has_disks_of(running) {
+                        &noted
+                    } else {
+                        running
+                    };
+                    libvirt::define(&kept.xml, &self.own.scratch())?;
+                    continue;
+                }
+                (_, Some(running)) => running,
+                // An administrator's own definition of a guest with `xml` is not used.
+                (_, None) => return Ok(None),
+            };
+            state.redefine(next);
+            if !next.has_disks_of(&noted) {
+                continue;
+            }
+            state.take_files(next, SystemTime::UNIX_EPOCH);
+            let jobs = domain.running.iter().flat_map(|running| self.host.images(running));
+            (state.images, state.mirrors) =
+                (around, jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror.clone()?))).collect());
+            if let Some((_, sum)) =
+                self.file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
+            {
+                state.origin = Some(sum);
+            }
+            return Ok(Some(domain));
+        }
+        Err("the guest's disks change all the time".to_owned())
+    }
+
+    fn exchange_snapshots(&self, domain: &Domain, state: &mut State) -> Result<(), String> {
+        if state.owes_snapshots {
+            domain.restore_snapshots(&state.snapshots, &self.own.scratch())?;
+        }
+        let snapshots = domain.snapshots(self.name())?;
+        // libvirt drops the list of a guest that has just ended, or that was undefined.
+        if libvirt::is_active(self.name()) || (self.travels() && libvirt::is_defined(self.name())) {
+            (state.snapshots, state.owes_snapshots) = (snapshots, false);
+        }
+        Ok(())
+    }
+
+    /// Claims the state of a guest that runs here without a start by this host: it has arrived, or it is new to Palisade.
+    pub(crate) fn take_over(&self, saved: Option<Saved>) -> Result<Saved, String> {
+        let domain = Domain::read(self.name())?;
+        let running =
+            domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the guest does not run")?;
+        let mut saved = saved.map_or_else(|| self.begin(running), Ok)?;
+        let previous = saved.state.definition()?;
+        let outdated = domain
+            .as_ref()
+            .and_then(|domain| domain.lasting.as_ref())
+            .filter(|lasting| !lasting.has_disks_of(running));
+        // A definition from before the guest's last stay here. A new guest may just wait for its next boot with other disks.
+        if let Some(outdated) = outdated.filter(|outdated| {
+            self.travels() && saved.state.claim.is_some() && !outdated.has_disks_of(&previous)
+        }) {
+            self.own.set_aside("definition.xml", outdated.xml.as_bytes())?;
+            libvirt::define(
+                &if previous.has_disks_of(running) { &previous } else { running }.xml,
+                &self.own.scratch(),
+            )?;
+        }
+        saved.state.owes_snapshots = true;
+        self.read_into(&mut saved.state)?;
+        self.claim(&mut saved).map(|()| saved)
+    }
+
+    /// Saves the state before a migration, and takes the snapshots out of libvirt's list. The next save or claim puts them back.
+    pub(crate) fn release(&self, saved: &mut Saved) -> Result<(), String> {
+        self.save(saved)?;
+        if saved.state.snapshots.is_empty() {
+            return Ok(());
+        }
+        saved.state.owes_snapshots = true;
+        self.write(saved)?;
+        Ok(Domain::read(self.name())?.map_or(Ok(()), |domain| domain.forget_snapshots())?)
+    }
+
+    /// Removes this host's definition of a guest whose state another host has claimed. A start by hand would boot old data from it.
+    pub(crate) fn drop_outdated(&self, state: &State) -> Result<(), String> {
+        if !self.travels() || libvirt::is_active(self.name()) {
+            return Ok(());
+        }
+        let Some(domain) = Domain::read(self.name())? else { return Ok(()) };
+        let (Some(lasting), None) = (&domain.lasting, &domain.running) else { return Ok(()) };
+        if state.definition()?.uuid != lasting.uuid {
+            let name = self.name();
+            return Err(format!(
+                "this host has another guest named {name}, with the UUID {}. Rename that one with `virsh domrename`",
+                domain.uuid
+            ));
+        }
+        if lasting.xml != state.definition {
+            self.own.set_aside("definition.xml", lasting.xml.as_bytes())?;
+        }
+        Ok(domain.undefine()?)
+    }
+}

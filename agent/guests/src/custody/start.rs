@@ -1,0 +1,167 @@
+//! The definition from which a guest starts on this host, and what holds the start back.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::time::Instant;
+
+use palisade_client::guests::Start;
+use ring::digest::{SHA256, digest};
+
+use super::{Custody, Saved};
+use crate::definition::{Definition, XML_MAX};
+use crate::images;
+use crate::libvirt::{self, Domain};
+use crate::state::State;
+use crate::{at, hexadecimal};
+
+impl Custody {
+    /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
+    pub(crate) fn file(&self) -> Result<Option<(Definition, String)>, String> {
+        let Some(path) = &self.guest.xml else { return Ok(None) };
+        let mut text = String::new();
+        File::open(path)
+            .and_then(|file| file.take(XML_MAX as u64 + 1).read_to_string(&mut text))
+            .map_err(at(path))?;
+        if text.len() > XML_MAX {
+            return Err(at(path)("not the definition of a guest: larger than 1 MiB"));
+        }
+        let file = Definition::parse(&text).map_err(at(path))?;
+        if file.name != self.name() {
+            // Under another name it would run unseen.
+            return Err(at(path)(format!(
+                "expected the domain name {:?}, found {:?}",
+                self.name(),
+                file.name
+            )));
+        }
+        Ok(Some((file, hexadecimal(digest(&SHA256, text.as_bytes()).as_ref()))))
+    }
+
+    /// The definition for the next start on this host.
+    pub(crate) fn next_definition(&self, state: Option<&State>) -> Result<Definition, String> {
+        let saved = state.map(State::definition).transpose()?;
+        if let Some((file, sum)) = self.file()? {
+            let has_gone_on = |saved: &Definition| {
+                let (own, of_file) = (self.disks_of(saved), self.disks_of(&file));
+                let is_on_snapshot = own
+                    .iter()
+                    .flat_map(|disk| disk.chain())
+                    .any(|base| of_file.iter().any(|disk| disk.path == base));
+                let is_file_unchanged =
+                    state.is_some_and(|state| state.origin.as_ref() == Some(&sum) || state.claim.is_none());
+                is_on_snapshot || (is_file_unchanged && !saved.differences(&file).is_empty())
+            };
+            return Ok(saved.filter(has_gone_on).unwrap_or(file));
+        }
+        match (saved, self.own.place()) {
+            (Some(saved), _) => Ok(saved),
+            (None, Some(place)) => Err(format!(
+                "this host does not have the guest's saved state in {}. Mount that storage here. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
+                place.folder
+            )),
+            (None, None) => Domain::read(self.name())?.and_then(|domain| domain.lasting).ok_or_else(|| {
+                format!(
+                    "libvirt has no guest named {} here, and no other host has saved its definition",
+                    self.name()
+                )
+            }),
+        }
+    }
+
+    /// Why the definition may be older than the disks, with the way out.
+    pub(crate) fn doubt(&self, guest: &Definition, state: Option<&State>) -> Option<String> {
+        let none = State::default();
+        let State { images, mirrors, claim, .. } = state.unwrap_or(&none);
+        let why = images::doubt(&self.disks_of(guest), images, mirrors, &self.host.raw_images())?;
+        let last = claim
+            .as_ref()
+            .filter(|claim| claim.host != self.me)
+            .map(|claim| format!("Start {}, which may have a newer one. Otherwise ", claim.host));
+        let way_out = match &self.guest.xml {
+            Some(file) => {
+                format!("write the newest image into {}, or move the other image away", file.display())
+            }
+            None => {
+                let name = &self.guest.workload;
+                format!(
+                    "run `palisade workload stop {name} --reason TEXT` and `palisade guest define {name}`, write the newest image into the guest with `virsh edit`, remove its `backingStore` there, and start the workload"
+                )
+            }
+        };
+        Some(format!(
+            "its definition may be older than its disks: {why}. {}{way_out}",
+            last.as_deref().unwrap_or("To go on, ")
+        ))
+    }
+
+    /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
+    pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<Start, String> {
+        let mut found = self.find()?;
+        let is_held = found.as_ref().is_some_and(|saved| self.own.holds(&saved.state));
+        if let Some(saved) = found.as_mut().filter(|_| is_held) {
+            // A snapshot that libvirt rejects has an alarm, and does not keep the guest from starting.
+            self.save(saved)
+                .map(drop)
+                .or_else(|why| if saved.state.owes_snapshots { Ok(()) } else { Err(why) })?;
+        }
+        let state = found.as_ref().map(|saved| &saved.state);
+        let mut guest = self.next_definition(state)?;
+        self.doubt(&guest, state).map_or(Ok(()), Err)?;
+        if let Some(state) = state.filter(|_| !is_held) {
+            self.drop_outdated(state)?;
+        }
+        let is_new = found.is_none();
+        let mut saved = found.map_or_else(|| self.begin(&guest), Ok)?;
+        if let Some((file, sum)) = self.file()? {
+            let before = saved.state.definition()?;
+            if !before.has_disks_of(&guest) {
+                saved.state.snapshots.clear();
+            }
+            saved.state.origin = if guest == file { Some(sum) } else { saved.state.origin };
+            let keeps_uuid = guest.tpm.is_some() || !saved.state.snapshots.is_empty();
+            guest = Definition::parse(&guest.keeping_its_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)))?;
+        }
+        let is_defined = self.travels() && libvirt::is_defined(self.name());
+        saved.state.redefine(&guest);
+        saved.state.owes_snapshots |= !is_defined;
+        saved.state.mirrors.clear();
+        saved.state.give_files(&guest, &saved.folder, &self.own)?;
+        if Instant::now() > deadline {
+            return Err("another host may have started the guest meanwhile".to_owned());
+        }
+        // A guest with `xml` also starts from a storage that takes no state, unless it would lose something.
+        let has_more = saved.state.variables.is_some() || !saved.state.tpm.is_empty();
+        let may_go_unclaimed = !self.travels() && (is_new || !has_more);
+        self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
+        Ok(match guest.uuid {
+            _ if !self.travels() => Start::Create(guest.xml),
+            Some(uuid) if is_defined => Start::Defined(uuid),
+            Some(_) | None => Start::Define(guest.xml),
+        })
+    }
+
+    /// Defines a guest that runs nowhere on this host, whose libvirt is the truth from now on. That ends any doubt about its disks.
+    pub(crate) fn define(&mut self) -> Result<Saved, String> {
+        let mut saved = match self.find()? {
+            Some(saved) if self.own.holds(&saved.state) => saved,
+            Some(saved) => {
+                self.drop_outdated(&saved.state)?;
+                saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
+                saved
+            }
+            None => match Domain::read(self.name())?.and_then(|domain| domain.lasting) {
+                Some(lasting) => self.begin(&lasting)?,
+                None => return self.next_definition(None).and(Err("the guest has no definition".to_owned())),
+            },
+        };
+        if !self.own.holds(&saved.state) {
+            self.claim(&mut saved)?;
+        }
+        if !libvirt::is_defined(self.name()) {
+            saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
+            saved.state.owes_snapshots = true;
+            libvirt::define(&saved.state.definition, &self.own.scratch())?;
+        }
+        self.save(&mut saved).map(|_| saved)
+    }
+}

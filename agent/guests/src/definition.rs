@@ -1,0 +1,440 @@
+//! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use roxmltree::{Document, Node};
+
+/// SAFE-12: a definition is some ten KiB long.
+pub(crate) const XML_MAX: usize = 1 << 20;
+
+/// A definition with its text.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Definition {
+    pub(crate) xml: String,
+    pub(crate) name: String,
+    /// As libvirt writes it: in lower case, with hyphens.
+    pub(crate) uuid: Option<String>,
+    /// In bytes.
+    pub(crate) memory: u64,
+    pub(crate) has_huge_pages: bool,
+    processors: u64,
+    pub(crate) disks: Vec<Disk>,
+    interfaces: usize,
+    /// The file of its UEFI variables, if the definition names it.
+    pub(crate) variables: Option<PathBuf>,
+    pub(crate) has_uefi: bool,
+    /// The folder of its emulated TPM below the one of its UUID.
+    pub(crate) tpm: Option<&'static str>,
+    pub(crate) needs: Vec<Need>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Disk {
+    /// Such as `vda`.
+    pub(crate) target: String,
+    pub(crate) source: Source,
+    pub(crate) is_qcow2: bool,
+    pub(crate) is_written: bool,
+    /// The guest also starts without it.
+    pub(crate) is_optional: bool,
+    /// Whether the host's page cache may hold writes, so that libvirt refuses a migration unless it knows the file system.
+    pub(crate) is_cached: bool,
+    /// The file to which a block job writes, and which may replace the disk at any time.
+    pub(crate) mirror: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    File(PathBuf),
+    Device(PathBuf),
+    Volume {
+        pool: String,
+        volume: String,
+    },
+    /// QEMU reaches it over the network.
+    Network(String),
+    /// A drive without a medium.
+    Empty,
+}
+
+/// Something that the host must have, besides the disks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// What it is, and its path.
+    File(&'static str, PathBuf),
+    /// A bridge, or the interface under a macvtap.
+    Interface(String),
+    Network(String),
+    Secret(String),
+    /// The options of `virsh domcapabilities`.
+    Machine(Vec<String>),
+    /// The element `cpu` of a fixed model.
+    Processor(String),
+    /// A device that is passed through: what it is, and its path in sysfs.
+    Device(String, PathBuf),
+    /// The same by the ids of its vendor and its product.
+    Usb(u64, u64),
+}
+
+fn children<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
+    node.children().filter(move |child| child.has_tag_name(name))
+}
+
+fn child<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> Option<Node<'a, 'i>> {
+    children(node, name).next()
+}
+
+fn attribute<'a>(node: Node<'a, '_>, of: &'a str, name: &str) -> Option<&'a str> {
+    child(node, of)?.attribute(name)
+}
+
+fn text<'a>(node: Node<'a, '_>, of: &'a str) -> Option<&'a str> {
+    child(node, of)?.text().map(str::trim).filter(|text| !text.is_empty())
+}
+
+fn devices<'a, 'i>(root: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
+    children(root, "devices").flat_map(move |all| children(all, name))
+}
+
+/// Decimal, or hexadecimal after `0x`.
+fn number(text: &str) -> Option<u64> {
+    text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
+}
+
+impl Definition {
+    pub(crate) fn parse(xml: &str) -> Result<Self, String> {
+        let xml = xml.trim_start_matches('\u{feff}');
+        let document = Document::parse(xml).map_err(|error| format!("not valid XML: {error}"))?;
+        let root = document.root_element();
+        let os = child(root, "os");
+        let variables =
+            os.and_then(|os| text(os, "nvram").or_else(|| attribute(child(os, "nvram")?, "source", "file")));
+        let has_flash = os.is_some_and(|os| {
+            attribute(os, "loader", "type") == Some("pflash") || os.attribute("firmware") == Some("efi")
+        });
+        let tpm = emulated_tpms(root).find(|backend| child(*backend, "source").is_none());
+        Ok(Self {
+            xml: xml.to_owned(),
+            name: text(root, "name").unwrap_or_default().to_owned(),
+            uuid: text(root, "uuid").and_then(canonical_uuid),
+            memory: child(root, "memory").and_then(bytes).unwrap_or(0),
+            has_huge_pages: child(root, "memoryBacking")
+                .is_some_and(|backing| child(backing, "hugepages").is_some()),
+            processors: text(root, "vcpu").and_then(number).unwrap_or(1),
+            disks: devices(root, "disk").map(disk).collect(),
+            interfaces: devices(root, "interface").count(),
+            variables: variables.map(PathBuf::from),
+            has_uefi: has_flash || variables.is_some(),
+            tpm: tpm
+                .map(|backend| if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" }),
+            needs: needs(root, xml),
+        })
+    }
+
+    /// Whether both write to the same disks.
+    pub(crate) fn has_disks_of(&self, other: &Self) -> bool {
+        let written = |of: &Self| {
+            of.disks
+                .iter()
+                .filter(|disk| disk.is_written)
+                .map(|disk| (disk.target.clone(), disk.source.clone()))
+                .collect()
+        };
+        let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = (written(self), written(other));
+        own == others
+    }
+
+    /// The devices of the host that are passed through.
+    pub(crate) fn passed_through(&self) -> usize {
+        self.needs.iter().filter(|need| matches!(need, Need::Device(..) | Need::Usb(..))).count()
+    }
+
+    /// What this guest has otherwise than the `file`. libvirt completes a file, so only what an administrator changes is compared.
+    pub(crate) fn differences(&self, file: &Self) -> Vec<String> {
+        let mut found = Vec::new();
+        let source = |of: &Self, target: &str| {
+            of.disks.iter().find(|disk| disk.target == target).map(|disk| disk.source.clone())
+        };
+        for Disk { target, source: own, .. } in &self.disks {
+            match source(file, target) {
+                None => found.push(format!("it has the disk {target}")),
+                Some(other) if other != *own => found.push(format!("its disk {target} is {own}")),
+                Some(_) => {}
+            }
+        }
+        let lacks =
+            file.disks.iter().filter(|disk| !disk.is_optional && source(self, &disk.target).is_none());
+        found.extend(lacks.map(|disk| format!("it lacks the disk {}", disk.target)));
+        let mebibytes = |of: &Self| of.memory.div_ceil(1 << 20);
+        let counts = [
+            (mebibytes(self), mebibytes(file), "MiB of memory"),
+            (self.processors, file.processors, "processors"),
+            (self.interfaces as u64, file.interfaces as u64, "network interfaces"),
+            (self.passed_through() as u64, file.passed_through() as u64, "devices of the host"),
+        ];
+        // libvirt works out the memory of a file that has only NUMA cells.
+        let differ =
+            counts.into_iter().filter(|(own, other, _)| own != other && (*other, file.memory) != (0, 0));
+        found.extend(differ.map(|(own, other, what)| format!("it has {own} {what} instead of {other}")));
+        found
+    }
+
+    /// The XML for a guest without a lasting definition. libvirt keeps its TPM only if it is told to, and finds the TPM by the UUID.
+    pub(crate) fn keeping_its_tpm(&self, uuid: Option<&str>) -> String {
+        edited(&self.xml, |root| {
+            let forgetful = emulated_tpms(root).filter(|backend| !backend.has_attribute("persistent_state"));
+            let after_name = |backend: Node<'_, '_>| backend.range().start + "<backend".len();
+            let mut changes: Vec<_> = forgetful
+                .map(|backend| {
+                    (after_name(backend)..after_name(backend), " persistent_state='yes'".to_owned())
+                })
+                .collect();
+            if let Some((name, uuid)) = child(root, "name").zip(uuid).filter(|_| self.uuid.is_none()) {
+                changes.push((name.range().end..name.range().end, format!("<uuid>{uuid}</uuid>")));
+            }
+            changes
+        })
+    }
+
+    /// The XML for restored disks, which have all their data themselves.
+    pub(crate) fn without_backing_files(&self) -> String {
+        edited(&self.xml, |root| {
+            let backing = devices(root, "disk")
+                .flat_map(|disk| children(disk, "backingStore").chain(children(disk, "mirror")));
+            backing.map(|node| (node.range(), String::new())).collect()
+        })
+    }
+}
+
+impl std::fmt::Display for Source {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::File(path) | Self::Device(path) => write!(f, "{}", path.display()),
+            Self::Volume { pool, volume } => write!(f, "the volume {volume} of pool {pool}"),
+            Self::Network(name) => f.write_str(name),
+            Self::Empty => f.write_str("empty"),
+        }
+    }
+}
+
+fn edited(xml: &str, changes: impl Fn(Node<'_, '_>) -> Vec<(Range<usize>, String)>) -> String {
+    let mut changes =
+        Document::parse(xml).map(|document| changes(document.root_element())).unwrap_or_default();
+    changes.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
+    let mut xml = xml.to_owned();
+    changes.into_iter().for_each(|(range, new)| xml.replace_range(range, &new));
+    xml
+}
+
+fn emulated_tpms<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
+    devices(root, "tpm")
+        .filter_map(|tpm| child(tpm, "backend"))
+        .filter(|backend| backend.attribute("type") == Some("emulator"))
+}
+
+fn canonical_uuid(text: &str) -> Option<String> {
+    let digits: String =
+        text.chars().filter(|digit| !matches!(digit, '-' | ' ')).collect::<String>().to_ascii_lowercase();
+    let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| digits.get(range).unwrap_or_default());
+    (digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())).then(|| groups.join("-"))
+}
+
+/// The units of libvirt's `virScaleInteger`.
+fn bytes(memory: Node<'_, '_>) -> Option<u64> {
+    let unit = memory.attribute("unit").unwrap_or("k").to_ascii_lowercase();
+    let power = u32::try_from("bkmgtpe".find(unit.get(..1)?)?).ok()?;
+    let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
+    number(memory.text()?.trim())?.checked_mul(base.checked_pow(power)?)
+}
+
+fn disk(node: Node<'_, '_>) -> Disk {
+    let of_source = |name| attribute(node, "source", name);
+    let source = match (
+        of_source("pool").zip(of_source("volume")),
+        of_source("file"),
+        of_source("dev"),
+        of_source("protocol"),
+    ) {
+        (Some((pool, volume)), ..) => Source::Volume { pool: pool.to_owned(), volume: volume.to_owned() },
+        (None, Some(file), ..) if !file.is_empty() => Source::File(file.into()),
+        (None, _, Some(device), _) => Source::Device(device.into()),
+        (None, _, None, Some(protocol)) => {
+            Source::Network(format!("{protocol}:{}", of_source("name").unwrap_or_default()))
+        }
+        (None, _, None, None) => Source::Empty,
+    };
+    let is_written = child(node, "readonly").is_none() && node.attribute("device") != Some("cdrom");
+    let is_direct = matches!(attribute(node, "driver", "cache"), Some("none" | "directsync"));
+    Disk {
+        target: attribute(node, "target", "dev").unwrap_or_default().to_owned(),
+        is_qcow2: attribute(node, "driver", "type") == Some("qcow2"),
+        is_optional: of_source("startupPolicy") == Some("optional"),
+        is_cached: is_written
+            && !is_direct
+            && child(node, "shareable").is_none()
+            && !matches!(source, Source::Network(_)),
+        mirror: child(node, "mirror")
+            .and_then(|mirror| attribute(mirror, "source", "file"))
+            .map(PathBuf::from),
+        is_written,
+        source,
+    }
+}
+
+fn needs(root: Node<'_, '_>, xml: &str) -> Vec<Need> {
+    let (os, emulator) = (child(root, "os"), child(root, "devices").and_then(|all| text(all, "emulator")));
+    let mut files = vec![("emulator", emulator)];
+    files.extend(os.into_iter().flat_map(|os| {
+        [
+            ("firmware", text(os, "loader")),
+            ("kernel", text(os, "kernel")),
+            ("initial RAM disk", text(os, "initrd")),
+        ]
+    }));
+    files.extend(
+        devices(root, "filesystem").map(|shared| ("shared directory", attribute(shared, "source", "dir"))),
+    );
+    let files = files
+        .into_iter()
+        .filter_map(|(what, path)| Some(Need::File(what, path.filter(|path| path.starts_with('/'))?.into())));
+    let mut needs: Vec<Need> = files.collect();
+
+    let of_type = |name| os.and_then(|os| attribute(os, "type", name));
+    let options = [
+        ("virttype", root.attribute("type")),
+        ("emulatorbin", emulator),
+        ("arch", of_type("arch")),
+        ("machine", of_type("machine")),
+    ];
+    needs.push(Need::Machine(
+        options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?))).collect(),
+    ));
+    let is_fixed = |cpu: &Node<'_, '_>| {
+        matches!(cpu.attribute("mode"), None | Some("custom"))
+            && cpu.attribute("check") != Some("none")
+            && child(*cpu, "model").is_some()
+    };
+    needs.extend(
+        child(root, "cpu")
+            .filter(is_fixed)
+            .and_then(|cpu| xml.get(cpu.range()))
+            .map(|cpu| Need::Processor(cpu.to_owned())),
+    );
+
+    for interface in devices(root, "interface") {
+        let of_source = |name| attribute(interface, "source", name).map(str::to_owned);
+        needs.extend(match interface.attribute("type") {
+            Some("network") => of_source("network").map(Need::Network),
+            Some("bridge") => of_source("bridge").map(Need::Interface),
+            Some("direct") => of_source("dev").map(Need::Interface),
+            Some("hostdev") => child(interface, "source").and_then(pci_device),
+            Some(_) | None => None,
+        });
+    }
+    needs.extend(devices(root, "hostdev").filter_map(host_device));
+    let secrets = children(root, "devices").flat_map(|all| all.descendants()).filter_map(|node| {
+        match node.tag_name().name() {
+            "secret" => node.attribute("uuid"),
+            "encryption" => node.attribute("secret"),
+            _ => None,
+        }
+    });
+    needs.extend(secrets.map(|uuid| Need::Secret(uuid.to_owned())));
+    needs
+}
+
+fn host_device(node: Node<'_, '_>) -> Option<Need> {
+    let source =
+        child(node, "source").filter(|source| source.attribute("startupPolicy") != Some("optional"))?;
+    let id = |of, name| attribute(source, of, name).and_then(number);
+    match node.attribute("type")? {
+        "pci" => pci_device(source),
+        "usb" => id("vendor", "id")
+            .zip(id("product", "id"))
+            .map(|(vendor, product)| Need::Usb(vendor, product))
+            .or_else(|| {
+                let (bus, device) = id("address", "bus").zip(id("address", "device"))?;
+                Some(Need::Device(
+                    format!("USB device {device} of bus {bus}"),
+                    format!("/dev/bus/usb/{bus:03}/{device:03}").into(),
+                ))
+            }),
+        "mdev" => {
+            let uuid = attribute(source, "address", "uuid")?;
+            Some(Need::Device(
+                format!("mediated device {uuid}"),
+                format!("/sys/bus/mdev/devices/{uuid}").into(),
+            ))
+        }
+        _ => None,
+    }
+}
+
+fn pci_device(source: Node<'_, '_>) -> Option<Need> {
+    let [domain, bus, slot, function] =
+        ["domain", "bus", "slot", "function"].map(|name| attribute(source, "address", name).and_then(number));
+    let address =
+        format!("{:04x}:{:02x}:{:02x}.{:x}", domain.unwrap_or(0), bus?, slot?, function.unwrap_or(0));
+    Some(Need::Device(format!("PCI device {address}"), format!("/sys/bus/pci/devices/{address}").into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "\u{feff}<domain type='kvm'>\r\n<name> vm </name><memory unit='G'>1</memory>\
+        <os firmware='efi'><type machine='q35'>hvm</type></os><cpu><model>Skylake</model></cpu><devices>\
+        <disk device='disk'><driver type='qcow2'/><source file='/srv/a&amp;b'/><target dev='vda'/></disk>\
+        <disk device='cdrom'><source file='/iso'/><target dev='sda'/></disk>\
+        <interface type='bridge'><source bridge='br0'/></interface>\
+        <hostdev type='pci'><source><address bus='0x3b' slot='0' function='0x1'/></source></hostdev>\
+        <hostdev type='usb'><source startupPolicy='optional'><vendor id='0x1'/><product id='0x2'/></source></hostdev>\
+        <tpm><backend type='emulator'/></tpm></devices></domain>";
+
+    #[test]
+    fn a_file_as_people_write_it_tells_what_the_guest_needs() {
+        let guest = Definition::parse(FILE).unwrap();
+        assert_eq!(
+            (guest.name.as_str(), guest.memory, guest.has_uefi, guest.tpm),
+            ("vm", 1 << 30, true, Some("tpm2"))
+        );
+        let needs = [
+            Need::Machine(vec!["--virttype=kvm".to_owned(), "--machine=q35".to_owned()]),
+            Need::Processor("<cpu><model>Skylake</model></cpu>".to_owned()),
+            Need::Interface("br0".to_owned()),
+            Need::Device("PCI device 0000:3b:00.1".to_owned(), "/sys/bus/pci/devices/0000:3b:00.1".into()),
+        ];
+        assert_eq!(guest.needs, needs);
+        let kept =
+            Definition::parse(&guest.keeping_its_tpm(Some("3EF2C7A86B0B4A869A390F1C2B7D5E10"))).unwrap();
+        assert_eq!(kept.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
+        assert!(kept.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
+        assert_eq!(kept.keeping_its_tpm(Some("other")), kept.xml);
+    }
+
+    #[test]
+    fn only_what_an_administrator_has_changed_is_a_difference() {
+        for (old, new, difference) in [
+            ("<memory unit='G'>1<", "<vcpu>1</vcpu><memory unit='KiB'>1048576<", None),
+            ("machine='q35'", "machine='pc-q35-7.2'", None),
+            ("unit='G'", "unit='GB'", Some("it has 954 MiB of memory instead of 1024")),
+            ("a&amp;b", "a.snapshot", Some("its disk vda is /srv/a.snapshot")),
+            ("<source file='/iso'/>", "", Some("its disk sda is empty")),
+            (
+                "<tpm>",
+                "<disk><source dev='/dev/x'/><target dev='vdb'/></disk><tpm>",
+                Some("it has the disk vdb"),
+            ),
+            ("<tpm>", "<interface type='user'/><tpm>", Some("it has 2 network interfaces instead of 1")),
+        ] {
+            let running = Definition::parse(&FILE.replace(old, new)).unwrap();
+            assert_eq!(
+                running.differences(&Definition::parse(FILE).unwrap()),
+                Vec::from_iter(difference),
+                "{new}"
+            );
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Whether a saved definition is as new as the guest's disks. A host can be lost in the moment between a snapshot and its saving. The
+//! definition would then boot old data, and damage the newer image for good.
+//!
+//! So the images around each disk are noted with the definition: its overlays, its backing files, and the target of a block job. None of
+//! them is written while the definition is right.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// A disk is flushed once more after its overlay was made. Later writes show that the guest has gone on with the disk itself.
+const SLACK_NS: i128 = 2_000_000_000;
+/// libvirt's own limit.
+const CHAIN_MAX: usize = 200;
+/// The header, its extensions and the name of the backing file (qcow2.txt in QEMU's documentation).
+const HEADER_BYTES: u64 = 4096;
+const MAGIC: &[u8] = b"QFI\xfb";
+const BACKING_FORMAT: u64 = 0xe279_2aca;
+
+/// Changes whenever a file is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    modified_ns: i64,
+    bytes: u64,
+}
+
+impl Stamp {
+    pub(crate) fn of(file: &Metadata) -> Self {
+        Self {
+            modified_ns: file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec()),
+            bytes: file.len(),
+        }
+    }
+
+    /// NFS has the newest attributes only of a file that is opened.
+    fn read(path: &Path) -> Option<Self> {
+        File::open(path)
+            .and_then(|file| file.metadata())
+            .or_else(|_| fs::metadata(path))
+            .ok()
+            .as_ref()
+            .map(Self::of)
+    }
+
+    fn may_be_newer_than(self, other: Self) -> bool {
+        i128::from(self.modified_ns) + SLACK_NS >= i128::from(other.modified_ns)
+    }
+}
+
+/// The file of a disk that a guest writes to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Image {
+    pub(crate) path: PathBuf,
+    pub(crate) is_qcow2: bool,
+}
+
+/// The backing file that a qcow2 image names. `None`: it has none, or is not a qcow2 image.
+fn backing_of(path: &Path) -> io::Result<Option<Image>> {
+    let mut header = Vec::new();
+    File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
+    let Some((name, format)) = backing_in(&header) else { return Ok(None) };
+    // Such as `nbd://...` or `json:{...}`.
+    let is_file = !name.split('/').next().is_some_and(|first| first.contains(':'));
+    let path = path.parent().unwrap_or(path).join(name);
+    Ok(is_file.then(|| Image { path, is_qcow2: format == Some(b"qcow2") }))
+}
+
+fn backing_in(header: &[u8]) -> Option<(&str, Option<&[u8]>)> {
+    let bytes = |at: u64, length: u64| {
+        header.get(usize::try_from(at).ok()?..usize::try_from(at.checked_add(length)?).ok()?)
+    };
+    let number =
+        |at, length| Some(bytes(at, length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
+    let place = number(8, 8).filter(|place| *place > 0 && header.starts_with(MAGIC))?;
+    let name = std::str::from_utf8(bytes(place, number(16, 4)?)?).ok()?;
+    let mut at = if number(4, 4)? >= 3 { number(100, 4)? } else { 72 };
+    while let Some((kind, length)) =
+        number(at, 4).zip(number(at + 4, 4)).filter(|(kind, _)| *kind != 0 && at < place)
+    {
+        if kind == BACKING_FORMAT {
+            return Some((name, bytes(at + 8, length)));
+        }
+        at += 8 + length.next_multiple_of(8);
+    }
+    Some((name, None))
+}
+
+impl Image {
+    /// Its backing files, the nearest first. The last one may be missing. A raw image belongs to its guest, so it is never read as a header.
+    pub(crate) fn chain(&self) -> Vec<PathBuf> {
+        let next = |image: &Self| image.is_qcow2.then(|| backing_of(&image.path).ok()?)?;
+        std::iter::successors(next(self), next).take(CHAIN_MAX).map(|image| image.path).collect()
+    }
+
+    /// The images beside it that name it as their backing file, and that may be newer. `foreign` are the disks of other guests.
+    fn overlays(&self, foreign: &BTreeSet<PathBuf>) -> Vec<(PathBuf, Stamp)> {
+        let (Ok(own), Some(folder)) = (fs::metadata(&self.path), self.path.parent()) else {
+            return Vec::new();
+        };
+        let is_own = |other: Metadata| (other.dev(), other.ino()) == (own.dev(), own.ino());
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        let files = entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
+            .map(|entry| entry.path());
+        let files = files.filter(|path| path.to_str().is_some() && !foreign.contains(path));
+        let overlays = files.filter(|path| {
+            backing_of(path)
+                .ok()
+                .flatten()
+                .is_some_and(|backing| fs::metadata(backing.path).is_ok_and(is_own))
+        });
+        overlays.filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp))).collect()
+    }
+}
+
+/// The images around these disks, as they are now.
+pub(crate) fn around(disks: &[Image], foreign: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, Stamp> {
+    let backing =
+        disks.iter().flat_map(Image::chain).filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp)));
+    backing.chain(disks.iter().flat_map(|disk| disk.overlays(foreign))).collect()
+}
+
+/// Why a guest may have gone on with another image than one of these disks. `noted` is from [`around`] at the time of the definition.
+/// `mirrors` has the target of each block job of that time, by its disk.
+pub(crate) fn doubt(
+    disks: &[Image],
+    noted: &BTreeMap<PathBuf, Stamp>,
+    mirrors: &BTreeMap<PathBuf, PathBuf>,
+    foreign: &BTreeSet<PathBuf>,
+) -> Option<String> {
+    disks.iter().find_map(|disk| {
+        let (own, shown) = (Stamp::read(&disk.path)?, disk.path.display());
+        let is_newer = |path: &Path| Stamp::read(path).filter(|stamp| stamp.may_be_newer_than(own));
+        let mut overlays = disk.overlays(foreign).into_iter();
+        if let Some((path, _)) =
+            overlays.find(|(path, stamp)| stamp.may_be_newer_than(own) && noted.get(path) != Some(stamp))
+        {
+            return Some(format!(
+                "{} is a snapshot on top of its disk {shown}, and may have newer data",
+                path.display()
+            ));
+        }
+        let was_written = |path: &PathBuf| {
+            noted.get(path).is_some_and(|before| is_newer(path).is_some_and(|now| now != *before))
+        };
+        let other = mirrors.get(&disk.path).filter(|path| is_newer(path).is_some()).cloned();
+        let other = other.or_else(|| disk.chain().into_iter().find(was_written))?;
+        Some(format!("a block job may have replaced its disk {shown} with {}", other.display()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    fn make(path: &Path, options: &str) {
+        let status = Command::new("qemu-img")
+            .args(["create", "-q", "-f", "qcow2", "-o", options])
+            .arg(path)
+            .arg("1M")
+            .status();
+        assert!(status.expect("this test needs qemu-utils").success());
+    }
+
+    fn written(path: &Path, second: u64) {
+        File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
+    }
+
+    #[test]
+    fn a_definition_is_doubted_if_another_image_of_its_disk_was_written_since() {
+        let dir = tempfile::tempdir().unwrap();
+        let [base, top, copy] = ["base", "top", "copy"].map(|name| dir.path().join(name));
+        let (none, no_job) = (BTreeSet::new(), BTreeMap::new());
+        let disk = |path: &PathBuf| [Image { path: path.clone(), is_qcow2: true }];
+        make(&base, "compat=1.1");
+        let before = around(&disk(&base), &none);
+        for options in
+            ["compat=0.10,backing_file=base", &format!("compat=1.1,backing_file={}", base.display())]
+        {
+            make(&top, &format!("{options},backing_fmt=qcow2"));
+            assert!(
+                doubt(&disk(&base), &before, &no_job, &none).unwrap().contains("top is a snapshot on top")
+            );
+        }
+        assert_eq!(
+            doubt(&disk(&base), &before, &no_job, &BTreeSet::from([top.clone()])),
+            None,
+            "another guest can write any header"
+        );
+        written(&base, 100);
+        written(&top, 99);
+        // After a commit, the overlay is left over.
+        let committed = around(&disk(&base), &none);
+        assert_eq!(doubt(&disk(&base), &committed, &no_job, &none), None);
+        written(&top, 101);
+        assert!(doubt(&disk(&base), &committed, &no_job, &none).is_some(), "it is used again");
+        written(&top, 50);
+        assert_eq!(doubt(&disk(&base), &before, &no_job, &none), None, "the guest has gone on with the base");
+
+        written(&top, 200);
+        let snapshot = around(&disk(&top), &none);
+        assert_eq!(doubt(&disk(&top), &snapshot, &no_job, &none), None);
+        written(&base, 300);
+        assert!(doubt(&disk(&top), &snapshot, &no_job, &none).unwrap().ends_with("/base"));
+        make(&copy, "compat=1.1");
+        let job = BTreeMap::from([(base.clone(), copy)]);
+        assert!(doubt(&disk(&base), &committed, &job, &none).unwrap().ends_with("/copy"));
+    }
+
+    #[test]
+    fn a_damaged_header_or_a_circle_ends_the_chain() {
+        let dir = tempfile::tempdir().unwrap();
+        let [base, top] = ["aaa", "top"].map(|name| dir.path().join(name));
+        make(&base, "compat=1.1");
+        make(&top, "backing_file=aaa,backing_fmt=qcow2");
+        let whole = fs::read(&top).unwrap();
+        for at in 0..600 {
+            let mut header = whole[..4096].to_vec();
+            header[at] = 0xff;
+            let _ = (backing_in(&header), backing_in(&whole[..at]));
+        }
+        fs::write(&base, whole).unwrap();
+        assert_eq!(Image { path: top, is_qcow2: true }.chain().len(), CHAIN_MAX);
+    }
+}

@@ -1,0 +1,156 @@
+//! `palisade keep-guests`: the program that saves the guests of an agent, and reads whether this host could start them.
+//!
+//! Each guest has a thread, so a storage that hangs holds up only its own guests. The program ends with the agent's end of its input.
+
+mod cluster;
+mod guest;
+mod watches;
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, Write as _};
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use palisade_client::guests::{FromKeeper, Guest, ToKeeper};
+use palisade_core::guest::GuestReading;
+
+use crate::custody::Custody;
+use crate::needs::Host;
+use cluster::Cluster;
+use guest::{Kept, Message};
+use watches::Watches;
+
+/// How often the agent is asked where the guests run, and the memory is measured.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A guest whose thread is busy for so long has a storage that hangs.
+const HANGS: Duration = Duration::from_secs(15);
+/// Smaller changes of the memory are not reported.
+const MEMORY_STEP: u64 = 64 << 20;
+
+/// What the threads share.
+struct Keeper {
+    host: Arc<Host>,
+    threads: Mutex<BTreeMap<String, Thread>>,
+    cluster: Mutex<Cluster>,
+    watches: Watches,
+    /// The memory for guests, as the agent knows it.
+    memory: Mutex<Option<u64>>,
+    /// When a guest was last prepared for its start.
+    last_start: Mutex<Option<Instant>>,
+}
+
+/// The thread of one guest. It ends when this is dropped.
+struct Thread {
+    messages: Sender<Message>,
+    busy_since: Option<Instant>,
+    reading: GuestReading,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn tell(message: &FromKeeper) {
+    // The agent has ended if this fails, and so does this program.
+    drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(|| {
+        // A thread that has failed would leave its guest unsaved without a word. The agent starts the program again.
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err() {
+            std::process::abort();
+        }
+    });
+    thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+}
+
+/// Serves the agent on standard input and output until it ends.
+///
+/// # Errors
+/// The system has no threads or watches left, or the agent is of another release.
+pub fn run() -> Result<(), String> {
+    // A TPM holds keys.
+    palisade_os::keep_memory_to_ourselves();
+    let keeper = Arc::new(Keeper {
+        host: Arc::default(),
+        threads: Mutex::default(),
+        cluster: Mutex::default(),
+        watches: Watches::new()?,
+        memory: Mutex::default(),
+        last_start: Mutex::default(),
+    });
+    let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
+    spawn("files", move || watching.watches.forward(|domain| watching.send(domain, Message::Wake)))?;
+    spawn("hosts", move || cluster::follow(&asking))?;
+    spawn("poll", move || {
+        loop {
+            std::thread::park_timeout(POLL_INTERVAL);
+            polling.measure_memory(|domain| locked(&polling.threads).contains_key(domain));
+            polling.report_hanging();
+        }
+    })?;
+    for line in std::io::stdin().lock().lines() {
+        let message = serde_json::from_str(&line.map_err(|error| error.to_string())?);
+        match message.map_err(|error| {
+            format!("the agent is of another release: {error}. Run `systemctl restart palisade`")
+        })? {
+            ToKeeper::Configure { host, guests } => keeper.configure(&host, guests)?,
+            ToKeeper::Ask { number, domain, .. } if !locked(&keeper.threads).contains_key(&domain) => {
+                tell(&FromKeeper::Answer(number, Err(format!("{domain} may not run on this host"))));
+            }
+            ToKeeper::Ask { number, domain, step, within_ms } => {
+                keeper.send(
+                    &domain,
+                    Message::Ask(number, step, Instant::now() + Duration::from_millis(within_ms)),
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Keeper {
+    fn configure(self: &Arc<Self>, me: &str, guests: Vec<Guest>) -> Result<(), String> {
+        // The agent starts a guest as soon as it is read, so it needs the memory first.
+        self.measure_memory(|domain| guests.iter().any(|guest| guest.domain == domain));
+        let mut threads = locked(&self.threads);
+        threads.retain(|domain, _| guests.iter().any(|guest| guest.domain == *domain));
+        for guest in guests {
+            let (domain, custody) = (guest.domain.clone(), Custody::new(me, guest, Arc::clone(&self.host)));
+            if let Some(thread) = threads.get(&domain) {
+                drop(thread.messages.send(Message::Configure(Box::new(custody))));
+                continue;
+            }
+            let ((messages, received), keeper) = (mpsc::channel(), Arc::clone(self));
+            spawn("guest", move || Kept::new(keeper, custody).serve(&received))?;
+            threads.insert(domain, Thread { messages, busy_since: None, reading: GuestReading::default() });
+        }
+        Ok(())
+    }
+
+    fn send(&self, domain: &str, message: Message) {
+        drop(locked(&self.threads).get(domain).map(|thread| thread.messages.send(message)));
+    }
+
+    fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {
+        let Some(bytes) = crate::memory::for_guests(is_ours) else { return };
+        let mut known = locked(&self.memory);
+        if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
+            *known = Some(bytes);
+            tell(&FromKeeper::Memory(bytes));
+        }
+    }
+
+    fn report_hanging(&self) {
+        for (domain, thread) in locked(&self.threads).iter_mut() {
+            if thread.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
+                let why = format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs());
+                thread.reading =
+                    GuestReading { obstacle: Some(why), has_lost_storage: true, ..thread.reading.clone() };
+                tell(&FromKeeper::Read(domain.clone(), thread.reading.clone()));
+            }
+        }
+    }
+}

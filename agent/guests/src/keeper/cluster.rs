@@ -1,0 +1,86 @@
+//! What the agents know about the guests: where each one runs, and where its host saves the state. A thread of its own asks, because a lost
+//! host answers late.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use palisade_client::status::{LocalState, WorkloadStatus};
+use palisade_client::{SOCKET, Status, routes};
+use palisade_core::guest::StatePlace;
+
+use super::guest::Message;
+use super::{Keeper, POLL_INTERVAL, locked};
+
+/// How often the other hosts are asked while no guest moves, and while this host knows the place of each state.
+const ASK_INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Cluster {
+    /// The workloads with which another host is busy.
+    pub(super) elsewhere: BTreeSet<String>,
+    /// The places of states by their guests, each with whether its host runs the guest.
+    pub(super) places: BTreeMap<String, (bool, StatePlace)>,
+}
+
+fn status() -> Option<Status> {
+    routes::status().send(Path::new(SOCKET)).ok()
+}
+
+/// Whether the agent has accepted a workload as running on this host, and on no other.
+pub(super) fn runs_here(workload: &str) -> bool {
+    status().is_some_and(|status| {
+        status.workload_named(workload).is_some_and(|one| {
+            let runners = one.on.iter().filter(|host| !one.not_yet_on.contains(host));
+            matches!(one.here, LocalState::Running | LocalState::Paused)
+                && runners.count() == 1
+                && one.waits_for.is_empty()
+        })
+    })
+}
+
+pub(super) fn follow(keeper: &Keeper) {
+    let (mut asked, mut places) = (None::<Instant>, BTreeMap::new());
+    loop {
+        if let Some(status) = status() {
+            let guests = || status.workloads.iter().filter(|workload| workload.guest.is_some());
+            let elsewhere = guests()
+                .filter(|one| one.on.iter().any(|host| *host != status.host))
+                .map(|one| one.name.clone())
+                .collect();
+            let is_lacking = |one: &WorkloadStatus| {
+                one.guest.as_ref().is_some_and(|guest| guest.saved_in.is_empty()) && one.runs_on().is_some()
+            };
+            if elsewhere != locked(&keeper.cluster).elsewhere
+                || guests().any(is_lacking)
+                || asked.is_none_or(|asked| asked.elapsed() >= ASK_INTERVAL)
+            {
+                locked(&keeper.cluster).elsewhere.clone_from(&elsewhere);
+                (asked, places) = (Some(Instant::now()), places_of_others(&status));
+                locked(&keeper.threads).values().for_each(|thread| drop(thread.messages.send(Message::Wake)));
+            }
+            *locked(&keeper.cluster) = Cluster { elsewhere, places: places.clone() };
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+fn places_of_others(own: &Status) -> BTreeMap<String, (bool, StatePlace)> {
+    let mut places = BTreeMap::<String, (bool, StatePlace)>::new();
+    for there in own
+        .view
+        .iter()
+        .filter(|host| **host != own.host)
+        .filter_map(|host| routes::status().at(host).send(Path::new(SOCKET)).ok())
+    {
+        for workload in &there.workloads {
+            let runs_it = workload.runs_on() == Some(&there.host);
+            for place in workload.guest.iter().flat_map(|guest| &guest.saved_in) {
+                if runs_it || !places.contains_key(&place.domain) {
+                    places.insert(place.domain.clone(), (runs_it, place.clone()));
+                }
+            }
+        }
+    }
+    places
+}

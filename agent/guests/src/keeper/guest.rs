@@ -1,0 +1,335 @@
+//! The thread of one guest. It takes the agent's steps, saves each change, and reads regularly whether this host could start the guest.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use palisade_client::guests::{FromKeeper, Start, Step};
+use palisade_core::guest::GuestReading;
+
+use super::{Keeper, cluster, locked, tell};
+use crate::custody::{Custody, Saved};
+use crate::definition::Definition;
+use crate::images::Stamp;
+use crate::libvirt::{self, DEFINITIONS, RUNNING, SNAPSHOTS};
+use crate::state::State;
+
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+/// The same while something is wrong, so that a repair counts soon.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the agent is asked about a guest that is here without a claim, such as one that arrives.
+const ARRIVAL_POLL: Duration = Duration::from_millis(250);
+/// The agent hears of a change after this time. A return to a snapshot ends the guest and starts it again within that time.
+const SETTLE: Duration = Duration::from_secs(1);
+/// While guests start one after the other, those that have started are read only after so long a pause, and after the other time at the latest.
+const STARTS_PAUSE: Duration = Duration::from_secs(1);
+const DEFERRED_MAX: Duration = Duration::from_secs(10);
+/// A new guest is not reported as unknown before the other hosts could say where its state is.
+const LEARN: Duration = Duration::from_secs(5);
+
+pub(super) enum Message {
+    /// A file of the guest has changed, or the host on which it runs.
+    Wake,
+    Configure(Box<Custody>),
+    /// The number of a step, the step, and until when the agent waits for it.
+    Ask(u64, Step, Instant),
+}
+
+/// Changes with any of some files.
+type Signature = Vec<(u64, Stamp)>;
+
+fn signature(paths: impl IntoIterator<Item = PathBuf>) -> Signature {
+    paths
+        .into_iter()
+        .filter_map(|path| fs::metadata(path).ok())
+        .map(|file| (file.ino(), Stamp::of(&file)))
+        .collect()
+}
+
+pub(super) struct Kept {
+    keeper: Arc<Keeper>,
+    custody: Custody,
+    begun: Instant,
+    /// libvirt's files at the last save, and at the last look. `None`: the next look saves.
+    saved: Option<Signature>,
+    seen: Signature,
+    saved_files: Signature,
+    /// The guest as it ran at the last save.
+    running: Option<Definition>,
+    /// The guest is being migrated away, so libvirt's definition is no longer saved.
+    is_released: bool,
+    /// When it was prepared for a start, until the first save.
+    prepared: Option<Instant>,
+    unsaved: Option<String>,
+    tell_at: Option<Instant>,
+    read_at: Instant,
+}
+
+impl Kept {
+    pub(super) fn new(keeper: Arc<Keeper>, custody: Custody) -> Self {
+        let now = Instant::now();
+        let (saved, seen, saved_files, running, is_released, prepared, unsaved, tell_at) = Default::default();
+        Self {
+            keeper,
+            custody,
+            begun: now,
+            saved,
+            seen,
+            saved_files,
+            running,
+            is_released,
+            prepared,
+            unsaved,
+            tell_at,
+            read_at: now,
+        }
+    }
+
+    fn name(&self) -> &str {
+        &self.custody.guest.domain
+    }
+
+    pub(super) fn serve(mut self, messages: &Receiver<Message>) {
+        let mut next = Instant::now();
+        loop {
+            let first = match messages.recv_timeout(next.saturating_duration_since(Instant::now())) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                received => received.ok(),
+            };
+            self.note_busy(Some(Instant::now()));
+            let lock = self.custody.own.lock();
+            for message in first.into_iter().chain(messages.try_iter()) {
+                match message {
+                    // Two writes within one tick of the kernel's clock leave the same time on a file.
+                    Message::Wake => self.saved_files.clear(),
+                    Message::Configure(custody) => {
+                        (self.custody, self.saved, self.read_at) = (*custody, None, Instant::now())
+                    }
+                    Message::Ask(number, step, deadline) => {
+                        tell(&FromKeeper::Answer(number, self.take_step(step, deadline)))
+                    }
+                }
+            }
+            next = self.look();
+            drop(lock);
+            self.note_busy(None);
+        }
+    }
+
+    fn note_busy(&self, since: Option<Instant>) {
+        if let Some(thread) = locked(&self.keeper.threads).get_mut(self.name()) {
+            thread.busy_since = since;
+        }
+    }
+
+    fn take_step(&mut self, step: Step, deadline: Instant) -> Result<Option<Start>, String> {
+        (self.is_released, self.saved) = (false, None);
+        if step == Step::Prepare {
+            self.prepared = Some(Instant::now());
+            *locked(&self.keeper.last_start) = self.prepared;
+            return self
+                .custody
+                .prepare(deadline)
+                .map(Some)
+                .inspect_err(|_| (self.prepared, self.read_at) = (None, Instant::now()));
+        }
+        let mut saved = match self.custody.find()? {
+            Some(saved) if self.custody.own.holds(&saved.state) => saved,
+            // The agent migrates only a guest that it runs.
+            found if step == Step::Release => match self.custody.take_over(found) {
+                // A guest with `xml` needs no state for its migration.
+                Err(_) if !self.custody.travels() => return Ok(None),
+                taken => taken?,
+            },
+            Some(_) | None => return Ok(None),
+        };
+        self.is_released = step == Step::Release;
+        if self.is_released {
+            self.custody.release(&mut saved)?
+        } else {
+            self.save(&mut saved)?
+        }
+        Ok(None)
+    }
+
+    /// The files that change with libvirt's definition, state or snapshots of the guest.
+    fn signature(&self) -> Signature {
+        let (file, snapshots) = (format!("{}.xml", self.name()), Path::new(SNAPSHOTS).join(self.name()));
+        let watch = |folder: &Path, file: &str| self.keeper.watches.add(self.name(), folder, file);
+        [DEFINITIONS, RUNNING].into_iter().for_each(|folder| watch(Path::new(folder), &file));
+        watch(Path::new(SNAPSHOTS), self.name());
+        watch(&snapshots, "");
+        let snapshots = fs::read_dir(snapshots).into_iter().flatten().flatten().map(|entry| entry.path());
+        signature(
+            [DEFINITIONS, RUNNING].map(|folder| Path::new(folder).join(&file)).into_iter().chain(snapshots),
+        )
+    }
+
+    fn save(&mut self, saved: &mut Saved) -> Result<(), String> {
+        let before = self.signature();
+        self.running = self.custody.save(saved)?;
+        (self.saved, self.prepared, self.read_at) = (Some(before), None, Instant::now());
+        Ok(())
+    }
+
+    fn save_files(&mut self, saved: &mut Saved) -> Result<(), String> {
+        let guest = saved.state.definition()?;
+        if let Some((folder, file)) = libvirt::variables_of(&guest)
+            .as_deref()
+            .and_then(|path| path.parent().zip(path.file_name()?.to_str()))
+        {
+            self.keeper.watches.add(self.name(), folder, file);
+        }
+        libvirt::tpm_of(&guest).iter().for_each(|folder| self.keeper.watches.add(self.name(), folder, ""));
+        let files = signature(State::files_of(&guest));
+        if files != self.saved_files {
+            self.custody.save_files(saved)?;
+            self.saved_files = files;
+        }
+        Ok(())
+    }
+
+    /// Does what is due, and returns when to look again.
+    fn look(&mut self) -> Instant {
+        let (now, seen) = (Instant::now(), self.signature());
+        if seen != self.seen {
+            (self.seen, self.tell_at) = (seen, self.tell_at.or(Some(now + SETTLE)));
+        }
+        self.learn_place();
+        let mut found = self.custody.find();
+        let (kept, is_held) = match &mut found {
+            Ok(found) => {
+                (self.keep(found), found.as_ref().is_some_and(|saved| self.custody.own.holds(&saved.state)))
+            }
+            Err(why) => (Err(why.clone()), false),
+        };
+        let is_active = libvirt::is_active(self.name());
+        // A restart of libvirt's daemon, or the end of the guest in the middle of a save, passes.
+        let is_repeated = std::mem::replace(&mut self.unsaved, kept.clone().err()).is_some();
+        let trouble = kept.clone().err().filter(|_| is_repeated);
+        let is_deferred = self.prepared.is_some() && kept.is_ok();
+        if !is_deferred && self.tell_at.take_if(|at| now >= *at).is_some() {
+            tell(&FromKeeper::Changed(self.name().to_owned()));
+        }
+        if !is_deferred && (Instant::now() >= self.read_at || kept.is_err()) {
+            self.report(found, trouble, is_held || is_active);
+        }
+        let soon = if is_deferred || (is_active && !is_held && kept.is_ok()) {
+            Some(ARRIVAL_POLL)
+        } else {
+            kept.is_err().then_some(RETRY_DELAY)
+        };
+        let regular = self.tell_at.map_or(self.read_at, |at| at.min(self.read_at));
+        soon.map_or(regular, |soon| Instant::now() + soon)
+    }
+
+    /// The host that runs the guest knows where its state is. Any other host is only asked if this one knows nothing.
+    fn learn_place(&mut self) {
+        let told = locked(&self.keeper.cluster).places.get(self.name()).cloned();
+        let own = self.custody.own.place();
+        let is_better = |runs_it: bool| own.is_none() || (runs_it && !libvirt::is_active(self.name()));
+        if let Some((_, place)) = told.filter(|(runs_it, place)| {
+            self.custody.travels() && is_better(*runs_it) && own.as_ref() != Some(place)
+        }) {
+            drop(self.custody.own.note_place(&place));
+            self.read_at = Instant::now();
+        }
+    }
+
+    /// Saves what has changed if this host holds the claim, or has to take it.
+    fn keep(&mut self, found: &mut Option<Saved>) -> Result<(), String> {
+        let is_active = libvirt::is_active(self.name());
+        if found.as_ref().is_none_or(|saved| !self.custody.own.holds(&saved.state)) {
+            (self.running, self.saved, self.prepared) = (None, None, None);
+            self.is_released &= is_active;
+            if !is_active || self.is_released || !cluster::runs_here(&self.custody.guest.workload) {
+                return found.as_ref().map_or(Ok(()), |saved| self.custody.drop_outdated(&saved.state));
+            }
+            *found = Some(self.custody.take_over(found.clone())?);
+        }
+        let Some(saved) = found else { return Ok(()) };
+        if self.is_released {
+            return if is_active { self.save_files(saved) } else { Ok(()) };
+        }
+        self.save_files(saved)?;
+        let others_start = locked(&self.keeper.last_start)
+            .is_some_and(|last| Some(last) != self.prepared && last.elapsed() < STARTS_PAUSE);
+        let may_wait = !is_active || (others_start && saved.state.snapshots.is_empty());
+        if self.prepared.is_some_and(|at| may_wait && at.elapsed() < DEFERRED_MAX)
+            || self.saved.as_ref() == Some(&self.seen)
+        {
+            return Ok(());
+        }
+        self.prepared = None;
+        self.save(saved)?;
+        // The guest may have got a TPM.
+        self.save_files(saved)
+    }
+
+    /// `trouble` is about saving if this host `keeps` the guest, and otherwise an obstacle.
+    fn report(&mut self, found: Result<Option<Saved>, String>, trouble: Option<String>, keeps: bool) {
+        let (custody, is_active) = (&self.custody, libvirt::is_active(self.name()));
+        let state = found.as_ref().ok().and_then(|saved| Some(&saved.as_ref()?.state));
+        let mut reading =
+            GuestReading { places: custody.own.place().into_iter().collect(), ..GuestReading::default() };
+        (reading.unsaved, reading.obstacle) = if keeps { (trouble, None) } else { (None, trouble) };
+        match found.as_ref().map_err(String::clone).and_then(|_| custody.next_definition(state)) {
+            // An earlier part may mount the file or the state.
+            Err(_) if custody.guest.gets_disks_later && !(custody.travels() && reading.places.is_empty()) => {
+                reading.obstacle = None
+            }
+            Err(_) if custody.travels() && reading.places.is_empty() && self.begun.elapsed() < LEARN => {
+                self.read_at = Instant::now() + ARRIVAL_POLL;
+                return;
+            }
+            Err(why) => {
+                reading.has_lost_storage = custody.travels();
+                reading.obstacle = Some(why);
+            }
+            Ok(guest) => {
+                reading.memory = if guest.has_huge_pages {
+                    0
+                } else {
+                    guest.memory.max(self.running.as_ref().map_or(0, |running| running.memory))
+                };
+                let obstacle =
+                    custody.host.obstacle(&guest, custody.guest.gets_disks_later, &custody.own.scratch());
+                reading.has_lost_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
+                // The host of a running guest saves each change within a moment.
+                let is_at_rest =
+                    !is_active && !locked(&self.keeper.cluster).elsewhere.contains(&custody.guest.workload);
+                let doubt = || is_at_rest.then(|| custody.doubt(&guest, state)).flatten();
+                reading.obstacle = obstacle.map(|obstacle| obstacle.why).or(reading.obstacle).or_else(doubt);
+                let is_unshared = found.as_ref().is_ok_and(|saved| {
+                    saved.as_ref().is_some_and(|saved| saved.folder == custody.own.unshared())
+                });
+                if is_active && is_unshared && (custody.travels() || guest.has_uefi || guest.tpm.is_some()) {
+                    let why = "it has no image file beside which its state could lie. Write a shared directory as `state` into its table `libvirt`";
+                    reading.unsaved = Some(why.to_owned());
+                }
+            }
+        }
+        reading.differs = self.differences().filter(|_| is_active);
+        let is_wrong = reading.obstacle.is_some() || reading.unsaved.is_some();
+        self.read_at = Instant::now() + if is_wrong { RETRY_DELAY } else { READ_INTERVAL };
+        if let Some(thread) = locked(&self.keeper.threads).get_mut(self.name()) {
+            thread.reading = reading.clone();
+        }
+        tell(&FromKeeper::Read(self.name().to_owned(), reading));
+    }
+
+    fn differences(&self) -> Option<String> {
+        let (running, (file, _), path) =
+            (self.running.as_ref()?, self.custody.file().ok()??, self.custody.guest.xml.as_ref()?);
+        let differences = Some(running.differences(&file)).filter(|differences| !differences.is_empty())?;
+        Some(format!(
+            "{}. Bring {} up to date on every host, or run `palisade guest add {}`, after which libvirt's definition counts",
+            differences.join(", "),
+            path.display(),
+            self.name()
+        ))
+    }
+}

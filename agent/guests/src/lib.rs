@@ -1,0 +1,36 @@
+//! The state of virtual machines besides their disks: the definition, the UEFI variables, the TPM and the list of snapshots.
+//!
+//! The state is one file beside the disks, so a host that has the disks has the state. One host holds the claim on it: the host that runs the
+//! guest, or has run it last. That host's libvirt is the truth, and every change there is saved. Any other host replaces what it has with the
+//! saved state before it starts the guest. Which host starts a guest is decided by the agent alone.
+
+pub mod adoption;
+pub mod backup;
+mod custody;
+mod definition;
+mod images;
+mod keeper;
+mod libvirt;
+mod memory;
+mod needs;
+mod state;
+
+use std::fmt::Display;
+use std::path::Path;
+
+pub use keeper::run;
+
+/// Adds the file to an error.
+fn at<E: Display>(path: &Path) -> impl Fn(E) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A text that no other host makes.
+fn unique() -> Result<String, String> {
+    let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
+    Ok(hexadecimal(&bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
+}

@@ -1,0 +1,192 @@
+//! The libvirt of this host. Definitions and snapshots are asked of `virsh`. Its files only tell when to ask, and hold what `virsh` cannot
+//! give: the UEFI variables and the TPM.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use palisade_os::program::{self, TimeLimit};
+use serde::{Deserialize, Serialize};
+
+use crate::at;
+use crate::definition::Definition;
+
+pub(crate) const DEFINITIONS: &str = "/etc/libvirt/qemu";
+pub(crate) const RUNNING: &str = "/run/libvirt/qemu";
+pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
+const TPMS: &str = "/var/lib/libvirt/swtpm";
+/// libvirt itself gives up after 30 s if another command holds the guest.
+const ANSWER: TimeLimit = TimeLimit::Of(Duration::from_secs(45));
+/// Only the outermost element of libvirt's XML ends at the beginning of a line.
+const END: &str = "\n</domain>";
+
+/// Why `virsh` has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// libvirt was not reached, or has not answered.
+    Silent(String),
+    /// libvirt's reason.
+    Refused(String),
+}
+
+impl From<Failure> for String {
+    fn from(failure: Failure) -> Self {
+        let (Failure::Silent(why) | Failure::Refused(why)) = failure;
+        why
+    }
+}
+
+pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, Failure> {
+    let mut command = Command::new("virsh");
+    command.args(["--quiet", "--connect", "qemu:///system"]).args(words).env("LC_ALL", "C");
+    let output = program::output(&mut command, ANSWER).map_err(|error| Failure::Silent(error.to_string()))?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let lines = output
+        .stderr
+        .lines()
+        .map(|line| line.trim().trim_start_matches("error: "))
+        .filter(|line| !line.is_empty());
+    let why = lines.collect::<Vec<_>>().join(": ");
+    let is_silent = ["failed to connect", "Disconnected from", "Cannot recv data", "End of file"]
+        .iter()
+        .any(|words| why.contains(words));
+    Err(if is_silent {
+        Failure::Silent(format!("libvirt does not answer: {why}"))
+    } else {
+        Failure::Refused(why)
+    })
+}
+
+/// The UUID and the name of each domain that `virsh list` shows with these options.
+pub(crate) fn list(options: &[&str]) -> Result<Vec<(String, String)>, Failure> {
+    let all = virsh(&[&["list", "--uuid", "--name"], options].concat())?;
+    let pairs = all.lines().filter_map(|line| line.trim().split_once(' '));
+    Ok(pairs.map(|(uuid, name)| (uuid.to_owned(), name.trim().to_owned())).collect())
+}
+
+pub(crate) fn is_defined(name: &str) -> bool {
+    Path::new(DEFINITIONS).join(format!("{name}.xml")).exists()
+}
+
+pub(crate) fn is_active(name: &str) -> bool {
+    Path::new(RUNNING).join(format!("{name}.xml")).exists()
+}
+
+/// The file with a guest's UEFI variables.
+pub(crate) fn variables_of(guest: &Definition) -> Option<PathBuf> {
+    let default = || Path::new(VARIABLES).join(format!("{}_VARS.fd", guest.name));
+    guest.has_uefi.then(|| guest.variables.clone().unwrap_or_else(default))
+}
+
+/// The folder with a guest's TPM.
+pub(crate) fn tpm_of(guest: &Definition) -> Option<PathBuf> {
+    Some(Path::new(TPMS).join(guest.uuid.as_ref()?).join(guest.tpm?))
+}
+
+/// One entry in a guest's list of snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) name: String,
+    pub(crate) xml: String,
+    pub(crate) is_current: bool,
+}
+
+/// A guest that this host's libvirt knows.
+pub(crate) struct Domain {
+    pub(crate) uuid: String,
+    /// The definition for its next start. `None`: it disappears when it stops.
+    pub(crate) lasting: Option<Definition>,
+    /// The guest as it runs.
+    pub(crate) running: Option<Definition>,
+}
+
+impl Domain {
+    pub(crate) fn read(name: &str) -> Result<Option<Self>, String> {
+        let (is_defined, is_active) = (is_defined(name), is_active(name));
+        if !is_defined && !is_active {
+            return Ok(None);
+        }
+        // `virsh` would take such a name for the id or the UUID of another domain.
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+            && !name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        let domain = match is_plain {
+            true => Some(name.to_owned()),
+            false => list(&["--all"])?.into_iter().find(|(_, other)| other == name).map(|(uuid, _)| uuid),
+        };
+        let Some(domain) = domain else { return Ok(None) };
+        let dump = |option| format!("dumpxml --security-info {option} --domain={domain}");
+        let both = virsh(&[format!("{}; {}", dump("--inactive"), dump("--migratable"))])?;
+        let mut texts = both.split_inclusive(END).map(|xml| Definition::parse(&format!("{}\n", xml.trim())));
+        let (lasting, running) =
+            texts.next().zip(texts.next()).ok_or("`virsh dumpxml` has not printed the definition")?;
+        let (lasting, running) = (lasting?, running?);
+        let uuid = running.uuid.clone().ok_or("`virsh dumpxml` has printed no UUID")?;
+        Ok(Some(Self { uuid, lasting: is_defined.then_some(lasting), running: is_active.then_some(running) }))
+    }
+
+    pub(crate) fn order(&self, words: &[&str]) -> Result<String, Failure> {
+        virsh(&[words, &["--domain", &self.uuid]].concat())
+    }
+
+    /// Parents come before their children.
+    fn snapshot_names(&self) -> Result<Vec<String>, Failure> {
+        let names = self.order(&["snapshot-list", "--name", "--topological"])?;
+        Ok(names.lines().filter(|name| !name.is_empty()).map(str::to_owned).collect())
+    }
+
+    pub(crate) fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Failure> {
+        if fs::read_dir(Path::new(SNAPSHOTS).join(name)).into_iter().flatten().next().is_none() {
+            return Ok(Vec::new());
+        }
+        let current = self.order(&["snapshot-current", "--name"]).unwrap_or_default();
+        let one = |name: String| {
+            let xml = self.order(&["snapshot-dumpxml", "--security-info", "--snapshotname", &name])?;
+            Ok(Snapshot { is_current: current.trim_end_matches('\n') == name, name, xml })
+        };
+        self.snapshot_names()?.into_iter().map(one).collect()
+    }
+
+    /// Adds the snapshots to libvirt's list that it lacks. No image changes. `scratch` is a file for `virsh`.
+    pub(crate) fn restore_snapshots(&self, snapshots: &[Snapshot], scratch: &Path) -> Result<(), String> {
+        let known = if snapshots.is_empty() { Vec::new() } else { self.snapshot_names()? };
+        let has_newer = known.iter().any(|name| snapshots.iter().all(|snapshot| snapshot.name != *name));
+        for snapshot in snapshots.iter().filter(|snapshot| !known.contains(&snapshot.name)) {
+            let file = written(scratch, &snapshot.xml)?;
+            let mut words = vec!["snapshot-create", "--redefine", "--xmlfile", &file];
+            words.extend((snapshot.is_current && !has_newer).then_some("--current"));
+            self.order(&words).map_err(|why| {
+                format!("libvirt rejects the snapshot {}: {}", snapshot.name, String::from(why))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Empties libvirt's list of snapshots. No image changes.
+    pub(crate) fn forget_snapshots(&self) -> Result<(), Failure> {
+        let forget =
+            |name: &String| self.order(&["snapshot-delete", "--metadata", "--snapshotname", name]).map(drop);
+        self.snapshot_names()?.iter().rev().try_for_each(forget)
+    }
+
+    /// Removes the definition of a guest that does not run. Its saved memory goes too: it would damage disks that have changed since.
+    pub(crate) fn undefine(&self) -> Result<(), Failure> {
+        let options =
+            ["undefine", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata", "--keep-nvram"];
+        // Before version 8.9, libvirt lacks this option, and removes the TPM. The saved state has it.
+        self.order(&[&options[..], &["--keep-tpm"]].concat()).or_else(|_| self.order(&options)).map(drop)
+    }
+}
+
+/// Defines a guest. `scratch` is a file for `virsh`.
+pub(crate) fn define(xml: &str, scratch: &Path) -> Result<(), String> {
+    Ok(virsh(&["define", "--file", &written(scratch, xml)?]).map(drop)?)
+}
+
+pub(crate) fn written(file: &Path, text: &str) -> Result<String, String> {
+    fs::write(file, text).map_err(at(file))?;
+    Ok(file.display().to_string())
+}

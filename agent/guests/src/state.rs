@@ -1,0 +1,192 @@
+//! The saved state of a guest, and what a host keeps about it on its own disk.
+
+mod files;
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{ErrorKind, Read as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use palisade_client::format::GUEST_STATE;
+use palisade_core::guest::StatePlace;
+use palisade_os::file::{self, Access, Survives};
+use serde::{Deserialize, Serialize};
+
+use crate::at;
+use crate::definition::Definition;
+use crate::images::Stamp;
+use crate::libvirt::Snapshot;
+
+/// The folder beside the disks, which has a folder for each guest.
+pub(crate) const BESIDE_DISKS: &str = ".palisade";
+pub(crate) const FILE: &str = "state.json";
+const OWN: &str = "/var/lib/palisade/guests";
+/// SAFE-12: the UEFI variables of an ARM guest have 64 MiB.
+const BYTES_MAX: u64 = 256 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// See [`StatePlace::series`].
+    pub(crate) series: String,
+    /// The host whose libvirt is the truth. `None`: the state is restored from a backup.
+    pub(crate) claim: Option<Claim>,
+    /// libvirt's XML for the next start.
+    pub(crate) definition: String,
+    /// For a guest with `xml`: the SHA-256 of that file when the guest last agreed with it.
+    pub(crate) origin: Option<String>,
+    /// The UEFI variables, in Base64.
+    pub(crate) variables: Option<String>,
+    /// The files of the TPM by their names, in Base64.
+    pub(crate) tpm: BTreeMap<String, String>,
+    pub(crate) snapshots: Vec<Snapshot>,
+    /// Whether the claimant's libvirt has yet to get the snapshots. Until then, its empty list is not the truth.
+    pub(crate) owes_snapshots: bool,
+    /// See [`crate::images::around`].
+    pub(crate) images: BTreeMap<PathBuf, Stamp>,
+    /// The target of each running block job, by its disk.
+    pub(crate) mirrors: BTreeMap<PathBuf, PathBuf>,
+    /// Whether libvirt has started the guest at boot before Palisade got it.
+    pub(crate) had_autostart: bool,
+    /// The folder to which the state has moved, together with the disks.
+    pub(crate) moved_to: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    /// For people.
+    pub(crate) host: String,
+    /// New for each claim. The host keeps it too, so a state that comes back from a backup is never taken for its own.
+    pub(crate) token: String,
+    /// The boot of that host in which the state was saved last, and the time on its clock.
+    pub(crate) boot: String,
+    pub(crate) saved_ms: u64,
+}
+
+impl State {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        GUEST_STATE.decode(bytes).map_err(|why| why.to_string())
+    }
+
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
+        GUEST_STATE.encode(self).map_err(|error| error.to_string())
+    }
+
+    pub(crate) fn definition(&self) -> Result<Definition, String> {
+        Definition::parse(&self.definition).map_err(|why| format!("its saved definition is {why}"))
+    }
+
+    /// Takes another definition. A guest with another UUID is another guest, and gets nothing of this one.
+    pub(crate) fn redefine(&mut self, new: &Definition) {
+        let before = self.definition().ok().and_then(|before| before.uuid);
+        if before.zip(new.uuid.as_ref()).is_some_and(|(before, new)| before != *new) {
+            (self.variables, self.tpm, self.snapshots) = Default::default();
+        }
+        self.definition.clone_from(&new.xml);
+    }
+
+    /// The last folder may be missing, but not the storage that it lies on.
+    pub(crate) fn write(&self, folder: &Path) -> Result<(), String> {
+        for folder in folder.parent().into_iter().chain([folder]).filter(|folder| !folder.exists()) {
+            match DirBuilder::new().mode(0o700).create(folder) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(folder)(error)),
+                Ok(()) | Err(_) => folder.parent().map_or(Ok(()), file::sync_folder).map_err(at(folder))?,
+            }
+        }
+        let path = folder.join(FILE);
+        file::replace(&path, &self.encode()?, Access::Private, Survives::PowerFailure).map_err(at(&path))
+    }
+}
+
+/// The state that was read last. A guest's state is large, and seldom changes.
+#[derive(Default)]
+pub(crate) struct Reader(Option<((u64, Stamp), State)>);
+
+impl Reader {
+    /// `None`: the folder has no state.
+    pub(crate) fn read(&mut self, folder: &Path) -> Result<Option<State>, String> {
+        let path = folder.join(FILE);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(at(&path))?,
+        };
+        let stamp = file.metadata().map(|file| (file.ino(), Stamp::of(&file))).map_err(at(&path))?;
+        if self.0.as_ref().is_none_or(|(known, _)| *known != stamp) {
+            let mut bytes = Vec::new();
+            file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(at(&path))?;
+            self.0 = Some((stamp, State::decode(&bytes).map_err(at(&path))?));
+        }
+        Ok(self.0.as_ref().map(|(_, state)| state.clone()))
+    }
+}
+
+/// The folder that this host keeps for one guest.
+pub(crate) struct Own(pub(crate) PathBuf);
+
+impl Own {
+    pub(crate) fn of(domain: &str) -> Self {
+        Self(Path::new(OWN).join(domain))
+    }
+
+    /// Commands and the agent's program take turns, until the file is closed.
+    pub(crate) fn lock(&self) -> Result<File, String> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map_err(at(&self.0))?;
+        File::open(&self.0).and_then(|folder| folder.lock().map(|()| folder)).map_err(at(&self.0))
+    }
+
+    pub(crate) fn place(&self) -> Option<StatePlace> {
+        GUEST_STATE.read(&self.0.join("place.json")).ok()?
+    }
+
+    pub(crate) fn note_place(&self, place: &StatePlace) -> Result<(), String> {
+        if self.place().as_ref() == Some(place) {
+            return Ok(());
+        }
+        let (path, bytes) =
+            (self.0.join("place.json"), GUEST_STATE.encode(place).map_err(|error| error.to_string())?);
+        file::replace(&path, &bytes, Access::Private, Survives::PowerFailure).map_err(at(&path))
+    }
+
+    /// Whether this host holds the claim on the state.
+    pub(crate) fn holds(&self, state: &State) -> bool {
+        state.claim.as_ref().is_some_and(|claim| {
+            fs::read_to_string(self.0.join("claim")).is_ok_and(|token| token == claim.token)
+        })
+    }
+
+    /// A host that loses this file takes the saved state at the next start, which is safe.
+    pub(crate) fn note_claim(&self, token: &str) -> Result<(), String> {
+        let path = self.0.join("claim");
+        file::replace(&path, token.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))
+    }
+
+    /// Whether this host has never run the guest under Palisade. What it has of the guest is then not ours to delete.
+    pub(crate) fn is_new(&self) -> bool {
+        !self.0.join("claim").exists()
+    }
+
+    /// Keeps a file that is about to be replaced. The first one of each name stays for good, and so does the last one.
+    pub(crate) fn set_aside(&self, name: &str, content: &[u8]) -> Result<(), String> {
+        let first = self.0.join(format!("first-{name}"));
+        let path = if first.exists() { self.0.join(format!("last-{name}")) } else { first };
+        file::replace(&path, content, Access::Private, Survives::PowerFailure).map_err(at(&path))
+    }
+
+    /// Forgets the guest, but not the files that were set aside.
+    pub(crate) fn forget(&self) {
+        for name in ["place.json", "claim", "scratch.xml"] {
+            drop(fs::remove_file(self.0.join(name)));
+        }
+        drop(fs::remove_dir(&self.0));
+    }
+
+    /// A file by which `virsh` gets a text.
+    pub(crate) fn scratch(&self) -> PathBuf {
+        self.0.join("scratch.xml")
+    }
+
+    /// For a guest without shared storage for its state.
+    pub(crate) fn unshared(&self) -> PathBuf {
+        self.0.join("state")
+    }
+}

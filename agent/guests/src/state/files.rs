@@ -1,0 +1,115 @@
+//! The UEFI variables and the TPM, on their way between libvirt's folders and the saved state.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nix::sys::statfs::statfs;
+use palisade_os::file::{self, Access, Survives};
+
+use super::{Own, State};
+use crate::definition::Definition;
+use crate::{at, libvirt};
+
+/// NFS, SMB 2, CIFS, Ceph, GFS2, OCFS2 and FUSE (as for Gluster), by their numbers in `man 2 statfs`.
+const SHARED: [u32; 7] =
+    [0x6969, 0xfe53_4d42, 0xff53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f, 0x6573_5546];
+
+/// The files of a TPM, without swtpm's lock and its unfinished files.
+fn files_in(folder: &Path) -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let files = entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())));
+    files.filter(|(name, _)| !name.starts_with('.') && !name.starts_with("TMP")).collect()
+}
+
+impl State {
+    /// The files that libvirt has on this host for a guest.
+    pub(crate) fn files_of(guest: &Definition) -> Vec<PathBuf> {
+        let tpm = libvirt::tpm_of(guest).map(|folder| files_in(&folder)).unwrap_or_default();
+        libvirt::variables_of(guest).into_iter().chain(tpm.into_iter().map(|(_, path)| path)).collect()
+    }
+
+    /// Takes the files of this host that were written after `since`. A missing file changes nothing: libvirt deletes files by itself.
+    pub(crate) fn take_files(&mut self, guest: &Definition, since: SystemTime) {
+        let read = |path: &Path| {
+            fs::metadata(path).and_then(|file| file.modified()).ok().filter(|time| *time >= since)?;
+            fs::read(path).ok().filter(|bytes| !bytes.is_empty()).map(|bytes| STANDARD.encode(bytes))
+        };
+        if let Some(variables) = libvirt::variables_of(guest).and_then(|path| read(&path)) {
+            self.variables = Some(variables);
+        }
+        let files = libvirt::tpm_of(guest).map(|folder| files_in(&folder)).unwrap_or_default();
+        let tpm: Option<BTreeMap<_, _>> =
+            files.into_iter().map(|(name, path)| Some((name, read(&path)?))).collect();
+        if let Some(tpm) = tpm.filter(|tpm| !tpm.is_empty()) {
+            self.tpm = tpm;
+        }
+    }
+
+    /// Each file with its content, for these places of the variables and the TPM.
+    pub(crate) fn files(
+        &self,
+        variables: Option<PathBuf>,
+        tpm: Option<&Path>,
+    ) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
+        let of_tpm = tpm.into_iter().flat_map(|folder| {
+            self.tpm
+                .iter()
+                .filter(|(name, _)| !name.contains('/'))
+                .map(move |(name, content)| (folder.join(name), content))
+        });
+        let decoded = |(path, content)| {
+            Ok((
+                path,
+                STANDARD.decode(content).map_err(|error| format!("its saved state is damaged: {error}"))?,
+            ))
+        };
+        variables.zip(self.variables.as_ref()).into_iter().chain(of_tpm).map(decoded).collect()
+    }
+
+    /// Gives the files to this host's libvirt, which sets their owner at the start. The state lies in `folder`.
+    pub(crate) fn give_files(&self, guest: &Definition, folder: &Path, own: &Own) -> Result<(), String> {
+        let tpm = libvirt::tpm_of(guest);
+        let files = self.files(libvirt::variables_of(guest), tpm.as_deref())?;
+        // A file on shared storage is at least as new as its copy, unless the copy is restored from a backup.
+        let is_newest =
+            |path: &Path| self.claim.is_some() && folder != own.unshared() && is_shared(path, folder);
+        for (path, content) in &files {
+            match fs::read(path) {
+                Ok(present) if present == *content || (!present.is_empty() && is_newest(path)) => continue,
+                Ok(present) if own.is_new() => {
+                    own.set_aside(&path.file_name().unwrap_or_default().to_string_lossy(), &present)?
+                }
+                Ok(_) | Err(_) => {}
+            }
+            let missing: Vec<&Path> =
+                path.ancestors().skip(1).take_while(|folder| !folder.exists()).collect();
+            for folder in missing.into_iter().rev() {
+                // swtpm runs as a user of its own, and has to pass.
+                DirBuilder::new()
+                    .recursive(true)
+                    .create(folder)
+                    .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o711)))
+                    .map_err(at(folder))?;
+            }
+            file::replace(path, content, Access::Private, Survives::Crash).map_err(at(path))?;
+        }
+        let present =
+            tpm.filter(|_| !self.tpm.is_empty()).map(|folder| files_in(&folder)).unwrap_or_default();
+        let mut outdated =
+            present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
+        outdated.try_for_each(|(_, path)| fs::remove_file(&path).map_err(at(&path)))
+    }
+}
+
+/// Whether a file lies on a file system of several hosts, or on the one of the state.
+fn is_shared(path: &Path, state: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).ok().map(|file| file.dev());
+    #[allow(clippy::unnecessary_cast, reason = "its type differs between architectures")]
+    let is_of_cluster = statfs(path).is_ok_and(|found| SHARED.contains(&(found.filesystem_type().0 as u32)));
+    is_of_cluster || device(path).is_some_and(|own| Some(own) == device(state))
+}
