@@ -310,10 +310,12 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
 fn a_live_migration_is_told_as_one() {
     let reason = WorkloadReason::Moved { by: "root".to_owned(), to: Some("b".to_owned()) };
     let detail = format!("{reason}: the workload is migrated to b");
-    let from = on_a().says(0, db(WorkloadState::Stopping, &detail, Some(reason)));
-    let from = from
-        .ordered(Verb::Move, "move db to b (patches)", of_db(None))
-        .says(9_000, db(WorkloadState::Stopped, "", None));
+    let begun = || {
+        let stopping = db(WorkloadState::Stopping, &detail, Some(reason.clone()));
+        on_a().says(0, stopping).ordered(Verb::Move, "move db to b (patches)", of_db(None))
+    };
+    let from = begun().says(9_000, db(WorkloadState::Stopped, "", None));
+    let stayed = begun().says(400, db(WorkloadState::Running, "unsafe", Some(WorkloadReason::NotMoved)));
     let arrived = db(WorkloadState::Running, "found running", Some(WorkloadReason::Arrived));
     // The host that it has left looks a moment later.
     let lost = on_a().failed(200, "the workload stopped by itself", 1);
@@ -321,6 +323,10 @@ fn a_live_migration_is_told_as_one() {
         (
             vec![from, Journal::of("b").at(108_990).says(0, arrived.clone())],
             "db was migrated live from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 8.99 s later",
+        ),
+        (
+            vec![stayed],
+            "db was to leave a at 14:04:40, because operator root asked: move db to b (patches); the live migration failed, and db goes on running on a",
         ),
         (
             vec![lost, Journal::of("b").at(100_000).says(0, arrived)],

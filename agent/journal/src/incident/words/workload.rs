@@ -21,6 +21,7 @@ pub(in super::super) fn began(course: &Course<'_>, now: &Now<'_>, at: &Moment) -
         Now::Stopped | Now::Down(_) | Now::Unknown => None,
     };
     match (course.from, to) {
+        (Some(from), Some(_)) if course.stayed() => format!("{name} was to leave {from} at {at}"),
         (Some(from), Some(to)) if from == to => {
             format!("{name} was stopped and started again on {to} at {at}")
         }
@@ -115,6 +116,9 @@ pub(in super::super) fn unexplained(course: &Course<'_>, now: &Now<'_>, first: b
 pub(in super::super) fn now(course: &Course<'_>, now: &Now<'_>, since: &Moment) -> Option<String> {
     let name = course.name;
     match now {
+        Now::Runs { on, .. } if course.stayed() => {
+            Some(format!("the live migration failed, and {name} goes on running on {}", on.writer()))
+        }
         Now::Runs { on, answers } => {
             let (host, later) = (on.writer(), secs(on.ms - since.ms));
             let again = if course.from == Some(host) { " again" } else { "" };

@@ -110,6 +110,12 @@ impl<'a> Course<'a> {
         self.arrived() || (migrates && !failed)
     }
 
+    /// Whether it went on running after a migration that failed.
+    pub(in super::super) fn stayed(&self) -> bool {
+        let last = self.each::<Workload>().rfind(|one| one.reason != Some(WorkloadReason::Answers));
+        last.is_some_and(|one| one.reason == Some(WorkloadReason::NotMoved))
+    }
+
     /// Whether a host has found it running that had not started it.
     pub(super) fn arrived(&self) -> bool {
         self.each::<Workload>().any(|one| one.reason == Some(WorkloadReason::Arrived))
