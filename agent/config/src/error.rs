@@ -19,6 +19,7 @@ pub(super) struct Mistake {
     pub(super) file: String,
     pub(super) place: Option<Excerpt>,
     pub(super) what: String,
+    pub(super) first_use: Option<(String, usize)>,
     pub(super) also: Vec<String>,
     pub(super) help: String,
     pub(super) contradictions: Vec<Contradiction>,
@@ -35,6 +36,12 @@ impl ConfigError {
     #[must_use]
     pub fn what(&self) -> &str {
         &self.0.what
+    }
+
+    /// If something is used twice: what that is, and the line of its first use.
+    #[must_use]
+    pub fn first_use(&self) -> Option<(&str, usize)> {
+        self.0.first_use.as_ref().map(|(what, line)| (what.as_str(), *line))
     }
 
     /// The way out.

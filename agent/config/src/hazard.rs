@@ -7,7 +7,7 @@ use palisade_proto::WorkloadId;
 use toml::Spanned;
 
 use crate::device::{Device, RawDevice};
-use crate::error::{ConfigError, Excerpt};
+use crate::error::ConfigError;
 use crate::host::{Host, RawHost};
 use crate::limits::Harm;
 use crate::machine::hex_digits;
@@ -145,12 +145,10 @@ impl Source<'_> {
                 Some((*other, earlier, starts.things.iter().find(same)?))
             });
             if let Some((other, earlier, Thing { what, own, .. })) = again {
-                let line = Excerpt::of(self.text, &earlier.span).line();
                 let help = format!(
                     "write another {own}, or remove one of the two workloads. Otherwise, the same {own} could run on two hosts at once"
                 );
-                let error =
-                    self.error(starts.span.clone(), format!("{what} is already used in line {line}"), help);
+                let error = self.used_twice(&earlier.span, starts.span.clone(), what, &help);
                 let holds = [other, workload].map(RawWorkload::id).to_vec();
                 hazards.push(Hazard { error, holds, device: None });
             }

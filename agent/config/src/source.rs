@@ -67,6 +67,7 @@ impl Source<'_> {
 
     pub(crate) fn placeless(&self, what: impl Into<String>, help: impl Into<String>) -> ConfigError {
         ConfigError(Box::new(Mistake {
+            first_use: None,
             file: self.name.to_owned(),
             place: None,
             what: what.into(),
@@ -86,11 +87,23 @@ impl Source<'_> {
         help: &str,
     ) -> Result<(), ConfigError> {
         if let Some((_, first)) = seen.iter().find(|(earlier, _)| *earlier == value) {
-            let line = Excerpt::of(self.text, first).line();
-            return Err(self.error(span, format!("{what} is already used in line {line}"), help));
+            return Err(self.used_twice(first, span, what, help));
         }
         seen.push((value, span));
         Ok(())
+    }
+
+    pub(crate) fn used_twice(
+        &self,
+        first: &Range<usize>,
+        again: Range<usize>,
+        what: &str,
+        help: &str,
+    ) -> ConfigError {
+        let line = Excerpt::of(self.text, first).line();
+        let mut error = self.error(again, format!("{what} is already used in line {line}"), help);
+        error.0.first_use = Some((what.to_owned(), line));
+        error
     }
 
     pub(crate) fn drift(&self, text: &Text) -> Result<Drift, ConfigError> {

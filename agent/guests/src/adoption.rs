@@ -238,6 +238,7 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
             domain.order(&["autostart"])?;
         }
         has_autostart = Some(saved.state.had_autostart);
+        let _writing = custody.own.lock_writing()?;
         fs::remove_file(saved.folder.join(FILE)).map_err(at(&saved.folder))?;
         // These fail while other files are left.
         saved

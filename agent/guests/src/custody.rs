@@ -5,7 +5,6 @@
 
 mod start;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,7 +16,7 @@ use crate::definition::Definition;
 use crate::images::{self, Image};
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
-use crate::state::{BESIDE_DISKS, Claim, Own, Reader, State};
+use crate::state::{BESIDE_DISKS, Claim, Own, Reader, State, boot};
 use crate::unique;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
@@ -37,10 +36,6 @@ pub(crate) struct Custody {
 pub(crate) struct Saved {
     pub(crate) folder: PathBuf,
     pub(crate) state: State,
-}
-
-fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
 impl Custody {
@@ -116,11 +111,14 @@ impl Custody {
     }
 
     fn write(&self, saved: &mut Saved) -> Result<(), String> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        if let Some(claim) = &mut saved.state.claim {
-            (claim.boot, claim.saved_ms) = (boot(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+        let guest = saved.state.definition()?;
+        let folder = self.folder_for(&guest, Some(&saved.folder));
+        let _writing = self.own.lock_writing()?;
+        // Newer files may have been saved since this state was read.
+        if libvirt::is_active(self.name()) {
+            saved.state.take_files(&guest, SystemTime::UNIX_EPOCH);
         }
-        let folder = self.folder_for(&saved.state.definition()?, Some(&saved.folder));
+        saved.state.stamp();
         saved.state.write(&folder)?;
         let before = std::mem::replace(&mut saved.folder, folder.clone());
         if before != folder && before.exists() {

@@ -1,6 +1,7 @@
 //! `palisade keep-guests`: the program that saves the guests of an agent, and reads whether this host could start them.
 //!
-//! Each guest has a thread, so a storage that hangs holds up only its own guests. The program ends with the agent's end of its input.
+//! Each guest has a thread, so a storage that hangs holds up only its own guests. A second one saves its UEFI variables and its TPM, which
+//! must not wait while the first one asks libvirt. The program ends with the agent's end of its input.
 
 mod cluster;
 mod guest;
@@ -8,7 +9,7 @@ mod watches;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Write as _};
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,7 @@ use palisade_core::guest::GuestReading;
 
 use crate::custody::Custody;
 use crate::needs::Host;
+use crate::state::Reader;
 use cluster::Cluster;
 use guest::{Kept, Message};
 use watches::Watches;
@@ -40,9 +42,10 @@ struct Keeper {
     last_start: Mutex<Option<Instant>>,
 }
 
-/// The thread of one guest. It ends when this is dropped.
+/// The threads of one guest. They end when this is dropped.
 struct Thread {
     messages: Sender<Message>,
+    changes: Sender<()>,
     busy_since: Option<Instant>,
     reading: GuestReading,
 }
@@ -66,6 +69,15 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), String>
     thread.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
+fn save_files(domain: &str, changes: &Receiver<()>) {
+    let mut reader = Reader::default();
+    while changes.recv().is_ok() {
+        changes.try_iter().for_each(drop);
+        // The guest's first thread also saves them, and reports what fails.
+        drop(reader.save_files(domain));
+    }
+}
+
 /// Serves the agent on standard input and output until it ends.
 ///
 /// # Errors
@@ -82,7 +94,7 @@ pub fn run() -> Result<(), String> {
         last_start: Mutex::default(),
     });
     let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
-    spawn("files", move || watching.watches.forward(|domain| watching.send(domain, Message::Wake)))?;
+    spawn("files", move || watching.watches.forward(|domain| watching.wake(domain)))?;
     spawn("hosts", move || cluster::follow(&asking))?;
     spawn("poll", move || {
         loop {
@@ -125,13 +137,24 @@ impl Keeper {
             }
             let ((messages, received), keeper) = (mpsc::channel(), Arc::clone(self));
             spawn("guest", move || Kept::new(keeper, custody).serve(&received))?;
-            threads.insert(domain, Thread { messages, busy_since: None, reading: GuestReading::default() });
+            let ((changes, received), name) = (mpsc::channel(), domain.clone());
+            spawn("guest files", move || save_files(&name, &received))?;
+            threads.insert(
+                domain,
+                Thread { messages, changes, busy_since: None, reading: GuestReading::default() },
+            );
         }
         Ok(())
     }
 
     fn send(&self, domain: &str, message: Message) {
         drop(locked(&self.threads).get(domain).map(|thread| thread.messages.send(message)));
+    }
+
+    /// A file of the guest has changed.
+    fn wake(&self, domain: &str) {
+        locked(&self.threads).get(domain).and_then(|thread| thread.changes.send(()).ok());
+        self.send(domain, Message::Wake);
     }
 
     fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {

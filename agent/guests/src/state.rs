@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use palisade_client::format::GUEST_STATE;
 use palisade_core::guest::StatePlace;
@@ -63,6 +64,10 @@ pub(crate) struct Claim {
     pub(crate) saved_ms: u64,
 }
 
+pub(crate) fn boot() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
 impl State {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         GUEST_STATE.decode(bytes).map_err(|why| why.to_string())
@@ -83,6 +88,14 @@ impl State {
             (self.variables, self.tpm, self.snapshots) = Default::default();
         }
         self.definition.clone_from(&new.xml);
+    }
+
+    /// Notes in the claim that the state is saved now.
+    pub(crate) fn stamp(&mut self) {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        if let Some(claim) = &mut self.claim {
+            (claim.boot, claim.saved_ms) = (boot(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+        }
     }
 
     /// The last folder may be missing, but not the storage that it lies on.
@@ -134,6 +147,12 @@ impl Own {
         File::open(&self.0).and_then(|folder| folder.lock().map(|()| folder)).map_err(at(&self.0))
     }
 
+    /// One writer of the state at a time, until the file is closed. Unlike [`Self::lock`], this is never held while libvirt is asked.
+    pub(crate) fn lock_writing(&self) -> Result<File, String> {
+        let path = self.0.join("writing");
+        File::create(&path).and_then(|file| file.lock().map(|()| file)).map_err(at(&path))
+    }
+
     pub(crate) fn place(&self) -> Option<StatePlace> {
         GUEST_STATE.read(&self.0.join("place.json")).ok()?
     }
@@ -174,7 +193,7 @@ impl Own {
 
     /// Forgets the guest, but not the files that were set aside.
     pub(crate) fn forget(&self) {
-        for name in ["place.json", "claim", "scratch.xml"] {
+        for name in ["place.json", "claim", "scratch.xml", "writing"] {
             drop(fs::remove_file(self.0.join(name)));
         }
         drop(fs::remove_dir(&self.0));

@@ -1,6 +1,6 @@
 #!/bin/sh
 # rounds.sh LAB ROUNDS SEED: the scenario guest-state with drawn rounds. Each round changes the guest and makes a key. Then the guest moves,
-# is stopped, or loses its host right after the key. Some hosts die before they have saved a snapshot.
+# is stopped, or loses its host 200 ms after the key, which is the time for saving it. Some hosts die before they have saved a snapshot.
 set -eu
 folder=$(mktemp -d)/guest-rounds
 trap 'rm -rf "${folder%/*}"' EXIT
@@ -26,7 +26,7 @@ BEGIN {
             run(on, "palisade workload stop vm --reason test --yes && palisade workload start vm --reason test")
             on = "a"
         } else {
-            printf "kill %s\n", on
+            printf "pass 200ms\nkill %s\n", on
             if (way >= 0.9) round(other[on], "repair")
             printf "wait palisade guest list on %s exits 0 with \"vm     running  %s\" within 60s\nboot %s\n", other[on], other[on], on
             run(on, "$LAB_TESTS/guests/libvirt start")

@@ -117,6 +117,9 @@ pub struct Workload {
     /// The reason, if the state alone does not tell it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<WorkloadReason>,
+    /// Whether it leaves by a live migration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub migrates: bool,
 }
 
 impl Record for Workload {
@@ -132,7 +135,7 @@ impl Record for Workload {
 
     fn keep_decision(&mut self) {
         self.detail.clear();
-        self.reason = None;
+        (self.reason, self.migrates) = (None, false);
     }
 }
 

@@ -138,7 +138,13 @@ mod tests {
     }
 
     fn state(state: WorkloadState) -> Event {
-        Event::Workload(record::Workload { workload: what(), state, detail: String::new(), reason: None })
+        Event::Workload(record::Workload {
+            workload: what(),
+            state,
+            detail: String::new(),
+            reason: None,
+            migrates: false,
+        })
     }
 
     /// Each record at its time in ms; how many detections and recoveries, and their sums in us.
@@ -167,6 +173,7 @@ mod tests {
                 state: WorkloadState::Running,
                 detail: String::new(),
                 reason: Some(reason),
+                migrates: false,
             })
         };
         let last = [(5500, running(WorkloadReason::NotAnswered)), (5900, running(WorkloadReason::Answers))];

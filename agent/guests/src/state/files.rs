@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use nix::sys::statfs::statfs;
 use palisade_os::file::{self, Access, Survives};
 
-use super::{Own, State};
+use super::{Own, Reader, State};
 use crate::definition::Definition;
 use crate::{at, libvirt};
 
@@ -103,6 +103,23 @@ impl State {
         let mut outdated =
             present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
         outdated.try_for_each(|(_, path)| fs::remove_file(&path).map_err(at(&path)))
+    }
+}
+
+impl Reader {
+    /// Saves the files of a guest that runs here, if this host holds the claim. Waits for nothing but the storage.
+    pub(crate) fn save_files(&mut self, domain: &str) -> Result<(), String> {
+        let own = Own::of(domain);
+        let Some(place) = own.place().filter(|_| libvirt::is_active(domain)) else { return Ok(()) };
+        let (folder, _writing) = (Path::new(&place.folder), own.lock_writing()?);
+        let Some(mut state) = self.read(folder)?.filter(|state| own.holds(state)) else { return Ok(()) };
+        let before = (state.variables.clone(), state.tpm.clone());
+        state.take_files(&state.definition()?, SystemTime::UNIX_EPOCH);
+        if (&state.variables, &state.tpm) == (&before.0, &before.1) {
+            return Ok(());
+        }
+        state.stamp();
+        state.write(folder)
     }
 }
 

@@ -136,6 +136,10 @@ const WITNESS: &str = "the witness ";
 /// The same event, with the codes that its sentences tell.
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
 pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
+    // Up to release 0.3.0, only the sentence tells a live migration from a stop.
+    if let Event::Workload(record::Workload { detail, migrates, .. }) = &mut event {
+        *migrates |= detail.contains(": the workload is migrated to ");
+    }
     match &mut event {
         Event::Alarm(record::Alarm { what, code: code @ None, about })
         | Event::AlarmCleared(record::AlarmCleared { what, code: code @ None, about }) => {
@@ -197,11 +201,6 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
 /// The operator without the process that asked: `root (process 12)` is root.
 pub(super) fn person(by: &str) -> &str {
     by.split_once(" (process ").map_or(by, |(person, _)| person)
-}
-
-/// The host to which a workload is migrated live. No code tells this.
-pub(super) fn migrated_to(detail: &str) -> Option<&str> {
-    detail.split_once(": the workload is migrated to ").map(|(_, host)| host)
 }
 
 /// The first sentence that fits, and what it names.

@@ -1,7 +1,6 @@
 //! Holds back what `palisade check config` would reject, so that the rest of the new file can be used. Pure.
 
 use palisade_core::config::{Cluster, ConfigError};
-use regex_lite::Regex;
 
 use super::file::{Draft, Table};
 use super::messages::{Messages, Weight, sentence};
@@ -93,11 +92,8 @@ fn table_at(tables: &[(Table, String)], line: usize) -> Table {
 
 /// The fault and the way out. Lines change when a table is held back, so the name of the table stands for them.
 fn reason(error: &ConfigError, draft: &Draft<'_>, tables: &[(Table, String)]) -> String {
-    let what = format!("{}. To correct this, {}", error.what(), error.fix());
-    let Ok(lines) = Regex::new("line ([0-9]+)") else { return what };
-    let named = |found: &regex_lite::Captures<'_>| {
-        let line = found.get(1).and_then(|line| line.as_str().parse().ok()).unwrap_or(0);
-        draft.name(table_at(tables, line)).unwrap_or_else(|| found[0].to_owned())
-    };
-    lines.replace_all(&what, named).into_owned()
+    let used_twice = error.first_use().and_then(|(what, line)| {
+        Some(format!("{what} is already used in {}", draft.name(table_at(tables, line))?))
+    });
+    format!("{}. To correct this, {}", used_twice.as_deref().unwrap_or(error.what()), error.fix())
 }

@@ -5,7 +5,8 @@ use palisade_core::record::{AlarmCode, CopyChange, Maintained, Verb, WorkloadRea
 use super::*;
 
 fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadReason>) -> Event {
-    record::Workload { workload: what("db"), state, detail: detail.to_owned(), reason }.into()
+    record::Workload { workload: what("db"), state, detail: detail.to_owned(), reason, migrates: false }
+        .into()
 }
 
 fn of_db(host: Option<&str>) -> Subject {

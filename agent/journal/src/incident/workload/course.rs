@@ -6,7 +6,6 @@ use palisade_core::record::{
 
 use super::super::Moment;
 use super::super::fact::Fact;
-use super::super::untyped::migrated_to;
 use super::changes::Change;
 
 /// What a change consists of.
@@ -103,7 +102,7 @@ impl<'a> Course<'a> {
 
     /// Whether a live migration took it to another host.
     pub(in super::super) fn migrated(&self) -> bool {
-        let migrates = self.each::<Workload>().any(|one| migrated_to(&one.record.detail).is_some());
+        let migrates = self.each::<Workload>().any(|one| one.migrates);
         let failed = self
             .each::<Workload>()
             .any(|one| matches!(one.reason, Some(WorkloadReason::NotMigrated | WorkloadReason::NotMoved)));
