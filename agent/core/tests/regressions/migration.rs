@@ -1,6 +1,7 @@
 //! Live migration: a guest runs on where it arrived, and nobody starts it a second time meanwhile.
 
 use palisade_core::action::{Request, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::message::{Grant, Placement};
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
@@ -51,6 +52,27 @@ fn bench() -> Bench {
     sees(&mut bench, RunState::Stopped);
     assert_eq!(asked(&mut bench), []);
     bench
+}
+
+#[test]
+fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
+    for seen in [RunState::Paused, RunState::Running] {
+        let guest = GUEST.replace("migrate = true", "on_shutdown = \"stay_off\"");
+        let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
+        live(&mut bench, 2_500, false);
+        assert_eq!(asked(&mut bench), [WorkloadAction::Start]);
+        let shut_down = WorkloadReport::Guest(GuestReport::Condition(Condition::ShutDown));
+        for report in [WorkloadReport::Started, shut_down, WorkloadReport::Stopped] {
+            bench.engine.handle_workload(VM, report, Time(bench.now));
+            bench.drain();
+        }
+        live(&mut bench, 500, false);
+        assert_eq!(asked(&mut bench), [WorkloadAction::Stop]);
+        sees(&mut bench, seen);
+        live(&mut bench, 500, false);
+        assert_eq!(asked(&mut bench), []);
+        assert!(bench.told().runs(VM));
+    }
 }
 
 #[test]

@@ -118,10 +118,12 @@ impl Engine {
         let (was_arriving, is_paused) = guest
             .map_or((false, false), |guest| (std::mem::take(&mut guest.is_arriving), guest.pause.is_some()));
         let (runner, is_stopped) = (self.runner(id), self.workloads.desired.stopped.contains(id));
+        let comes = self.electorate.living().any(|who| who != self.me && self.is_busy(who, id));
         let was_expected = was_arriving || state.is_some();
         // The administrator switches a guest on again in libvirt, as the administrator has switched it off there.
         let is_switched_on = is_stopped
             && !was_expected
+            && !(comes && *seen == RunState::Paused)
             && runner.is_none()
             && self
                 .cluster
@@ -132,17 +134,17 @@ impl Engine {
         }
         match seen {
             RunState::Stopped | RunState::Partly(_) | RunState::Unknown(_) => return false,
+            // libvirt keeps a guest paused while it starts it.
+            RunState::Running | RunState::Paused if is_switched_on => {
+                self.set_desired(id, true, "the agent, because the guest was started in libvirt".to_owned());
+            }
             // Its memory is being copied. This host is busy with it until it runs, or until libvirt removes it.
             RunState::Paused if !is_paused => {
-                let comes = self.electorate.living().any(|who| who != self.me && self.is_busy(who, id));
                 if comes {
                     self.guest_mut(id).is_arriving = true;
                     self.dirty |= self.workloads.here.insert(id, LocalWorkload::Unseen).is_none();
                 }
                 return comes;
-            }
-            RunState::Running | RunState::Paused if is_switched_on => {
-                self.set_desired(id, true, "the agent, because the guest was started in libvirt".to_owned());
             }
             RunState::Running | RunState::Paused if is_stopped && !was_expected => return false,
             RunState::Running | RunState::Paused => {}
