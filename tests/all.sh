@@ -213,9 +213,11 @@ waiting() {
     step "units" sh systemd/check.sh
     await shipped
     await previous
-    # shellcheck disable=SC2046 # a list of names
     usual "a guest with UEFI and a TPM" sh tests/guests/writer/build.sh
-    usual "scenarios" "$lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|web-.*|major-upgrade')
+    # Beside other labs, an emulated guest takes minutes to boot.
+    usual "scenarios: guests" "$lab" scenario --jobs 2 guest-state guest-care
+    # shellcheck disable=SC2046 # a list of names
+    usual "scenarios" "$lab" scenario --jobs 8 $(cd tests/scenarios && ls -d -- */ | tr -d / | grep -vxE 'clock-wrong|guest-.*|web-.*|major-upgrade')
     there scenarios
     # A browser takes the processors that the hosts of other scenarios need.
     usual "scenarios: the page" "$lab" scenario --jobs 2 web-page web-fleet

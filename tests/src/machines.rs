@@ -17,8 +17,9 @@ use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, shell};
 use crate::scenario;
 
-/// Building the image downloads some 60 MB when it is done for the first time.
-const BUILD_LIMIT: Duration = Duration::from_secs(600);
+/// Building the image downloads some 60 MB when it is done for the first time. In the suite, it gets only the processor time that the
+/// scenarios leave.
+const BUILD_LIMIT: Duration = Duration::from_secs(1800);
 /// Up within a second, alone.
 const BOOT_LIMIT: Duration = Duration::from_secs(60);
 /// The board that the witness runs on.

@@ -35,7 +35,7 @@ pub use self::redfish::Redfish;
 pub use self::sshd::Sshd;
 
 /// Building an image downloads some 70 MB when it is done for the first time.
-const BUILD_LIMIT: Duration = Duration::from_secs(300);
+const BUILD_LIMIT: Duration = Duration::from_secs(1800);
 /// The first port of a rack's loopback that is given away.
 const FIRST_PORT: u16 = 10_000;
 /// Where guests on one wire meet ([`Hardware::lan`]).

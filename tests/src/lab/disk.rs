@@ -28,6 +28,10 @@ pub fn mount(host_dir: &Path, kind: Disk) -> Result<()> {
     match kind {
         Disk::Small => nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL))
             .during("a small disk"),
+        Disk::Memory => {
+            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
+                .during("a disk in memory")
+        }
         Disk::Own | Disk::Large => {
             let bytes = if matches!(kind, Disk::Large) { LARGE_BYTES } else { OWN_BYTES };
             let image = host_dir.join("disk.img");

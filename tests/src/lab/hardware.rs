@@ -184,6 +184,8 @@ pub struct Systemd {
 pub enum Disk {
     /// 4 MiB: too small for the journal to reserve anything, so that it can be filled.
     Small,
+    /// In memory, so it never waits for what other tests write to this machine's disk.
+    Memory,
     /// ext4 in a file: it can be made to hang (`disk a hangs`).
     Own,
     /// As `Own`, with room for a database and its restored copies.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use self::check::Mark;
 use self::step::{Action, Condition, Kind, Step};
-use crate::lab::hardware::Hardware;
+use crate::lab::hardware::{Disk, Hardware};
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, postgres, shell};
 use crate::{machines, side_by_side};
@@ -54,7 +54,13 @@ pub fn play(name: &str) -> Result<()> {
     let dir = dir.into_iter().find(|dir| dir.join("steps").exists());
     let dir = dir.during(format!("scenario {name}"))?;
     let steps = parse::parse(&postgres::read_with_version(&dir.join("steps"))?)?;
-    let hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    let mut hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    // An agent whose journal waits for 2 s starts and fences nothing, and the steps would see another story.
+    if hardware.folders.is_empty() && hardware.systemd.is_none() {
+        for host in &hardware.hosts {
+            hardware.disk.entry(host.clone()).or_insert(Disk::Memory);
+        }
+    }
     hardware.postgres.map_or(Ok(()), |version| postgres::provide(&version.to_string()))?;
     let mut lab = Lab::build(&hardware)?;
     let played = play_steps(&mut lab, &dir, &steps);
