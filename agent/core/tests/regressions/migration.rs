@@ -57,7 +57,7 @@ fn bench() -> Bench {
 #[test]
 fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
     for seen in [RunState::Paused, RunState::Running] {
-        let guest = GUEST.replace("migrate = true", "on_shutdown = \"stay_off\"");
+        let guest = GUEST.replace("xml = \"/srv/vm.xml\", migrate = true", "on_shutdown = \"stay_off\"");
         let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
         live(&mut bench, 2_500, false);
         assert_eq!(asked(&mut bench), [WorkloadAction::Start]);
