@@ -158,7 +158,7 @@ emulating() {
     deep "machines: $long_machines" "$lab" machines --jobs 3 $long_machines
     await rounds
     usual "guests" "$lab" guests
-    deep "guests: drbd-rounds, drbd-scrub" "$lab" guests drbd-rounds drbd-scrub
+    deep "guests: drbd-rounds, drbd-disks, drbd-scrub" "$lab" guests drbd-rounds drbd-disks drbd-scrub
 }
 
 # What computes. It lets the tests that wait for a peer or a time-out go first: a compiler beside them would disturb them.
@@ -193,6 +193,7 @@ computing() {
     deep "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
     deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
     deep "simulation: 5000 histories with guests" "$target/sim/sim" --seeds 0..5000 --plot guests
+    deep "simulation: 20000 histories with failing disks" "$target/sim/sim" --seeds 0..20000 --plot disks
     deep "simulation: 100000 forecasts" "$target/sim/sim" --seeds 0..100000 --plot forecast
     deep "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
     deep "simulation: recovery times" "$target/sim/sim" --recovery 1000

@@ -195,6 +195,7 @@ impl Cluster {
             harms(&timing, watchdog.as_ref(), witness.is_some(), kills, hosts.len(), !sites.is_empty());
         let hazards = [
             source.doubled(&raw.workload, &raw_parts),
+            source.copied_twice(&raw.workload, &raw_parts),
             source.robbed(&raw.workload, &raw_parts, &hosts, &devices),
             source.misplaced(&raw_devices, &devices, &hosts),
             source.confusing(&raw.host, &raw_probes, &probes),

@@ -128,6 +128,27 @@ impl Source<'_> {
         raw.iter().zip(parts).flat_map(of_workload).collect()
     }
 
+    /// A workload has one register of complete copies. With a second part that copies data, it never starts.
+    pub(crate) fn copied_twice(
+        &self,
+        raw: &[Spanned<RawWorkload>],
+        parts: &[Vec<RawPart<'_>>],
+    ) -> Vec<Hazard> {
+        let of_workload = |(workload, parts): (&RawWorkload, &Vec<RawPart<'_>>)| {
+            let read = parts.iter().filter_map(|part| part.read(self).ok());
+            let (_, second) = read.filter(|(kind, _)| kind.copies_data()).nth(1)?;
+            let what =
+                format!("workload `{}` has more than one part that copies data", workload.name.get_ref());
+            let help = "make a workload of each of these parts. For several disks, write one DRBD resource with a `volume` for each disk";
+            Some(Hazard {
+                error: self.error(second.span, what, help),
+                holds: vec![workload.id()],
+                device: None,
+            })
+        };
+        raw.iter().map(Spanned::get_ref).zip(parts).filter_map(of_workload).collect()
+    }
+
     /// SAFE-1: two workloads that start one thing are placed on two hosts, and it runs twice.
     pub(crate) fn doubled(&self, raw: &[Spanned<RawWorkload>], parts: &[Vec<RawPart<'_>>]) -> Vec<Hazard> {
         let mut seen: Vec<(&RawWorkload, Starts)> = Vec::new();

@@ -1,15 +1,13 @@
 //! DRBD resources. DRBD sends each write to the other host before it acknowledges the write (protocol C). When it loses the other host, all
 //! writes wait until its handler `fence-peer` has ended, which ends only after the engine has left the other copy out.
-//!
-//! A disk has no place for the file that says what the copy is worth. It lies in the agent's folder, under the names of the disks.
 
+mod disk;
 mod peer;
 mod promotion;
 mod resource;
 mod settings;
 mod state;
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -27,7 +25,6 @@ use promotion::Promotion;
 use resource::Resource;
 use state::{Connection, Disk, State};
 
-const FOLDER: &str = "/var/lib/palisade/copies";
 /// A copy that is not complete for so long lags.
 const GONE: Duration = Duration::from_millis(700);
 /// If no write ends for so long while one waits for the other host, that host hangs.
@@ -63,8 +60,10 @@ pub(crate) struct Drbd {
     /// The last register accepts a loss of writes that the one before it did not accept.
     accepts_loss: bool,
     following: Option<HostId>,
-    /// The disk went away while the other host wrote.
+    /// The disk went away while the writes went on.
     has_missed_writes: bool,
+    /// Why the disk is not in use, with the way out.
+    disk_problem: Option<String>,
     other: Other,
     next_try: Instant,
     /// A standby has tried to connect, and DRBD has given up.
@@ -103,6 +102,7 @@ impl Drbd {
             accepts_loss: false,
             following: None,
             has_missed_writes: false,
+            disk_problem: None,
             other: Other { followed: now, moved: (0, now), reported: None },
             next_try: now,
             has_tried: false,
@@ -145,57 +145,6 @@ impl Drbd {
         }
     }
 
-    fn folder(&self) -> Result<PathBuf, String> {
-        Ok(PathBuf::from(FOLDER).join(format!("drbd-{}-{}", self.resource.name, self.resource.disks()?)))
-    }
-
-    fn file(&self) -> Result<CopyFile, String> {
-        let me = self.settings()?.me;
-        match &self.folder {
-            Some(folder) => CopyFile::read(folder, me, true),
-            None => Ok(CopyFile::new(me, CopyState::Absent, SyncSet::default())),
-        }
-    }
-
-    fn write(&self, file: &CopyFile) -> Result<(), String> {
-        let folder = self.folder.as_ref().ok_or("the disk is not attached")?;
-        write(folder, file)
-    }
-
-    /// Reports what the disk is worth, if that has changed.
-    fn report_disk(&mut self, disk: Disk, agent: &Agent) -> Result<(), String> {
-        let mut file = self.file()?;
-        if file.state == CopyState::Usable && disk <= Disk::Inconsistent {
-            file.state = CopyState::Partial;
-        }
-        let found = file.report();
-        if self.found.as_ref() != Some(&found) {
-            agent.report(found.clone());
-            self.found = Some(found);
-        }
-        Ok(())
-    }
-
-    /// Attaches the disk after a boot, and again after it has failed.
-    fn attach(&mut self, state: Option<State>, agent: &Agent) -> Result<(), String> {
-        let now = Instant::now();
-        if now >= self.next_try {
-            self.next_try = now + TRY_AGAIN;
-            self.known_objection()?;
-            if state.is_some() {
-                // DRBD attaches no disk again to a resource whose writes have failed before.
-                self.resource.adm(&["down"])?;
-            }
-            self.resource.attach()?;
-            if self.has_missed_writes {
-                self.resource.adm(&["outdate"])?;
-            }
-            self.folder = Some(self.folder()?);
-            self.has_tried = false;
-        }
-        self.report_disk(Disk::Absent, agent)
-    }
-
     fn instruct_handlers(&self, may_write: bool) {
         self.peer.answer(match &self.waits_for {
             _ if !may_write => Answer::Refuse,
@@ -210,11 +159,13 @@ impl Drbd {
         if state.connection == Connection::Connected {
             self.peer.was_connected(now);
         }
-        if !state.is_unanswered || state.progress != self.other.moved.0 {
+        if !self.resource.awaits_peer(state) || state.progress != self.other.moved.0 {
             self.other.moved = (state.progress, now);
         }
-        let hangs = state.connection == Connection::Connected && now > self.other.moved.1 + STALLED;
-        let follows = state.is_complete() && !hangs;
+        let hangs = state.connection == Connection::Connected
+            && !state.depends_on_peer()
+            && now > self.other.moved.1 + STALLED;
+        let follows = state.peer_has_all() && !hangs;
         if follows {
             self.other.followed = now;
             if let Some(order) = self.asked_to_wait.take() {
@@ -243,6 +194,9 @@ impl Drbd {
             (true, true) => {
                 format!("is the primary. Its writes wait until {name} is connected or proven lost")
             }
+            (true, false) if state.depends_on_peer() => {
+                format!("is the primary, and reads and writes the disk of {name}")
+            }
             (true, false) => "is the primary".to_owned(),
         };
         if now < self.next_try || !state.is_primary {
@@ -262,14 +216,10 @@ impl Drbd {
     fn look_at_standby(&mut self, state: State, now: Instant, agent: &Agent) -> Result<(), String> {
         self.details.behind.clear();
         if state.is_complete() && state.peer_is_primary {
-            self.has_missed_writes = false;
             self.is_remade = false;
             self.asks_to_reinitialise = false;
             self.details.problem = None;
-            if self.file()?.state == CopyState::Partial {
-                let me = self.settings()?.me;
-                self.write(&CopyFile::new(me, CopyState::Usable, SyncSet::default()))?;
-            }
+            self.note_following()?;
         }
         if self.following.is_none() {
             "waits for a primary".clone_into(&mut self.details.does);
@@ -290,6 +240,12 @@ impl Drbd {
             return Ok(());
         }
         self.next_try = now + TRY_AGAIN;
+        if self.has_tried && !self.is_rebuilt && self.has_written_for_primary()? {
+            self.details.problem = Some(format!(
+                "this disk has acknowledged writes that {name} lacks, because the disk of {name} failed just before both hosts went down. Save them if you need them, and then make this copy anew with `palisade copy rebuild`"
+            ));
+            return Ok(());
+        }
         if self.has_tried {
             // DRBD has found writes on this disk that the primary lacks.
             self.asks_to_reinitialise = true;
@@ -341,11 +297,6 @@ impl Drbd {
     }
 }
 
-fn write(folder: &PathBuf, file: &CopyFile) -> Result<(), String> {
-    fs::create_dir_all(folder).map_err(crate::files::at(folder))?;
-    file.write(folder)
-}
-
 impl Store for Drbd {
     fn user(&self) -> Option<&'static str> {
         None
@@ -374,7 +325,7 @@ impl Store for Drbd {
                 ));
             }
         }
-        write(&self.folder()?, &CopyFile::origin(host))
+        disk::write(&self.folder()?, &CopyFile::origin(host))
     }
 
     fn forget_numbers(&mut self) {
@@ -404,6 +355,9 @@ impl Store for Drbd {
                 let file = self.file()?;
                 let is_new = |loss| !file.register.losses.contains(loss);
                 self.accepts_loss = register.losses.iter().any(is_new);
+                if register.by.is_some_and(|by| by.host == file.host) {
+                    self.forget_following()?;
+                }
                 self.write(&CopyFile { register: register.clone(), ..file })?;
                 agent.report(CopyReport::Stored(register));
             }
@@ -420,7 +374,8 @@ impl Store for Drbd {
                 if waits {
                     // From its first write on, DRBD waits for the other host or for the handler.
                     self.known_objection()?;
-                } else if waited && is_primary {
+                } else if waited && is_primary && !self.resource.state()?.is_some_and(State::depends_on_peer)
+                {
                     // DRBD itself notices only after 10 seconds that the other host is silent.
                     self.resource.adm(&["disconnect", "--force"])?;
                     self.next_try = Instant::now();
@@ -505,14 +460,10 @@ impl Store for Drbd {
         let now = Instant::now();
         let state = self.resource.state()?;
         let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
-            let had_disk = self.last.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
-            self.has_missed_writes |= had_disk;
             return self.attach(state, agent);
         };
-        self.last = Some(state);
-        if self.folder.is_none() && state.disk != Disk::Absent {
-            self.folder = Some(self.folder()?);
-        }
+        // SAFE-13: the engine hears of a failed disk before it hears that the other copy lags.
+        let noted = self.look_at_disk(state, agent);
         let may_write = state.is_primary || self.promotion.is_some();
         self.instruct_handlers(may_write);
         if !may_write {
@@ -524,12 +475,14 @@ impl Store for Drbd {
         } else {
             self.look_at_standby(state, now, agent)
         };
-        looked.and(self.report_disk(state.disk, agent))
+        noted.and(looked).and(self.report_disk(state.disk, agent))
     }
 
     fn details(&self) -> CopyDetails {
         let objection = self.checked.as_ref().and_then(|(_, result)| result.clone().err());
-        CopyDetails { problem: objection.or_else(|| self.details.problem.clone()), ..self.details.clone() }
+        let problem =
+            objection.or_else(|| self.disk_problem.clone()).or_else(|| self.details.problem.clone());
+        CopyDetails { problem, ..self.details.clone() }
     }
 }
 

@@ -66,6 +66,7 @@ fn seeds_with_copies_lose_nothing() {
         1_367_187,
     ];
     passes(sim::Plot::Copies, (0..40).chain(rare));
+    passes(sim::Plot::Disks, 0..30);
 }
 
 /// PROTOCOL, "Sites", with SAFE-2, SAFE-8 and SAFE-11: all invariants with two sites, and each story a few times.

@@ -77,11 +77,32 @@ mod tests {
     const HOST: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
         machine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n";
 
+    const WORKLOAD: &str = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\n";
+
+    #[test]
+    fn parts_that_do_not_work_beside_a_resource_are_named() {
+        for (second, is_held_back, is_warned) in [
+            ("drbd = \"data\"", true, false),
+            ("postgres = \"15/main\"", true, false),
+            ("libvirt = { domain = \"shop\", migrate = true }", false, true),
+            ("libvirt = { domain = \"shop\" }", false, false),
+        ] {
+            let text = format!("{HOST}{WORKLOAD}parts = [\n{{ drbd = \"shop\" }},\n{{ {second} }},\n]\n");
+            let cluster = Cluster::parse(&text, "x").unwrap();
+            let held = cluster.held_back(cluster.workloads[0].id).map(|hazard| hazard.error().to_string());
+            let is_named =
+                |said: String| said.contains("x:15:") && said.contains("more than one part that copies");
+            assert_eq!(held.map(is_named), is_held_back.then_some(true), "{second}");
+            let warns =
+                cluster.warnings().iter().any(|warning| warning.contains("`migrate = true` has no effect"));
+            assert_eq!(warns, is_warned, "{second}");
+        }
+    }
+
     #[test]
     fn a_resource_has_a_name_that_drbdadm_takes_for_no_option() {
         let parsed = |name: &str| {
-            let workload = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\n";
-            Cluster::parse(&format!("{HOST}{workload}parts = [ {{ drbd = \"{name}\" }} ]\n"), "x")
+            Cluster::parse(&format!("{HOST}{WORKLOAD}parts = [ {{ drbd = \"{name}\" }} ]\n"), "x")
         };
         let cluster = parsed("shop.1").unwrap();
         assert!(cluster.workloads[0].copies_data() && !cluster.workloads[0].migrates());

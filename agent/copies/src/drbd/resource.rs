@@ -92,12 +92,36 @@ impl Resource {
             // The disk may be in use, and the number never changes.
             let words = ["--force", &minor.to_string(), "v08", device, place, "read-dev-uuid"];
             let told = run(Command::new("drbdmeta").args(words))?;
-            let is_name = |word: &&str| word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-            let name = told.split_whitespace().rfind(is_name);
+            let name = told.split_whitespace().rfind(|word| is_disk_name(word));
             names.push(name.ok_or_else(|| format!("`drbdmeta` does not name the disk {device}"))?.to_owned());
         }
         Ok(names.join("-"))
     }
+
+    /// The devices below DRBD, for people.
+    pub(super) fn backing_disks(&self) -> String {
+        let told = self.adm(&["sh-ll-dev"]).unwrap_or_else(|_| format!("of DRBD resource {}", self.name));
+        told.lines().collect::<Vec<_>>().join(" or ")
+    }
+
+    /// Whether DRBD has begun a generation of data that the other disk lacks. It then keeps the previous one in the second field.
+    pub(super) fn is_ahead(&self) -> Result<bool, String> {
+        let told = self.adm(&["get-gi"])?;
+        let mut previous = told.lines().filter_map(|volume| volume.split(':').nth(1));
+        Ok(previous.any(|generation| u64::from_str_radix(generation, 16).is_ok_and(|number| number != 0)))
+    }
+
+    /// Whether a write waits for the other host. The requests of a scrub are unanswered too, also while they wait for this host's own disk.
+    pub(super) fn awaits_peer(&self, state: State) -> bool {
+        let writes =
+            || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
+        state.is_unanswered && (!state.is_verifying || (!state.awaits_disk && writes()))
+    }
+}
+
+/// Whether this word is a number by which DRBD names a disk.
+pub(super) fn is_disk_name(word: &str) -> bool {
+    word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Runs a program to its end. The error has the first line that the program has written, because the last one only repeats the command.

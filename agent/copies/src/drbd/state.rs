@@ -42,8 +42,12 @@ pub(super) struct State {
     pub(super) peer_disk: Disk,
     /// Reads and writes wait, because the other host is lost and `fence-peer` has not succeeded.
     pub(super) is_frozen: bool,
-    /// A write waits for the other host.
+    /// A request waits for the other host.
     pub(super) is_unanswered: bool,
+    /// A request waits for this host's disk.
+    pub(super) awaits_disk: bool,
+    /// The disks are being compared.
+    pub(super) is_verifying: bool,
     /// KiB that were sent and written since the start of the resource.
     pub(super) progress: u64,
     /// KiB that the other host lacks.
@@ -53,9 +57,17 @@ pub(super) struct State {
 impl State {
     /// Each write is on both disks before it is acknowledged.
     pub(super) fn is_complete(&self) -> bool {
-        self.connection == Connection::Connected
-            && self.disk == Disk::UpToDate
-            && self.peer_disk == Disk::UpToDate
+        self.disk == Disk::UpToDate && self.peer_has_all()
+    }
+
+    /// Each write is on the other host's disk before it is acknowledged.
+    pub(super) fn peer_has_all(self) -> bool {
+        self.connection == Connection::Connected && self.peer_disk == Disk::UpToDate
+    }
+
+    /// Reads and writes would fail without the connection.
+    pub(super) fn depends_on_peer(self) -> bool {
+        self.disk <= Disk::Inconsistent && self.peer_has_all()
     }
 }
 
@@ -71,6 +83,12 @@ pub(super) fn read(minors: &[u32]) -> Result<Option<State>, String> {
 /// Whether any resource of this host is primary.
 pub(super) fn has_primary() -> bool {
     fs::read_to_string(PROC).is_ok_and(|text| text.contains(" ro:Primary/"))
+}
+
+/// Whether a program waits for a write to this device. The file has the numbers of reads and of writes.
+pub(super) fn is_writing(minor: u32) -> bool {
+    let requests = fs::read_to_string(format!("/sys/block/drbd{minor}/inflight")).unwrap_or_default();
+    requests.split_whitespace().nth(1) != Some("0")
 }
 
 fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
@@ -94,6 +112,8 @@ fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
             peer_disk: all.peer_disk.min(volume.peer_disk),
             is_frozen: all.is_frozen || volume.is_frozen,
             is_unanswered: all.is_unanswered || volume.is_unanswered,
+            awaits_disk: all.awaits_disk || volume.awaits_disk,
+            is_verifying: all.is_verifying || volume.is_verifying,
             progress: all.progress + volume.progress,
             behind: all.behind + volume.behind,
         }));
@@ -126,6 +146,8 @@ fn volume(state: &str, counters: &str) -> Option<State> {
         peer_disk: disk_state(&peer_disk),
         is_frozen: state.split_whitespace().next_back().is_some_and(|flags| flags.starts_with('s')),
         is_unanswered: count("pe:") > 0,
+        awaits_disk: count("lo:") > 0,
+        is_verifying: field(state, "cs:")?.starts_with("Verify"),
         progress: count("ns:") + count("dw:"),
         behind: count("oos:"),
     })

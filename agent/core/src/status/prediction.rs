@@ -322,6 +322,8 @@ pub enum Concern {
     CannotRejoin(String),
     /// This host, which is to leave, has not reported its status. It may have such an alarm.
     Unreported(String),
+    /// The disk of this workload has failed on its host, so it reads and writes the disk of a host that goes.
+    NeedsDisk(String),
 }
 
 impl Concern {
@@ -342,6 +344,7 @@ impl Concern {
             | Self::GraceTooShort
             | Self::Down(_)
             | Self::WritesWait(_)
+            | Self::NeedsDisk(_)
             | Self::CannotRejoin(_)
             | Self::Unreported(_) => true,
         }

@@ -1,6 +1,7 @@
 //! A database whose data several hosts copy, its clients, and two rules: D1, a primary never lacks an acknowledged write (SAFE-13), and D2,
 //! there are never two primaries.
 
+mod disks;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,6 +29,8 @@ struct Copy {
     waits_for: Vec<usize>,
     /// The standby's program stands still until then.
     hangs_until: Micros,
+    /// The disk has failed under a primary, and the copy has not been made anew since.
+    failure: Option<disks::Failure>,
     /// When the primary has last sent to this copy, and what its agent was told about that.
     reached: Micros,
     reported: Option<bool>,
@@ -100,6 +103,8 @@ pub struct CopyEvents {
     pub remade: u64,
     /// A primary went on without the copy of a living host.
     pub left_out: u64,
+    /// The disk of a primary failed.
+    pub failed_disks: u64,
     /// Writes that were acknowledged.
     pub writes: u64,
     /// Losses that an operator accepted.
@@ -121,6 +126,7 @@ impl CopyEvents {
         self.takeovers += other.takeovers;
         self.remade += other.remade;
         self.left_out += other.left_out;
+        self.failed_disks += other.failed_disks;
         self.writes += other.writes;
         self.losses += other.losses;
         self.allowed_losses += other.allowed_losses;
@@ -144,6 +150,7 @@ impl Database {
             register: register.clone(),
             waits_for: Vec::new(),
             hangs_until: 0,
+            failure: None,
             reached: 0,
             reported: None,
             catching_up: None,
@@ -236,6 +243,7 @@ impl World {
                     report => Some(report),
                 };
                 if let Some(report) = report.filter(|_| self.is_process(host, process)) {
+                    self.note_what_disk_needs(host, &report);
                     self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
                 }
             } else {
@@ -246,6 +254,7 @@ impl World {
 
     fn carry_out_copy_order(&mut self, host: usize, process: u64, order: CopyOrder) -> Option<CopyReport> {
         let is_alive = self.is_process(host, process);
+        self.check_needed_copies(host, &order);
         let lives: Vec<Option<Incarnation>> =
             self.machines.iter().map(|machine| machine.living().map(|(who, _)| who)).collect();
         let database = self.database.as_mut()?;
@@ -280,7 +289,7 @@ impl World {
                 if !std::mem::take(&mut copy.asks_to_reinitialise) {
                     return None;
                 }
-                copy.state = CopyState::Partial;
+                (copy.state, copy.failure) = (CopyState::Partial, None);
                 // The file beside the data is replaced with the data.
                 copy.register = SyncSet::default();
                 copy.remade_by = Some(process);
@@ -339,6 +348,11 @@ impl World {
                 |copy: &Copy| !copy.register.knows_losses_of(own) && !own.knows_losses_of(&copy.register);
             if self.copies_that_may_run().any(|(_, copy)| is_apart(copy)) {
                 self.operator_desires(primary, usize::from(DATA.0), false);
+            } else if database.copies[primary].runs_without_disk() {
+                // The other host may be drained, or the workload may have failed there too often.
+                self.operator_drains(primary, 1 - primary, false);
+                (0..self.setup.copies)
+                    .for_each(|host| self.operator_desires(host, usize::from(DATA.0), true));
             }
             return;
         }
@@ -400,7 +414,7 @@ impl World {
         self.take_accepted_losses(primary);
         let Some(database) = &self.database else { return };
         let (copy, name) = (&database.copies[primary], NAMES[primary]);
-        if copy.state != CopyState::Usable {
+        if copy.state != CopyState::Usable && !copy.runs_without_disk() {
             return self.fail(format!("D1: {name} is primary with a copy that is not usable"));
         }
         if !copy.writes.starts_with(&database.acknowledged) {
@@ -499,6 +513,9 @@ impl World {
         };
         if database.last_acknowledged <= healed {
             return Some(format!("{} is primary, and acknowledges no write", NAMES[primary]));
+        }
+        if database.copies[primary].runs_without_disk() {
+            return Some(format!("{} is primary without its disk", NAMES[primary]));
         }
         let process = self.machines[primary].process.as_ref();
         let Some(register) = process.and_then(|process| process.engine.copies_in_force(DATA)) else {

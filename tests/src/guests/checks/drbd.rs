@@ -1,5 +1,6 @@
 //! Two hosts and a witness: a disk that DRBD keeps on both hosts, and a workload that writes to it.
 
+pub(super) mod disks;
 mod pair;
 
 use std::time::Instant;
@@ -12,7 +13,7 @@ use crate::lab::trouble::{Context, Result};
 use pair::{HOSTS, Pair};
 
 const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
-const KILL_KEEPER: &str = "kill -KILL $(ps -o pid,args | awk '/[k]eep-copy keep/ { print $1 }')";
+const KEEPER: &str = "$(ps -o pid,args | awk '/[k]eep-copy keep/ { print $1 }')";
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -27,9 +28,10 @@ enum Fault {
     AgentIsKilled,
     KeeperIsKilled,
     Moves,
+    PrimaryDiskFails,
 }
 
-const FAULTS: [Fault; 10] = [
+const FAULTS: [Fault; 11] = [
     Fault::PrimaryDies,
     Fault::StandbyDies,
     Fault::PrimaryHangs,
@@ -40,10 +42,14 @@ const FAULTS: [Fault; 10] = [
     Fault::AgentIsKilled,
     Fault::KeeperIsKilled,
     Fault::Moves,
+    Fault::PrimaryDiskFails,
 ];
 
 pub(super) fn once(rack: &Rack) -> Result<()> {
-    round(&mut Pair::start(rack)?, Fault::PrimaryDies).map(drop)
+    let mut pair = Pair::start(rack)?;
+    [Fault::PrimaryDies, Fault::PrimaryDiskFails]
+        .into_iter()
+        .try_for_each(|fault| round(&mut pair, fault).map(drop))
 }
 
 /// Each fault twice, in two orders.
@@ -62,6 +68,12 @@ pub(super) fn scrub(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack)?;
     pair.repair()?;
     pair.guest(0)?.run(SCRUB)?;
+    // For seconds, the requests of this scrub wait for the standby, and nothing is written.
+    let slow = json!({ "device": "data", "bps": 0, "bps_rd": 1 << 20, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
+    pair.guest(1)?.qmp().order("block_set_io_throttle", &slow)?;
+    pair.guest(0)?.run(&format!(
+        "kill -STOP $(cat /run/records.pid) && {SCRUB} && kill -CONT $(cat /run/records.pid)"
+    ))?;
     pair.guest(1)?.run("dd if=/dev/urandom of=/dev/vda bs=4k seek=512 count=1 conv=notrunc,fsync")?;
     let found = pair.guest(0)?.call(&format!("{SCRUB} 2>&1"))?.text;
     expect(found.contains("they differ in 4"), || format!("the scrub has not found the block: {found}"))?;
@@ -95,7 +107,8 @@ fn inject(pair: &mut Pair<'_>, fault: Fault, primary: usize, standby: usize) -> 
             pair.guest(primary)?.run("kill -KILL $(cat /tmp/agent.pid)")?;
             pair.start_agent(primary)
         }
-        Fault::KeeperIsKilled => pair.guest(primary)?.run(KILL_KEEPER).map(drop),
+        Fault::KeeperIsKilled => pair.guest(primary)?.run(&format!("kill -KILL {KEEPER}")).map(drop),
+        Fault::PrimaryDiskFails => disks::fail_under_primary(pair, primary),
         Fault::Moves => {
             let name = HOSTS.get(standby).during("a name")?;
             pair.guest(primary)?

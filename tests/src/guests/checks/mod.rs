@@ -37,7 +37,7 @@ const CHECKS: &[Check] = &[
     ),
     (
         "drbd",
-        "a host with the primary copy of a DRBD resource dies, and the other one goes on with every acknowledged write",
+        "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
         drbd::once,
     ),
     (
@@ -106,8 +106,13 @@ const CHECKS: &[Check] = &[
 const LONG: &[Check] = &[
     (
         "drbd-rounds",
-        "the hosts of a DRBD resource die, hang, part and return, 20 times, and no acknowledged write is lost",
+        "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
         drbd::often,
+    ),
+    (
+        "drbd-disks",
+        "the disks of a DRBD resource fail or are replaced, also just before a power failure, and no acknowledged write is lost silently",
+        drbd::disks::check,
     ),
     (
         "drbd-scrub",

@@ -5,7 +5,9 @@ use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::Forecast;
 use crate::config::Workload;
-use crate::status::{Concern, CopiesStatus, Departure, Fate, Obstacle, PredictedWorkload, StartRefusal};
+use crate::status::{
+    Concern, CopiesStatus, CopyStatus, Departure, Fate, Obstacle, PredictedWorkload, StartRefusal,
+};
 
 impl Forecast<'_> {
     /// Whether this member would lose writes if it took over, or why it cannot. `lacks_writes`: the member itself says so now.
@@ -59,6 +61,16 @@ impl Forecast<'_> {
                 concerns.push(Concern::WritesWait(name.clone()));
             }
             if staying == 0 && self.lives.iter().any(|who| self.is_complete(&copies, *who)) {
+                let runs = |who: &Incarnation| {
+                    copies.of(self.engine.name(who.host)).is_some_and(CopyStatus::is_primary)
+                };
+                // PROTOCOL, "Copies", rule 9.
+                let lacks_disk = |who: &Incarnation| {
+                    self.notice(workload, *who).is_some_and(|notice| notice.state == CopyState::Partial)
+                };
+                if self.survivors.iter().any(|who| runs(who) && lacks_disk(who)) {
+                    concerns.push(Concern::NeedsDisk(name.clone()));
+                }
                 let is_lost =
                     orphans.iter().any(|one| one.name == name && matches!(one.fate, Fate::StartsWithLoss(_)));
                 concerns.push(Concern::LastCopy { workload: name, is_lost });

@@ -96,7 +96,10 @@ impl Engine {
         let is_caused = |concern: &Concern| match concern {
             Concern::NoMargin { .. } => prediction.quorum.margin_before > 0,
             Concern::LastCopy { is_lost, .. } => *is_lost,
-            Concern::GraceTooShort | Concern::WritesWait(_) | Concern::CannotRejoin(_) => true,
+            Concern::GraceTooShort
+            | Concern::WritesWait(_)
+            | Concern::NeedsDisk(_)
+            | Concern::CannotRejoin(_) => true,
             Concern::AlreadyOut(_)
             | Concern::NotMember(_)
             | Concern::Unconfirmed(_)

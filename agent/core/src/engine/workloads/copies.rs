@@ -108,6 +108,11 @@ impl LocalCopy {
         if self.stored == SyncSet::default() { CopyState::Absent } else { self.state }
     }
 
+    /// Of a primary: its copy was usable at the start, and is no longer.
+    fn has_failed_disk(&self) -> bool {
+        self.state == CopyState::Partial
+    }
+
     fn behind_at(&self, now: Time) -> Option<Duration> {
         self.behind.map(|(at, behind)| Duration(behind.0.saturating_add(now.since(at).0)))
     }

@@ -223,6 +223,10 @@ impl Prediction {
             }
             Concern::Down(workload) => format!("{workload} is down. `palisade status` shows why"),
             Concern::WritesWait(workload) => format!("writes to {workload} wait {until}, because of `synchronous_strict`"),
+            Concern::NeedsDisk(workload) => format!(
+                "{workload} fails {until}, because it uses the disk of {} in place of its own, which has failed",
+                all_of(&self.hosts)
+            ),
             Concern::LastCopy { workload, is_lost } => format!(
                 "the last copy of {workload} with every acknowledged write is on {}{}",
                 all_of(&self.hosts),

@@ -27,6 +27,7 @@ impl World {
     pub(in crate::sim) fn replicate(&mut self) {
         let after = self.rng.range(ms(5), ms(60));
         self.queue.push(self.now + after, Event::Replication);
+        self.end_runs_without_disk();
         self.check_copies();
         let Some(mut database) = self.database.take() else { return };
         let is_active = |host: &usize| self.is_primary(*host) && !self.machines[*host].frozen;
@@ -58,7 +59,7 @@ impl World {
     ) {
         let machine = &self.machines[standby];
         let is_linked = database.has_own_network || !self.is_cut(primary, standby);
-        let works = machine.up && !machine.frozen && database.copies[standby].hangs_until <= self.now;
+        let works = machine.up && !machine.frozen && database.copies[standby].works(self.now);
         let follows_it = database.copies[standby].follows == Some(primary);
         let is_reached = is_linked && works && follows_it && !machine.runs.contains_key(&DATA);
         let from = database.copies[primary].writes.clone();
@@ -120,7 +121,8 @@ impl World {
             if is_same { copy.writes.len() } else { 0 }
         };
         let least = database.copies[primary].waits_for.iter().map(on_disk).min();
-        let safe = least.unwrap_or(writes.len()).min(writes.len());
+        let alone = if database.copies[primary].runs_without_disk() { 0 } else { writes.len() };
+        let safe = least.unwrap_or(alone).min(writes.len());
         if safe > database.acknowledged.len() {
             database.events.writes += (safe - database.acknowledged.len()) as u64;
             database.acknowledged = writes[..safe].to_vec();

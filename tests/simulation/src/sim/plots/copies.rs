@@ -4,6 +4,18 @@ use crate::sim::faults::{Fault, Timeline};
 use crate::sim::timeline::{draw_fault, partition};
 use crate::sim::{Micros, Rng, Setup, ms};
 
+/// The primary's disk fails, often shortly before something happens to the other copy.
+pub(super) fn disks(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+    for _ in 0..rng.range(1, 4) {
+        let at = begin + rng.below(length);
+        line.push((at, Fault::PrimaryDiskFails { length: ms(rng.scale(50, 20_000)) }));
+        if rng.chance(600) {
+            let before = ms(rng.below(setup.lease * 2)).min(at - begin);
+            copies(rng, setup, at - before, ms(setup.lease * 3), line);
+        }
+    }
+}
+
 pub(super) fn copies(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
     let lease = setup.lease;
     for _ in 0..rng.range(1, 7) {

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
+
 use crate::guests::checks::expect;
 use crate::guests::process::Process;
 use crate::guests::{Bmc, Guest, Hardware, Kernel, Rack, bmc, scripts};
@@ -42,7 +44,7 @@ workload = "shop"
 command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list = ["/bin/false"], restore = ["/bin/false"] }
 scrub = { every = "7d" }
 "#;
-const IS_PRIMARY: &str = "grep -q ro:Primary/ /proc/drbd";
+pub(super) const IS_PRIMARY: &str = "grep -q ro:Primary/ /proc/drbd";
 /// The standby itself has to know it, or it could not take over.
 const KNOWS_BOTH_COMPLETE: &str =
     "[ $(palisade copy list --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
@@ -72,8 +74,8 @@ impl<'a> Pair<'a> {
         let (guests, acknowledged) = ([None, None], BTreeSet::new());
         let mut pair = Self { rack, keys, bmcs, guests, started: 0, acknowledged, _services: services };
         for (id, name) in HOSTS.iter().enumerate() {
-            let [data, own] = ["data", "own"].map(|disk| rack.dir().join(format!("{disk}-{name}")));
-            File::create(&data).and_then(|file| file.set_len(BYTES)).during(data.display())?;
+            pair.replace_disk(id)?;
+            let own = rack.dir().join(format!("own-{name}"));
             shell::run("mkfs.ext4", &["-q", &own.display().to_string(), "64M"])?;
             pair.switch_on(id)?;
         }
@@ -123,6 +125,18 @@ impl<'a> Pair<'a> {
         let mut guest = self.guests.get_mut(id).and_then(Option::take).during(format!("host {id}"))?;
         // A host that was fenced does not freeze.
         if guest.ends_within(Duration::ZERO) { Ok(()) } else { frozen }
+    }
+
+    /// Each request to the disk below DRBD fails, until the host is switched on again.
+    pub(super) fn fail_disk(&mut self, id: usize) -> Result<()> {
+        let order = json!({ "command-line": "drive_del data" });
+        self.guest(id)?.qmp().order("human-monitor-command", &order).map(drop)
+    }
+
+    /// Gives a host that is off an empty disk.
+    pub(super) fn replace_disk(&self, id: usize) -> Result<()> {
+        let disk = self.rack.dir().join(format!("data-{}", HOSTS.get(id).during("a name")?));
+        File::create(&disk).and_then(|file| file.set_len(BYTES)).during(disk.display())
     }
 
     /// Connects a host again, or switches it on with its agent if it has no power.
@@ -212,10 +226,10 @@ impl<'a> Pair<'a> {
         let mut hardware = Hardware::default();
         hardware.memory_mib = 512;
         hardware.device(["-uuid", &machine(id)]).lan(id).reaches_rack().bmc(bmc)?;
-        for disk in ["data", "own"] {
-            let disk = self.rack.dir().join(format!("{disk}-{name}"));
+        for id in ["data", "own"] {
+            let disk = self.rack.dir().join(format!("{id}-{name}"));
             // It outlives the host.
-            hardware.device(["-drive", &format!("file={},format=raw,if=virtio", disk.display())]);
+            hardware.device(["-drive", &format!("id={id},file={},format=raw,if=virtio", disk.display())]);
         }
         let programs = Binaries::beside()?;
         let files = &mut hardware.files;

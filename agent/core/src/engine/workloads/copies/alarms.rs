@@ -65,7 +65,7 @@ impl Engine {
         what.filter(|_| now >= until)
     }
 
-    fn is_primary_here(&self, id: WorkloadId) -> bool {
+    pub(super) fn is_primary_here(&self, id: WorkloadId) -> bool {
         self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
     }
 
@@ -123,7 +123,8 @@ impl Engine {
     fn why_writes_wait(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
         let copy = self.workloads.copies.get(&id).filter(|_| self.is_primary_here(id))?;
-        let (waits_for, _) = copy.asked_to_wait.as_ref()?;
+        // The alarm about the disk says more.
+        let (waits_for, _) = copy.asked_to_wait.as_ref().filter(|_| !copy.has_failed_disk())?;
         let late: Vec<HostId> = waits_for.iter().copied().filter(|host| copy.lags.contains(host)).collect();
         let first = late.first()?;
         // The primary goes on without it as soon as all of these know about it, or are proven dead.

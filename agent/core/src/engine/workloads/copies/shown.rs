@@ -41,6 +41,8 @@ impl Engine {
             true => self.workloads.here.get(&id) == Some(&LocalWorkload::Running),
             false => heard.is_some_and(|said| said.runs(id)),
         };
+        // A register goes on naming a copy for a while whose disk has failed.
+        let is_partial = state == Some(CopyState::Partial);
         let state = match state {
             _ if runs => CopyRole::Primary,
             None => CopyRole::Unknown,
@@ -50,7 +52,8 @@ impl Engine {
         };
         // A lost host had every write that was acknowledged while it was named.
         let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
-        let complete = life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
+        let complete =
+            !is_partial && life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
         let age = match is_me {
             true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
             false => heard.and_then(|said| said.copy_of(id)?.behind),

@@ -8,10 +8,11 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
+use super::LocalCopy;
 use crate::action::{Action, CopyOrder};
 use crate::engine::Engine;
 use crate::engine::workloads::LocalWorkload;
-use crate::record::CopyChange;
+use crate::record::{CopyChange, WorkloadReason};
 
 impl Engine {
     /// A primary goes on without copies that are lost or fall behind, and lets them count again when they have caught up.
@@ -33,7 +34,10 @@ impl Engine {
         let is_copied = |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|one| one.copies_data());
         let primary_of: Vec<WorkloadId> =
             self.workloads.copies.keys().filter(may_write).filter(is_copied).copied().collect();
-        primary_of.into_iter().for_each(|id| self.guard_copies(id));
+        for id in primary_of {
+            self.guard_copies(id);
+            self.leave_failed_disk(id);
+        }
         if self.is_admitted() {
             let standby_of = |id: &&WorkloadId| !self.workloads.here.contains_key(*id);
             let standby_of: Vec<WorkloadId> =
@@ -106,9 +110,17 @@ impl Engine {
             return;
         }
         if copy.known == copy.stored {
+            // Rule 9: without its own disk, a primary has nothing to go on with. Of a host that has rebooted, only the old life goes.
+            let needs_all = copy.has_failed_disk() && !mutant::on(Mutant::CopyDisklessLeavesOut);
+            let is_replaced = |old: &Incarnation| {
+                let mut named = copy.known.complete.iter();
+                named.any(|new| new.host == old.host && new != old && self.electorate.is_living(*new))
+            };
             let stays = |who: &Incarnation| {
                 let works = self.electorate.is_living(*who) && !copy.lags.contains(&who.host);
-                *who == self.me || (works && self.is_waited_for(id, who.host))
+                *who == self.me
+                    || (works && self.is_waited_for(id, who.host))
+                    || (needs_all && !is_replaced(who))
             };
             let complete: heapless::Vec<_, _> = copy.known.complete.iter().copied().filter(stays).collect();
             let next = SyncSet { version: copy.known.version + 1, ..copy.known.clone() };
@@ -128,6 +140,20 @@ impl Engine {
             self.store_known(id);
         }
         self.waits_for_copies(id);
+    }
+
+    /// Rule 9: a primary whose disk has failed gives the workload to a host with a complete copy.
+    fn leave_failed_disk(&mut self, id: WorkloadId) {
+        let has_failed = self.workloads.copies.get(&id).is_some_and(LocalCopy::has_failed_disk);
+        if has_failed
+            && self.is_primary_here(id)
+            && self.is_quorate(self.now)
+            && self.cluster.workload(id).is_some_and(|workload| self.has_elsewhere(workload))
+            && !mutant::on(Mutant::CopyDisklessStays)
+        {
+            let why = format!("the disk with its data has failed on {}", self.name(self.me.host));
+            self.stop(id, WorkloadReason::GivenAway { why, drained: false });
+        }
     }
 
     /// Whether the configuration wants writes to wait for the copy on this host. With `replication = "async"`, they wait for the other

@@ -120,7 +120,7 @@ impl Engine {
             });
         }
         let are_complete = notices.iter().filter(|(who, notice)| {
-            names(&notice.register, *who)
+            (names(&notice.register, *who) && notice.state != CopyState::Partial)
                 || (all_are_here && newest.names(who.host) && notice.state == CopyState::Usable)
         });
         let complete = are_complete.map(|(who, _)| *who).chain([self.me]).collect();

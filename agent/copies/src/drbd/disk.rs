@@ -1,0 +1,164 @@
+//! This host's disk: attaching it, what it is worth, and its failure (PROTOCOL, "Copies", rule 9).
+//!
+//! A disk has no place for the file that says what the copy is worth. It lies in the agent's folder, under the names of the disks.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use palisade_proto::copies::{CopyState, SyncSet};
+
+use super::state::{Disk, State};
+use super::{Drbd, TRY_AGAIN};
+use crate::copy_file::CopyFile;
+use crate::files::{at, write_if_changed};
+use crate::link::Agent;
+
+const FOLDER: &str = "/var/lib/palisade/copies";
+/// This file exists if the disk has been a complete standby since this host last was the primary.
+const HAS_FOLLOWED: &str = "has-followed";
+
+impl Drbd {
+    pub(super) fn folder(&self) -> Result<PathBuf, String> {
+        Ok(PathBuf::from(FOLDER).join(format!("drbd-{}-{}", self.resource.name, self.resource.disks()?)))
+    }
+
+    fn attached_folder(&self) -> Result<&Path, String> {
+        self.folder.as_deref().ok_or_else(|| "the disk is not attached".to_owned())
+    }
+
+    pub(super) fn file(&self) -> Result<CopyFile, String> {
+        let me = self.settings()?.me;
+        match &self.folder {
+            Some(folder) => CopyFile::read(folder, me, true),
+            None => Ok(CopyFile::new(me, CopyState::Absent, SyncSet::default())),
+        }
+    }
+
+    pub(super) fn write(&self, file: &CopyFile) -> Result<(), String> {
+        write(self.attached_folder()?, file)
+    }
+
+    /// Reports what the disk is worth, if that has changed.
+    pub(super) fn report_disk(&mut self, disk: Disk, agent: &Agent) -> Result<(), String> {
+        let mut file = self.file()?;
+        if file.state == CopyState::Usable && disk <= Disk::Inconsistent {
+            file.state = CopyState::Partial;
+        }
+        let found = file.report();
+        if self.found.as_ref() != Some(&found) {
+            agent.report(found.clone());
+            self.found = Some(found);
+        }
+        Ok(())
+    }
+
+    /// Attaches the disk after a boot, and again after it has failed.
+    pub(super) fn attach(&mut self, state: Option<State>, agent: &Agent) -> Result<(), String> {
+        self.has_missed_writes |=
+            self.last.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
+        "waits for its disk".clone_into(&mut self.details.does);
+        let attached = if Instant::now() < self.next_try { Ok(()) } else { self.try_to_attach(state) };
+        attached.and(self.report_disk(Disk::Absent, agent))
+    }
+
+    fn try_to_attach(&mut self, state: Option<State>) -> Result<(), String> {
+        self.next_try = Instant::now() + TRY_AGAIN;
+        self.known_objection()?;
+        if state.is_some() {
+            // DRBD attaches no disk again to a resource whose writes have failed before.
+            self.resource.adm(&["down"])?;
+        }
+        let attached = self.resource.attach();
+        self.disk_problem = attached.as_ref().err().map(|why| {
+            let (disks, name) = (self.resource.backing_disks(), &self.resource.name);
+            format!("the disk {disks} cannot be used ({why}). Repair it, or replace it and run `drbdadm create-md {name}`")
+        });
+        attached?;
+        self.has_tried = false;
+        // A new disk has no data that could be outdated.
+        if self.has_missed_writes && self.resource.state()?.is_some_and(|new| new.disk > Disk::Inconsistent) {
+            self.resource.adm(&["outdate"])?;
+        }
+        self.folder = Some(self.folder()?);
+        Ok(())
+    }
+
+    /// Notices that the disk of a primary has failed, and that it is complete again.
+    pub(super) fn look_at_disk(&mut self, state: State, agent: &Agent) -> Result<(), String> {
+        if state.disk == Disk::Absent {
+            self.folder = self.folder.take().or_else(|| self.last_folder());
+        } else if self.last.is_none_or(|last| last.disk == Disk::Absent) {
+            // It may be another disk than before.
+            self.folder = Some(self.folder()?);
+        }
+        let before = self.last.replace(state);
+        if state.is_complete() && (state.is_primary || state.peer_is_primary) {
+            self.has_missed_writes = false;
+        }
+        if !state.is_primary || state.disk > Disk::Inconsistent {
+            self.disk_problem = None;
+            if state.is_primary && state.is_complete() {
+                // An administrator may have attached the disk again.
+                self.write_state(CopyState::Partial, CopyState::Usable)?;
+            }
+            return Ok(());
+        }
+        if self.disk_problem.is_none() {
+            let (disks, name) = (self.resource.backing_disks(), &self.resource.name);
+            self.disk_problem = Some(format!(
+                "the disk {disks} has failed, and the workload moves as soon as the other host can run it. Then repair the disk, or replace it and run `drbdadm create-md {name}`"
+            ));
+        }
+        // The agent's folder may be on the same failed controller, so the report does not wait for the file.
+        self.report_disk(state.disk, agent)?;
+        // Without the other disk no write succeeds. Then this disk lacks nothing if it comes back.
+        let was_copied =
+            before.map_or(self.file()?.register.complete.len() > 1, |before| before.peer_has_all());
+        self.has_missed_writes |= state.peer_has_all() || was_copied;
+        if self.has_missed_writes { self.write_state(CopyState::Usable, CopyState::Partial) } else { Ok(()) }
+    }
+
+    /// A failed disk does not tell its name. The folder that was written last is that of the disk under which this host became the primary.
+    fn last_folder(&self) -> Option<PathBuf> {
+        let prefix = format!("drbd-{}-", self.resource.name);
+        let is_own = |name: &str| {
+            name.strip_prefix(&prefix)
+                .is_some_and(|disks| disks.split('-').all(super::resource::is_disk_name))
+        };
+        let folders = fs::read_dir(FOLDER).ok()?.flatten();
+        let own = folders.filter(|entry| entry.file_name().to_str().is_some_and(is_own));
+        own.max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
+            .map(|entry| entry.path())
+    }
+
+    fn write_state(&self, from: CopyState, to: CopyState) -> Result<(), String> {
+        let file = self.file()?;
+        if file.state == from { self.write(&CopyFile::new(file.host, to, file.register)) } else { Ok(()) }
+    }
+
+    /// This standby has all data of the primary.
+    pub(super) fn note_following(&self) -> Result<(), String> {
+        let file = self.file()?;
+        if file.state == CopyState::Partial {
+            self.write(&CopyFile::new(file.host, CopyState::Usable, SyncSet::default()))?;
+        }
+        write_if_changed(&self.attached_folder()?.join(HAS_FOLLOWED), "", 0o600)
+    }
+
+    /// This host is about to become the primary. The next write of the copy's file makes the change durable.
+    pub(super) fn forget_following(&self) -> Result<(), String> {
+        let path = self.attached_folder()?.join(HAS_FOLLOWED);
+        if path.exists() { fs::remove_file(&path).map_err(at(&path)) } else { Ok(()) }
+    }
+
+    /// Whether this disk has taken writes of a primary whose own disk had failed. They were acknowledged, so only an operator may discard them.
+    pub(super) fn has_written_for_primary(&self) -> Result<bool, String> {
+        Ok(self.attached_folder()?.join(HAS_FOLLOWED).exists() && self.resource.is_ahead()?)
+    }
+}
+
+pub(super) fn write(folder: &Path, file: &CopyFile) -> Result<(), String> {
+    fs::create_dir_all(folder).map_err(at(folder))?;
+    file.write(folder)
+}

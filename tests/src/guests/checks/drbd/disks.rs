@@ -1,0 +1,91 @@
+//! The disks below a DRBD resource fail.
+
+use super::KEEPER;
+use super::pair::{HOSTS, IS_PRIMARY, Pair};
+use crate::guests::Rack;
+use crate::lab::trouble::{Context, Result};
+
+/// DRBD logs this for each request that it answers with an error.
+const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
+
+fn says(words: &str) -> String {
+    format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{words}'")
+}
+
+/// The workload moves without a failed write. The host is then switched off, and returns with its old disk.
+pub(super) fn fail_under_primary(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
+    pair.fail_disk(primary)?;
+    pair.wait(1 - primary, IS_PRIMARY)?;
+    pair.wait(primary, &says("the disk /dev/vda cannot be used"))?;
+    pair.guest(primary)?.run(NO_ERROR)?;
+    pair.switch_off(primary)
+}
+
+pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
+    let mut pair = Pair::start(rack)?;
+    replace_standby(&mut pair).during("the standby's disk is replaced")?;
+    stay_without_disk(&mut pair).during("the primary stays without its disk")?;
+    lose_power_at_once(&mut pair).during("the power fails just after the disk")
+}
+
+fn replace_standby(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - pair.repair()?;
+    pair.fail_disk(standby)?;
+    pair.wait(standby, &says("the disk /dev/vda cannot be used"))?;
+    pair.goes_on()?;
+    pair.switch_off(standby)?;
+    pair.replace_disk(standby)?;
+    // Otherwise its fence would switch it off again.
+    let name = HOSTS.get(standby).during("a name")?;
+    pair.wait(1 - standby, &format!("palisade why {name} | grep -q 'confirmed off'"))?;
+    pair.bring_back(standby)?;
+    pair.wait(standby, &says("run `drbdadm create-md shop`"))?;
+    pair.wait(standby, "PATH=/sbin:$PATH drbdadm create-md shop")?;
+    pair.repair()?;
+    pair.has_all().map(drop)
+}
+
+/// The other host is drained, so the workload stays. Then both hosts lose their power, and the failed disk works again.
+fn stay_without_disk(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = pair.repair()?;
+    let standby = HOSTS.get(1 - primary).during("a name")?;
+    pair.guest(primary)?.run(&format!("palisade host drain {standby} --reason test"))?;
+    pair.fail_disk(primary)?;
+    pair.wait(primary, &says("the disk /dev/vda has failed"))?;
+    // A new process cannot ask the disk for its name.
+    pair.guest(primary)?.run(&format!("kill -KILL {KEEPER}"))?;
+    pair.wait(
+        primary,
+        &format!("[ -n \"{KEEPER}\" ] && palisade copy list | grep -q 'writes the disk of {standby}'"),
+    )?;
+    pair.goes_on()?;
+    pair.guest(primary)?
+        .run(&format!("{IS_PRIMARY} && {NO_ERROR} && ! palisade status --before-reboot {standby}"))?;
+    lose_power(pair, primary)?;
+    pair.guest(primary)?.call(&format!("palisade host undrain {standby} --reason test"))?;
+    pair.repair()?;
+    pair.has_all().map(drop)
+}
+
+/// No host has noticed the failure. The old primary starts with its old data, and the other disk keeps the writes that only it has.
+fn lose_power_at_once(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = pair.repair()?;
+    let standby = HOSTS.get(1 - primary).during("a name")?;
+    pair.guest(primary)?.run(&format!("kill -STOP {KEEPER}"))?;
+    pair.fail_disk(primary)?;
+    pair.wait(primary, "grep -q ds:Diskless/ /proc/drbd")?;
+    pair.goes_on()?;
+    lose_power(pair, primary)?;
+    pair.wait(1 - primary, &says("this disk has acknowledged writes"))?;
+    pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason saved --yes"))?;
+    pair.repair().map(drop)
+}
+
+/// Both hosts at once, and both return.
+fn lose_power(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
+    pair.guest(1 - primary)?.freeze()?;
+    pair.switch_off(primary)?;
+    pair.switch_off(1 - primary)?;
+    pair.bring_back(primary)?;
+    pair.bring_back(1 - primary)
+}
