@@ -115,6 +115,7 @@ impl Drbd {
 
     /// The reason why this resource would lose writes as it is configured.
     pub(crate) fn objection(&self) -> Result<(), String> {
+        state::check_module()?;
         self.resource.objection()
     }
 

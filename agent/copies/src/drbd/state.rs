@@ -2,6 +2,9 @@
 //! state.
 
 use std::fs;
+use std::process::Command;
+
+use palisade_os::program::{self, TimeLimit};
 
 const PROC: &str = "/proc/drbd";
 /// DRBD 9 is another module, which is not part of Linux and shows its state elsewhere.
@@ -91,13 +94,28 @@ pub(super) fn is_writing(minor: u32) -> bool {
     requests.split_whitespace().nth(1) != Some("0")
 }
 
-fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
-    if !text.starts_with(VERSION) {
-        let found = text.lines().next().unwrap_or_default();
-        return Err(format!(
-            "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module ({found})"
-        ));
+/// Whether the module is the supported one: the loaded module, or else the one that `modprobe` would load.
+pub(super) fn check_module() -> Result<(), String> {
+    let installed = || {
+        let said =
+            program::output(Command::new("modinfo").args(["--field=version", "drbd"]), TimeLimit::QUESTION);
+        said.ok().filter(|said| !said.stdout.is_empty()).map(|said| format!("version: {}", said.stdout))
+    };
+    fs::read_to_string(PROC).ok().or_else(installed).map_or(Ok(()), |text| is_supported(&text))
+}
+
+fn is_supported(text: &str) -> Result<(), String> {
+    let found = text.lines().next().unwrap_or_default();
+    match found.starts_with(VERSION) {
+        true => Ok(()),
+        false => Err(format!(
+            "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module ({found}). Remove the package of that module, such as drbd-dkms, or use shared storage"
+        )),
     }
+}
+
+fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
+    is_supported(text)?;
     let mut all: Option<State> = None;
     for minor in minors {
         let head = format!("{minor}:");
