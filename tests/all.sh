@@ -229,6 +229,7 @@ waiting() {
     # shellcheck disable=SC2046 # a list of names
     deep "scenarios: PostgreSQL 17" env PG=17 "$lab" scenario --jobs 4 $(cd tests/scenarios && ls -d copy-*)
     deep "guests: 50 rounds" sh tests/guests/writer/rounds.sh "$lab" 50 1
+    deep "guests: UEFI and a TPM in restic" "$lab" play "$PWD/tests/guests/restic"
     deep "guests: thirty on a lost host" sh -c "$lab play $PWD/tests/guests/many && cat .lab/many-guests"
     deep "scenarios: a major upgrade" "$lab" scenario major-upgrade
     [ -z "$deep" ] && drills=3 steps=3,6 || drills=100 steps=1,2,3,4,5,6,7,8,9,10

@@ -65,6 +65,7 @@ if [ "$what" != demo ]; then
     need rclone rclone
     need pgbackrest pgbackrest
     need virtnbdbackup virtnbdbackup
+    need nbdcopy libnbd-bin
     need qemu-img qemu-utils
     need lvm lvm2
     need redis-server redis-server

@@ -27,6 +27,8 @@ const EVERY_MIN: Duration = Duration::secs(60);
 const EVERY_MAX: Duration = Duration::secs(31 * 24 * 3600);
 const DAY: Duration = Duration::secs(24 * 3600);
 const WEEK: Duration = Duration::secs(7 * 24 * 3600);
+/// Windows may install updates while it boots.
+const BOOT: Duration = Duration::secs(300);
 const GIB: u64 = 1 << 30;
 /// Not in Palisade's own folder, which only root may enter: PostgreSQL and QEMU read a restored copy as other users.
 const SCRATCH: &str = "/var/lib/palisade-scratch";
@@ -54,7 +56,7 @@ pub(crate) const TABLE: Table = Table::new(
             "{ repository = \"sftp:backup@10.0.0.9:/shop\", paths = [\"/srv/shop\"], password = { file = \"/etc/palisade/shop.pass\" } }",
         )
         .means(
-            "saves files: `repository` as restic writes it, the `paths` to save (only with `workload`), the `password` that encrypts the repository, and, if a server needs a login, `environment`: a file with lines such as `AWS_SECRET_ACCESS_KEY=...`. With `append_only = true`, the server deletes old backups, and Palisade checks that it does",
+            "saves files or a virtual machine: `repository` as restic writes it, the `paths` to save (only with `workload`; without them, the workload's part `libvirt` is saved), the `password` that encrypts the repository, and, if a server needs a login, `environment`: a file with lines such as `AWS_SECRET_ACCESS_KEY=...`. With `append_only = true`, the server deletes old backups, and Palisade checks that it does",
         ),
         Setting::new("pgbackrest", "table", "needed without another tool", "{ repository = \"/mnt/backup/shop\" }").means(
             "saves the workload's part `postgres`, so that it can be restored to any second: `repository` is a directory that all hosts share, or `s3:/PATH`, `azure:/PATH` or `gcs:/PATH`. Optional: `password` to encrypt it, `environment` (a file with options such as `repo1-s3-key=...`), and `full_every` (default `7d`)",
@@ -88,7 +90,7 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::new("keep", "table", "all backups are kept", "{ last = 3, hourly = 24, daily = 30, weekly = 12, monthly = 12, yearly = 7 }")
             .means("how many backups are kept: the `last` ones, and the last one of so many hours, days, weeks, months and years. All others are deleted"),
         Setting::new("prove", "table", "every 7 days, with up to 20GiB", "{ every = \"7d\", check = [\"/usr/local/bin/shop-check\"], space = \"20GiB\" }")
-            .means("the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy"),
+            .means("the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy. Without a `check`, a virtual machine has to show a sign of life within `boot_timeout` (default `5min`)"),
         Setting::new("verify", "true or false", "true", "false")
             .means("whether a part of the repository is read each day, so that all of it is read within four weeks"),
         Setting::new("scrub", "table", "the live data is not checked", "{ every = \"7d\" }")
@@ -193,6 +195,8 @@ pub struct Prove {
     pub schedule: Schedule,
     /// The program that asks the restored copy.
     pub check: Option<Vec<String>>,
+    /// Without that program, a restored virtual machine has so long to show a sign of life.
+    pub boot_timeout: Duration,
     /// The most bytes that the restored copy may take.
     pub space: u64,
     /// Where it is restored.
@@ -261,6 +265,7 @@ struct RawProve {
     at: Option<Spanned<RawTimes>>,
     days: Option<Spanned<Vec<Text>>>,
     check: Option<Spanned<Vec<Text>>>,
+    boot_timeout: Option<Text>,
     space: Option<Text>,
     folder: Option<Text>,
 }
@@ -329,9 +334,10 @@ impl Source<'_> {
         let repositories = self.repositories(&name, &tool, &first, raw.second.as_ref())?;
         let (deletes, verifies) = match &tool {
             BackupTool::Command(command) => (command.delete.is_some(), command.verify.is_some()),
-            BackupTool::Restic { .. } | BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. } => {
-                (true, true)
-            }
+            BackupTool::Restic { .. }
+            | BackupTool::ResticGuest { .. }
+            | BackupTool::PgBackRest { .. }
+            | BackupTool::VirtNbdBackup { .. } => (true, true),
         };
         if let Some(keep) = raw.keep.as_ref().filter(|_| !deletes) {
             let what = format!("backup `{name}` has `keep`, but no program that deletes a backup");
@@ -380,6 +386,10 @@ impl Source<'_> {
                 WEEK,
             )?,
             check: raw.check.as_ref().map(|words| self.words(words)).transpose()?,
+            boot_timeout: raw
+                .boot_timeout
+                .as_ref()
+                .map_or(Ok(BOOT), |time| self.time_within(time, Duration::secs(1)..=DAY, BOOT))?,
             space: raw.space.as_ref().map_or(Ok(20 * GIB), |space| self.size(space, 1 << 20..=GIB << 20))?,
             folder,
         }))

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use palisade_core::guest::StatePlace;
 use palisade_os::file::{self, Access, Survives};
 
-use crate::libvirt::Domain;
+use crate::libvirt::{self, Domain};
 use crate::state::{Own, Reader, State};
 use crate::{at, unique};
 
@@ -65,6 +65,21 @@ pub fn restore(name: &str, bytes: &[u8], folder: &Path, target: &Path) -> Result
     };
     own.note_place(&place)?;
     State { series: place.series, snapshots: Vec::new(), ..state }.write(target)
+}
+
+/// Defines a guest that gets the UEFI variables and the TPM of a state in a backup. That state has been unpacked into `folder`.
+///
+/// # Errors
+/// libvirt rejects the guest, for example because it has one with this name.
+pub fn define_second(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Result<(), String> {
+    let state = State::decode(bytes)?;
+    libvirt::define(xml, &folder.join("second-guest.xml"))?;
+    let guest = Domain::read(name)?.and_then(|domain| domain.lasting);
+    state.give_files(
+        &guest.ok_or_else(|| format!("libvirt has no guest named {name}"))?,
+        folder,
+        &Own::of(name),
+    )
 }
 
 /// Makes the new folder `target` with a file for each part of a state in a backup.

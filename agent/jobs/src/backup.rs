@@ -136,7 +136,10 @@ impl BackupHere {
     fn database(&self) -> Option<Database> {
         match &self.settings.tool {
             BackupTool::PgBackRest { database, .. } => Some(Database::of(database)),
-            BackupTool::Restic { .. } | BackupTool::VirtNbdBackup { .. } | BackupTool::Command(_) => None,
+            BackupTool::Restic { .. }
+            | BackupTool::ResticGuest { .. }
+            | BackupTool::VirtNbdBackup { .. }
+            | BackupTool::Command(_) => None,
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::libc::{major, minor};
@@ -130,7 +130,9 @@ pub(crate) fn bytes_in(folder: &Path) -> u64 {
 
 /// Whether some disk holds a part of both. Network file systems and the like have no disks, and are told apart by their mounts.
 pub(crate) fn share_one(one: &Path, other: &Path) -> io::Result<bool> {
-    let (one, other) = (fs::metadata(one)?.dev(), fs::metadata(other)?.dev());
+    let device =
+        |found: fs::Metadata| if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
+    let (one, other) = (device(fs::metadata(one)?), device(fs::metadata(other)?));
     Ok(one == other || !under(one).is_disjoint(&under(other)))
 }
 

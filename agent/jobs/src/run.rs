@@ -108,18 +108,23 @@ impl<'a> Run<'a> {
         line: &mut dyn FnMut(&str),
         look: &mut dyn FnMut() -> Result<(), Stopped>,
     ) -> Result<Ended, Stopped> {
+        self.with_input(command, Stdio::null(), line, look)
+    }
+
+    /// The same with a standard input.
+    pub(crate) fn with_input(
+        &self,
+        command: &mut Command,
+        input: Stdio,
+        line: &mut dyn FnMut(&str),
+        look: &mut dyn FnMut() -> Result<(), Stopped>,
+    ) -> Result<Ended, Stopped> {
         let mut may_go_on = || self.may_go_on().and_then(|()| look());
-        program::run(
-            self.marked(command),
-            Stdio::null(),
-            Limit::OfRun,
-            &mut may_go_on,
-            &mut |stream, text| {
-                if stream == Stream::Stdout {
-                    line(text);
-                }
-            },
-        )
+        program::run(self.marked(command), input, Limit::OfRun, &mut may_go_on, &mut |stream, text| {
+            if stream == Stream::Stdout {
+                line(text);
+            }
+        })
     }
 
     /// Like [`Self::program`]. `line` also gets the lines of the standard error.

@@ -48,7 +48,7 @@ pub(crate) struct Options {
     /// Restore only this file or directory of the backup.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
-    /// Restore into this directory, and leave the present files alone.
+    /// Restore into this directory, and leave the present files alone. A virtual machine that restic has saved becomes a second guest.
     #[arg(long = "as", value_name = "DIR", conflicts_with = "replace")]
     other: Option<PathBuf>,
     /// Put the restored files in the place of the present ones, which are renamed.
@@ -201,7 +201,8 @@ fn put_in_place(
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
         print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
     }
-    fetched.advice.iter().for_each(|advice| print(&format!("{advice}\n")));
+    let of_copy = restore.use_copy(run).map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
+    fetched.advice.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -106,7 +106,7 @@ impl Source<'_> {
             append_only: raw.append_only,
         };
         let wrong = |what: String, help: &str| Err(self.error(raw.repository.span(), what, help));
-        let is_restic = matches!(tool, BackupTool::Restic { .. });
+        let is_restic = matches!(tool, BackupTool::Restic { .. } | BackupTool::ResticGuest { .. });
         let encrypts = is_restic || matches!(tool, BackupTool::PgBackRest { .. });
         for (setting, is_unused) in [
             ("append_only", repository.append_only && !is_restic),
@@ -145,7 +145,7 @@ impl Source<'_> {
             return Err(self.error(text.span(), what, help).without_excerpt());
         }
         let (begins, help): (&[&str], _) = match tool {
-            BackupTool::Restic { .. } => (
+            BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } => (
                 &OF_RESTIC,
                 "write an absolute path, or an address such as \"sftp:backup@10.0.0.9:/shop\", \"rest:https://backup.lan/shop\" or \"s3:https://s3.lan/shop\"",
             ),

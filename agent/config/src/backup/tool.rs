@@ -27,6 +27,11 @@ pub enum BackupTool {
         /// Absolute. Empty if each host saves itself.
         paths: Vec<PathBuf>,
     },
+    /// The disks of a running virtual machine, wherever they are stored.
+    ResticGuest {
+        /// Its name in libvirt.
+        domain: String,
+    },
     /// A PostgreSQL cluster with its log.
     PgBackRest {
         /// The cluster.
@@ -68,7 +73,7 @@ impl BackupTool {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Restic { .. } => "restic",
+            Self::Restic { .. } | Self::ResticGuest { .. } => "restic",
             Self::PgBackRest { .. } => "pgbackrest",
             Self::VirtNbdBackup { .. } => "virtnbdbackup",
             Self::Command(_) => "command",
@@ -80,9 +85,15 @@ impl BackupTool {
     pub fn paths(&self) -> &[PathBuf] {
         match self {
             Self::Restic { paths } | Self::Command(BackupCommand { paths, .. }) => paths,
-            Self::PgBackRest { .. } | Self::VirtNbdBackup { .. } => &[],
+            Self::ResticGuest { .. } | Self::PgBackRest { .. } | Self::VirtNbdBackup { .. } => &[],
         }
     }
+}
+
+/// The name of the workload's virtual machine, if it has exactly one.
+fn only_guest(workload: &Workload) -> Option<String> {
+    let mut guests = workload.guests();
+    guests.next().filter(|_| guests.next().is_none()).map(|guest| guest.domain.clone())
 }
 
 type Words = Spanned<Vec<Text>>;
@@ -140,7 +151,7 @@ impl Source<'_> {
             self.error(span, format!("backup `{name}` needs a workload with exactly one part `{part}`"), help)
         };
         match (&raw.restic, &raw.pgbackrest, &raw.virtnbdbackup, &raw.command) {
-            (Some(restic), None, None, None) => self.restic(name, restic, workload.is_some()),
+            (Some(restic), None, None, None) => self.restic(name, restic, workload),
             _ if workload.is_none() => {
                 let what = format!(
                     "backup `{name}` saves the keys of the cluster, so it needs `restic`, which encrypts them"
@@ -160,9 +171,7 @@ impl Source<'_> {
             }
             (None, None, Some(table), None) => {
                 let RawVirtNbdBackup { repository, full_every } = table.get_ref();
-                let mut guests = parts()
-                    .filter_map(|kind| if let PartKind::Libvirt(one) = kind { Some(one) } else { None });
-                let (Some(guest), None) = (guests.next(), guests.next()) else {
+                let Some(domain) = workload.and_then(only_guest) else {
                     return Err(lacks(
                         table.span(),
                         "libvirt",
@@ -170,7 +179,7 @@ impl Source<'_> {
                     ));
                 };
                 let full_every = self.days_or(full_every.as_ref(), WEEK)?;
-                let tool = BackupTool::VirtNbdBackup { domain: guest.domain.clone(), full_every };
+                let tool = BackupTool::VirtNbdBackup { domain, full_every };
                 Ok((tool, RawRepository::new(repository, None, None, false)))
             }
             (None, None, None, Some(table)) => {
@@ -203,27 +212,27 @@ impl Source<'_> {
         &self,
         name: &str,
         table: &Spanned<RawRestic>,
-        has_workload: bool,
+        workload: Option<&Workload>,
     ) -> Result<(BackupTool, RawRepository), ConfigError> {
         let RawRestic { repository, paths, password, environment, append_only } = table.get_ref();
-        let paths = match (paths, has_workload) {
-            (Some(paths), true) => self.saved_paths(paths)?,
-            (None, false) => Vec::new(),
-            (None, true) => {
+        let tool = match (paths, workload) {
+            (Some(paths), Some(_)) => BackupTool::Restic { paths: self.saved_paths(paths)? },
+            (None, None) => BackupTool::Restic { paths: Vec::new() },
+            (None, Some(workload)) if let Some(domain) = only_guest(workload) => {
+                BackupTool::ResticGuest { domain }
+            }
+            (None, Some(_)) => {
                 let what = format!("backup `{name}` has no `paths`");
-                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]";
+                let help = "add the directories of the workload to `restic`, such as paths = [\"/srv/shop\"]. Only a workload with exactly one part `libvirt` needs none";
                 return Err(self.error(table.span(), what, help));
             }
-            (Some(paths), false) => {
+            (Some(paths), None) => {
                 let what = format!("backup `{name}` cannot have both `cluster = true` and `paths`");
                 let help = "remove `paths`: the backup of the cluster saves the configuration, the keys and the journal";
                 return Err(self.error(paths.span(), what, help));
             }
         };
-        Ok((
-            BackupTool::Restic { paths },
-            RawRepository::new(repository, Some(password), environment.as_ref(), *append_only),
-        ))
+        Ok((tool, RawRepository::new(repository, Some(password), environment.as_ref(), *append_only)))
     }
 
     fn saved_paths(&self, raw: &Words) -> Result<Vec<PathBuf>, ConfigError> {
@@ -249,7 +258,7 @@ impl Source<'_> {
     pub(super) fn exclude(&self, list: &Words, tool: &BackupTool) -> Result<Vec<String>, ConfigError> {
         let BackupTool::Restic { paths } = tool else {
             let what = format!("a backup with `{}` cannot have `exclude`", tool.name());
-            return Err(self.error(list.span(), what, "remove `exclude`, which only `restic` knows"));
+            return Err(self.error(list.span(), what, "remove `exclude`, which needs `restic` with `paths`"));
         };
         if list.get_ref().len() > EXCLUDE_MAX {
             let what = format!("`exclude` has more than {EXCLUDE_MAX} patterns");

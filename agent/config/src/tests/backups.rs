@@ -76,6 +76,7 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         ("workload = \"db\"", "workload = \"db\"\ncluster = true", "needs exactly one of"),
         ("workload = \"db\"", "cluster = true", "cannot have both `cluster = true` and `paths`"),
         ("paths = [\"/srv/shop/\"], ", "", "backup `shop` has no `paths`"),
+        ("every = \"1h\"", "prove = { boot_timeout = \"0s\" }", "`0s` is not a valid time here"),
         ("[\"/srv/shop/\"]", "[]", "`paths` has 0 entries"),
         ("[\"/srv/shop/\"]", "[\"srv\"]", "`srv` is not an absolute path"),
         ("[\"/srv/shop/\"]", "[\"/srv\", \"/srv/\"]", "the path `/srv` is already used"),

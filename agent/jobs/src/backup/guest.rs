@@ -2,7 +2,10 @@
 
 pub(super) mod bitmaps;
 pub(super) mod description;
+pub(super) mod export;
 pub(super) mod guard;
+pub(super) mod image;
+pub(super) mod restore;
 pub(super) mod scratch;
 
 use std::fs;
@@ -13,6 +16,7 @@ use std::time::Duration;
 use palisade_client::jobs::Cause;
 use serde_json::Value;
 
+use super::BackupHere;
 use crate::program::{self, Limit};
 
 /// libvirt itself gives up after 30 s if another command holds the guest.
@@ -70,8 +74,27 @@ pub(super) fn socket() -> PathBuf {
 }
 
 /// The description of the guest's backup job, if it has one.
-pub(super) fn backup_job(name: &str) -> Option<String> {
+fn backup_job(name: &str) -> Option<String> {
     ask(name, &["backup-dumpxml"]).ok()
+}
+
+/// Whether this host has the programs for the backups of a guest. `own` is one that only this tool needs, with its package.
+pub(super) fn check_programs(backup: &BackupHere, own: (&str, &str)) -> Result<(), String> {
+    let all = [own, ("virsh", "libvirt-clients"), ("qemu-img", "qemu-utils"), ("qemu-nbd", "qemu-utils")];
+    if let Some((name, package)) = all.iter().find(|(name, _)| program::find(name).is_none()) {
+        return Err(format!("{name} is missing. Install the package {package}"));
+    }
+    backup.settings.prove.as_ref().map_or(Ok(()), |_| scratch::daemon().map(drop))
+}
+
+/// Whether a backup job can begin. The job of a process that has ended is ended first.
+pub(super) fn check_is_free(name: &str) -> Result<(), String> {
+    end_backup(name)?;
+    backup_job(name).map_or(Ok(()), |_| {
+        Err(format!(
+            "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
+        ))
+    })
 }
 
 /// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.
@@ -81,7 +104,7 @@ pub(crate) fn release(name: &str) -> Result<(), String> {
 }
 
 /// Ends libvirt's backup job, if this process has begun it, or a process that has ended. The backup of another program goes on.
-pub(super) fn end_backup(name: &str) -> Result<(), String> {
+fn end_backup(name: &str) -> Result<(), String> {
     let has_one =
         || backup_job(name).and_then(|job| description::socket(&job)).is_some_and(|one| may_end(&one));
     if !has_one() {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -249,6 +249,14 @@ fn is_apart(target: &Path, live: &[PathBuf], layout: &Layout) -> Result<(), Stri
 }
 
 fn is_usable(backup: &BackupHere, target: &Path, layout: &Layout) -> Result<(), String> {
+    // A device may be missing while its workload is stopped.
+    let is_among_devices = target.starts_with("/dev") && !target.starts_with("/dev/shm");
+    if is_among_devices || target.metadata().is_ok_and(|found| found.file_type().is_block_device()) {
+        return Err(format!(
+            "{} is a device, and a restore never overwrites data. Restore to another place with --as DIR",
+            target.display()
+        ));
+    }
     let repositories = backup.settings.repositories.iter().map(|repository| Path::new(&repository.place));
     if let Some(repository) =
         repositories.filter(|place| place.is_absolute()).find(|place| resolved(place).starts_with(target))

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::{Proof, ms};
 use palisade_client::{CONFIG, span};
@@ -95,7 +95,7 @@ fn prove(
         Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG)
             .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
     }
-    let check = Check { words: settings.check.as_deref(), scratch: &scratch, reached };
+    let check = Check { settings, scratch: &scratch, reached };
     tool.try_out(&snapshot, &scratch, &check, run)?;
     let recovery_ms = ms(begun.elapsed());
     Ledger::change(backup, None, |ledger| ledger.note_proven(backup, &snapshot))?;
@@ -109,13 +109,18 @@ fn prove(
 
 /// The administrator's program that asks a restored copy.
 pub(super) struct Check<'a> {
-    words: Option<&'a [String]>,
+    settings: &'a Prove,
     scratch: &'a Path,
     /// The moment whose data the copy has.
     reached: SystemTime,
 }
 
 impl Check<'_> {
+    /// How long a restored guest has to show a sign of life. `None`: the program decides.
+    pub(super) fn boot_timeout(&self) -> Option<Duration> {
+        self.settings.check.is_none().then(|| Duration::from_millis(self.settings.boot_timeout.0))
+    }
+
     /// Runs the program, if there is one. The `variables` tell it where it finds the copy.
     pub(super) fn ask(
         &self,
@@ -123,7 +128,7 @@ impl Check<'_> {
         variables: &[(&str, &OsStr)],
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
-        let Some(words) = self.words else { return Ok(()) };
+        let Some(words) = &self.settings.check else { return Ok(()) };
         let mut check = program::of_words(words);
         check
             .env("PALISADE_FOLDER", self.scratch)

@@ -284,6 +284,15 @@ impl<'a> Restore<'a> {
         Swap::new(self.exchanges()?, None, None).carry_out()
     }
 
+    /// After all of a backup was put below another folder: prepares the use of that copy, and returns how the operator goes on.
+    ///
+    /// # Errors
+    /// Why it cannot be prepared. The restored files stay.
+    pub fn use_copy(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
+        let folder = self.wanted.below.filter(|_| self.is_whole);
+        folder.map_or(Ok(None), |folder| self.tool.use_copy(&self.snapshot, folder, run))
+    }
+
     /// Whether the started workload sees the restored files.
     ///
     /// # Errors

@@ -160,7 +160,7 @@ impl Fetch<'_> {
     }
 
     /// Whether the path replaces the live one.
-    fn is_live(&self) -> bool {
+    pub(super) fn is_live(&self) -> bool {
         self.destination == crate::layout::resolved(self.path)
     }
 
@@ -243,6 +243,11 @@ pub(super) trait Tool {
         check.ask(&Sandbox::new(scratch), &[], run)
     }
 
+    /// Prepares the use of a whole backup that an operator has restored below `folder`. Returns how the operator goes on.
+    fn use_copy(&self, _: &Snapshot, _folder: &Path, _: &Run<'_>) -> Result<Option<String>, Stopped> {
+        Ok(None)
+    }
+
     /// Reads one of the [`PARTS`] of the repository, counted from 1, or all of it. Returns whether it has read anything.
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped>;
 }
@@ -256,6 +261,12 @@ pub(super) fn all(backup: &BackupHere) -> Vec<Box<dyn Tool + '_>> {
     match &backup.settings.tool {
         BackupTool::Restic { .. } => {
             boxed(repositories.map(|repository| restic::Restic { backup, repository }))
+        }
+        BackupTool::ResticGuest { domain } => {
+            boxed(repositories.map(|repository| restic::ResticGuest {
+                restic: restic::Restic { backup, repository },
+                domain,
+            }))
         }
         BackupTool::PgBackRest { .. } => boxed(pgbackrest::PgBackRest::all(backup)),
         BackupTool::VirtNbdBackup { domain, full_every } => {

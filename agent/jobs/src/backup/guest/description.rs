@@ -1,4 +1,4 @@
-//! What libvirt's XML says about a guest and its backup job, and the XML of the guest that a proof starts.
+//! What libvirt's XML says about a guest and its backup job, and the XML of a restored guest that runs beside the live one.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 
 use roxmltree::{Document, Node};
 
-use crate::backup::tool::below;
-
-/// The parts of a description that a proof takes over. Everything else could reach what the live guest uses.
+/// The parts of a description that such a guest takes over. Everything else could reach what the live guest uses.
 const MACHINE: [&str; 5] = ["memory", "vcpu", "features", "cpu", "clock"];
 const FIRMWARE: [&str; 7] = ["type", "firmware", "loader", "kernel", "initrd", "cmdline", "boot"];
 const OF_DISK: [&str; 6] = ["target", "address", "serial", "wwn", "boot", "readonly"];
@@ -25,6 +23,17 @@ pub(crate) struct Disk {
     pub(crate) index: String,
     /// The image has a backing file.
     pub(crate) has_backing: bool,
+    /// QEMU encrypts the image. A backup has the data as the guest sees it.
+    pub(crate) is_encrypted: bool,
+}
+
+/// Where a disk is stored.
+#[derive(Clone, Copy)]
+pub(crate) enum Source<'a> {
+    File(&'a str),
+    Device(&'a str),
+    Volume { pool: &'a str, volume: &'a str },
+    Other,
 }
 
 fn parse(xml: &str) -> Result<Document<'_>, String> {
@@ -48,27 +57,44 @@ fn is_written(disk: Node<'_, '_>) -> bool {
     children(disk, &["readonly"]).is_empty() && disk.attribute("device") != Some("cdrom")
 }
 
-/// The disks to save, and the targets of those that the guest only reads. A backup that would lack a disk is an error.
+/// The disks to save, and the targets of those that the guest only reads. A disk that is not a file is an error.
 pub(crate) fn disks(xml: &str) -> Result<(Vec<Disk>, Vec<String>), String> {
+    disks_by(xml, |target, source| match source {
+        Source::File(file) => Ok(file.into()),
+        Source::Device(_) | Source::Volume { .. } | Source::Other => Err(format!(
+            "disk {target} is not a file, and virtnbdbackup would leave it out. Save the guest with `restic`"
+        )),
+    })
+}
+
+/// The same for disks of any kind. `path` gets the target and the source of each.
+pub(crate) fn disks_by(
+    xml: &str,
+    path: impl Fn(&str, Source<'_>) -> Result<PathBuf, String>,
+) -> Result<(Vec<Disk>, Vec<String>), String> {
     let document = parse(xml)?;
     let (mut written, mut read) = (Vec::new(), Vec::new());
     for disk in devices(&document, &["disk"]) {
         let target = attribute(disk, "target", "dev").unwrap_or_default().to_owned();
-        match attribute(disk, "source", "file") {
-            _ if !is_written(disk) => read.push(target),
-            Some(file) => written.push(Disk {
-                target,
-                file: file.into(),
-                format: attribute(disk, "driver", "type").unwrap_or("raw").to_owned(),
-                index: attribute(disk, "source", "index").unwrap_or_default().to_owned(),
-                has_backing: children(disk, &["backingStore"]).iter().any(Node::has_children),
-            }),
-            None => {
-                return Err(format!(
-                    "disk {target} is not a file, and virtnbdbackup would leave it out. Use an image file on a file system, or save the guest with `command`"
-                ));
-            }
+        if !is_written(disk) {
+            read.push(target);
+            continue;
         }
+        let of_source = |name| attribute(disk, "source", name);
+        let source = match (of_source("file"), of_source("dev"), of_source("pool").zip(of_source("volume"))) {
+            (Some(file), ..) => Source::File(file),
+            (None, Some(device), _) => Source::Device(device),
+            (None, None, Some((pool, volume))) => Source::Volume { pool, volume },
+            (None, None, None) => Source::Other,
+        };
+        written.push(Disk {
+            file: path(&target, source)?,
+            target,
+            format: attribute(disk, "driver", "type").unwrap_or("raw").to_owned(),
+            index: of_source("index").unwrap_or_default().to_owned(),
+            has_backing: children(disk, &["backingStore"]).iter().any(Node::has_children),
+            is_encrypted: disk.descendants().any(|node| node.has_tag_name("encryption")),
+        });
     }
     Ok((written, read))
 }
@@ -105,21 +131,48 @@ pub(super) fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
     document.descendants().filter_map(file).collect()
 }
 
-/// The description of a guest like this one, with the disks that were restored below `scratch`. It has no network and no device of the host. Its
-/// serial console is written to `console`. libvirt creates the file with its UEFI `variables`, unless that was restored too.
+/// The description of a guest like this one, with the restored `disks`. It has no network and no device of the host. Its serial console is
+/// written to `console`. libvirt creates the file with its UEFI `variables`, unless that was restored too.
 pub(super) fn for_proof(
     xml: &str,
     name: &str,
-    (scratch, variables): (&Path, &Path),
+    disks: &[Disk],
+    variables: &Path,
     console: &Path,
+) -> Result<String, String> {
+    let console = format!("<serial type='file'><source{}/></serial>", with("path", console.to_str()));
+    apart(xml, name, disks, variables, &console)
+}
+
+/// The same for an operator, who also gets the screen. libvirt chooses the places of the variables and the TPM.
+pub(crate) fn for_second(xml: &str, name: &str, disks: &[Disk]) -> Result<String, String> {
+    let (document, mut more) = (parse(xml)?, "<serial type='pty'/>".to_owned());
+    if !devices(&document, &["graphics"]).is_empty() {
+        more += "<graphics type='vnc' autoport='yes' listen='127.0.0.1'/>";
+    }
+    for tpm in devices(&document, &["tpm"]) {
+        if attribute(tpm, "backend", "type") == Some("emulator") {
+            let model = with("model", tpm.attribute("model"));
+            let version = with("version", attribute(tpm, "backend", "version"));
+            let secret = tpm.descendants().find(|node| node.has_tag_name("encryption"));
+            let secret = secret.and_then(|secret| xml.get(secret.range())).unwrap_or_default();
+            let _ = write!(more, "<tpm{model}><backend type='emulator'{version}>{secret}</backend></tpm>");
+        }
+    }
+    apart(xml, name, disks, Path::new(""), &more)
+}
+
+fn apart(
+    xml: &str,
+    name: &str,
+    disks: &[Disk],
+    variables: &Path,
+    more_devices: &str,
 ) -> Result<String, String> {
     let document = parse(xml)?;
     let root = document.root_element();
     let copied =
         |nodes: Vec<Node<'_, '_>>| nodes.iter().filter_map(|node| xml.get(node.range())).collect::<String>();
-    let with = |name: &str, value: Option<&str>| {
-        value.map(|value| format!(" {name}='{}'", escaped(value))).unwrap_or_default()
-    };
     let mut text = format!(
         "<domain{}><name>{}</name>{}",
         with("type", root.attribute("type")),
@@ -141,27 +194,29 @@ pub(super) fn for_proof(
     }
     let _ = write!(text, "<devices>{}", copied(devices(&document, &["emulator", "controller", "video"])));
     for disk in devices(&document, &["disk"]) {
-        let Some(file) = attribute(disk, "source", "file").map(Path::new) else { continue };
-        let file = if is_written(disk) { below(scratch, file) } else { file.to_owned() };
+        let restored = disks.iter().find(|one| Some(one.target.as_str()) == attribute(disk, "target", "dev"));
+        let only_read = attribute(disk, "source", "file").filter(|_| !is_written(disk));
+        let Some(file) = restored.map_or(only_read, |disk| disk.file.to_str()) else { continue };
         let _ = write!(
             text,
             "<disk type='file'{}><driver name='qemu'{}/><source{}/>{}</disk>",
-            with("device", disk.attribute("device")),
+            // A file cannot be passed through as a SCSI device.
+            with("device", disk.attribute("device").filter(|device| *device != "lun")),
             with("type", attribute(disk, "driver", "type")),
-            with("file", file.to_str()),
+            with("file", Some(file)),
             copied(children(disk, &OF_DISK))
         );
     }
-    let _ = write!(
-        text,
-        "<serial type='file'><source{}/></serial>\
-         <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel></devices></domain>",
-        with("path", console.to_str())
-    );
-    Ok(text)
+    let agent = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
+    Ok(format!("{text}{more_devices}{agent}</devices></domain>"))
 }
 
-fn escaped(text: &str) -> String {
+/// An attribute, if it has a value.
+fn with(name: &str, value: Option<&str>) -> String {
+    value.map(|value| format!(" {name}='{}'", escaped(value))).unwrap_or_default()
+}
+
+pub(super) fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
 
@@ -175,30 +230,33 @@ mod tests {
         <backingStore><source file='/live/base'/></backingStore><target dev='vda'/></disk>\
         <disk type='file' device='cdrom'><driver type='raw'/><source file='/iso'/><target dev='sda'/><readonly/></disk>\
         <interface type='bridge'><source bridge='live'/></interface><hostdev mode='live'/><filesystem><source dir='/live'/></filesystem>\
+        <tpm model='tpm-crb'><backend type='emulator' version='2.0'><source type='dir' path='/live/tpm'/></backend></tpm>\
         <serial type='file'><source path='/live/log'/></serial></devices></domain>";
 
     #[test]
-    fn the_guest_of_a_proof_reaches_nothing_of_the_live_one() {
-        let text = for_proof(
-            GUEST,
-            "proof",
-            (Path::new("/scratch"), Path::new("/scratch/nvram")),
-            Path::new("/scratch/console"),
-        )
-        .unwrap();
+    fn a_restored_guest_reaches_nothing_of_the_live_one() {
         let restored = Disk {
             target: "vda".to_owned(),
             file: "/scratch/live/a&b".into(),
             format: "qcow2".to_owned(),
             index: String::new(),
             has_backing: false,
+            is_encrypted: false,
         };
-        assert_eq!(disks(&text), Ok((vec![restored], vec!["sda".to_owned()])));
-        let rest = text.replace("/scratch/live/a&amp;b", "");
-        assert!(
-            !rest.contains("live") && !rest.contains("3ef2c7a8") && rest.contains("<memory unit='KiB'>1024"),
-            "{text}"
-        );
+        let (variables, console) = (Path::new("/scratch/nvram"), Path::new("/scratch/console"));
+        let only = std::slice::from_ref(&restored);
+        let second = for_second(GUEST, "second", only).unwrap();
+        assert!(second.contains("<tpm model='tpm-crb'><backend type='emulator' version='2.0'>"), "{second}");
+        for text in [for_proof(GUEST, "proof", only, variables, console).unwrap(), second] {
+            assert_eq!(disks(&text), Ok((only.to_vec(), vec!["sda".to_owned()])));
+            let rest = text.replace("/scratch/live/a&amp;b", "");
+            assert!(
+                !rest.contains("live")
+                    && !rest.contains("3ef2c7a8")
+                    && rest.contains("<memory unit='KiB'>1024"),
+                "{text}"
+            );
+        }
     }
 
     #[test]

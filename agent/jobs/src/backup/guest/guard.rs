@@ -24,7 +24,7 @@ use crate::leftovers::{self, Leftover};
 use crate::run::Run;
 use crate::trouble::Trouble;
 
-/// Where virtnbdbackup puts the scratch files.
+/// Where the scratch files are.
 const SCRATCH: &str = "/var/tmp";
 /// How often the scratch files are looked at.
 const LOOK: Duration = Duration::from_millis(50);
@@ -91,9 +91,14 @@ impl<'a> Guard<'a> {
         guard.trouble.into_inner().map_or(result, |why| Err(why.into()))
     }
 
-    /// Whether the backup may go on.
+    /// Notes that the repository has answered, and says whether the backup may go on.
     pub(crate) fn look(&self, run: &Run<'_>) -> Result<(), Stopped> {
         self.heard.lock().iter_mut().for_each(|heard| **heard = Instant::now());
+        self.check(run)
+    }
+
+    /// Whether the backup may go on.
+    pub(crate) fn check(&self, run: &Run<'_>) -> Result<(), Stopped> {
         // libvirt removes the files with its job, but not after a power failure.
         if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
             files.values().try_for_each(|file| run.will_remove(Leftover::Path(file.clone())))?;

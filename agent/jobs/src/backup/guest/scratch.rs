@@ -8,9 +8,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use palisade_client::jobs::ms;
+use palisade_client::span;
 use palisade_os::program::Running;
 
-use super::{GuestState, description, virsh};
+use super::description::{self, Disk};
+use super::{GuestState, virsh};
 use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
@@ -39,6 +42,9 @@ const START_COPY: &str =
 const START: Duration = Duration::from_secs(90);
 const END: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(20);
+const LOOK_FOR_LIFE: Duration = Duration::from_secs(1);
+/// A boot loader may write so many bytes even if it then finds no system. GRUB's environment block has 1 KiB.
+const BOOT_LOADER_MAX: u64 = 16 << 10;
 /// So much of the daemon's log is shown.
 const LOG_MAX: usize = 600;
 
@@ -48,18 +54,22 @@ pub(crate) fn daemon() -> Result<PathBuf, String> {
     found.ok_or_else(|| "libvirtd is missing. Install the package libvirt-daemon-system".to_owned())
 }
 
-/// Starts a guest like the one of this description with the disks below `scratch`, and lets the check ask it.
+/// Starts a guest like the one of this description with the `disks` and the `state` that were restored below `scratch`, and lets the check ask it.
 pub(crate) fn try_out(
     xml: &str,
-    (scratch, variables): (&Path, &Path),
+    disks: &[Disk],
+    state: Option<&Path>,
+    scratch: &Path,
     check: &Check<'_>,
     run: &Run<'_>,
 ) -> Result<(), Stopped> {
     let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
     let sandbox = prepare(scratch, &own)?;
     let (file, console) = (own.join("guest.xml"), own.join("console"));
-    let xml = description::for_proof(xml, &name, (scratch, variables), &console)?;
-    for disk in description::disks(&xml)?.0 {
+    let variables = state.map(|state| state.join(palisade_guests::backup::VARIABLES));
+    let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
+    let xml = description::for_proof(xml, &name, disks, &variables, &console)?;
+    for disk in disks {
         lchown(&disk.file, Some(0), Some(0)).map_err(at(&disk.file))?;
     }
     fs::write(&file, xml).map_err(at(&file))?;
@@ -73,14 +83,35 @@ pub(crate) fn try_out(
         ("LIBVIRT_DEFAULT_URI", "qemu:///system".as_ref()),
     ];
     check.ask(&sandbox, &variables, run)?;
-    let state = run.ask(&mut sandbox.command(&virsh(&["domstate", "--domain", &name]))?);
-    let state = state.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))?;
-    match GuestState::parse(&state) {
-        GuestState::Running => Ok(()),
-        GuestState::PausedByIoError | GuestState::Other => {
-            Err(format!("the restored virtual machine is {}", state.trim()).into())
+    let ask = |question: &str| {
+        let answer = run.ask(&mut sandbox.command(&virsh(&[question, "--domain", &name]))?);
+        answer.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))
+    };
+    let begun = Instant::now();
+    loop {
+        let state = ask("domstate")?;
+        if GuestState::parse(&state) != GuestState::Running {
+            return Err(format!("the restored virtual machine is {}", state.trim()).into());
         }
+        let Some(timeout) = check.boot_timeout() else { return Ok(()) };
+        if has_written(&ask("domblkstat")?) || description::has_agent(&ask("dumpxml")?) {
+            return Ok(());
+        }
+        if begun.elapsed() > timeout {
+            return Err(format!(
+                "the restored virtual machine has shown no sign of life within {}. It has not written to a disk, and no guest agent has started in it. If it boots, raise `boot_timeout` of `prove`, or add a `check`",
+                span(ms(timeout))
+            )
+            .into());
+        }
+        run.pause(LOOK_FOR_LIFE)?;
     }
+}
+
+/// Whether an operating system has written, by the sum of all disks that `virsh domblkstat` prints.
+fn has_written(statistics: &str) -> bool {
+    let bytes = statistics.split_whitespace().skip_while(|word| *word != "wr_bytes").nth(1);
+    bytes.and_then(|bytes| bytes.parse::<u64>().ok()).is_some_and(|bytes| bytes > BOOT_LOADER_MAX)
 }
 
 fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {

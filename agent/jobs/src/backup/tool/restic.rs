@@ -2,6 +2,7 @@
 
 mod failure;
 mod forget;
+mod guest;
 mod locks;
 mod restore;
 mod save;
@@ -25,6 +26,7 @@ use crate::time;
 use crate::trouble::Trouble;
 use failure::Failure;
 pub(crate) use forget::command_for_server;
+pub(super) use guest::ResticGuest;
 
 /// The tag of a backup in which files are missing.
 const INCOMPLETE: &str = "incomplete";

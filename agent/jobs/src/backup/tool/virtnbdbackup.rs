@@ -4,7 +4,6 @@
 mod blocks;
 mod chains;
 mod copy;
-mod image;
 mod intact;
 mod names;
 mod next;
@@ -28,24 +27,13 @@ use palisade_client::jobs::Cause;
 use palisade_core::config::Repository;
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
-use crate::backup::guest::description;
-use crate::backup::guest::{scratch, virsh};
+use crate::backup::guest::restore::RUNS;
+use crate::backup::guest::{self, description, scratch, virsh};
 use crate::backup::{BackupHere, prove};
 use crate::job::Stopped;
 use crate::run::Run;
-use crate::{at, program};
 use chains::Chains;
 use intact::Intact;
-
-/// For files that only this host needs, and only until it restarts.
-const RUNS: &str = "/run/palisade/jobs";
-/// The programs of a backup and a restore, each with its package.
-const PROGRAMS: [(&str, &str); 4] = [
-    ("virtnbdbackup", "virtnbdbackup"),
-    ("virsh", "libvirt-clients"),
-    ("qemu-img", "qemu-utils"),
-    ("qemu-nbd", "qemu-utils"),
-];
 
 #[derive(Clone)]
 pub(super) struct VirtNbdBackup<'a> {
@@ -126,18 +114,14 @@ impl<'a> VirtNbdBackup<'a> {
         }
         let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
         let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
-        let (disk, target) = (point.disk(&folder, name, run)?, fetch.target());
+        let disk = point.disk(&folder, name, run)?;
         if fetch.is_live() {
-            self.check_is_used(&disk, fetch.is_whole && point.state.is_some())?;
+            guest::restore::check_is_used(self.domain, &disk, fetch.is_whole && point.state.is_some())?;
         }
-        // Other users can pass the folders of a stage.
-        let closed = fetch.stage.join(crate::backup::restore::STAGE);
-        crate::backup::restore::make_stage(&closed, run)?;
-        let (image, socket) = (closed.join("image"), Path::new(RUNS).join(format!("{}.nbd", run.files.0)));
-        restore::disk(&folder, &point, &disk, &image, socket, run)?;
-        prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
-        fs::rename(&image, &target).map_err(at(&target))?;
-        Ok(fs::remove_dir(&closed).map_err(at(&closed))?)
+        let saved = point.images.get(name).map(|image| (image.user, image.group, image.mode));
+        guest::restore::disk(&disk, saved, fetch, run, |image, socket| {
+            restore::disk(&folder, &point, &disk, image, socket, run)
+        })
     }
 }
 
@@ -156,12 +140,7 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
-        if let Some((name, package)) = PROGRAMS.iter().find(|(name, _)| program::find(name).is_none()) {
-            return Err(format!("{name} is missing. Install the package {package}").into());
-        }
-        if self.backup.settings.prove.is_some() {
-            scratch::daemon()?;
-        }
+        guest::check_programs(self.backup, ("virtnbdbackup", "virtnbdbackup"))?;
         let root = self.chains().root;
         Ok(access(&root, AccessFlags::R_OK | AccessFlags::W_OK | AccessFlags::X_OK).map_err(|error| {
             format!(
@@ -254,12 +233,10 @@ impl Tool for VirtNbdBackup<'_> {
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let (folder, point) = self.chains().named(&snapshot.id)?;
-        let variables = point
-            .state
-            .as_ref()
-            .map(|state| super::below(scratch, state).join(palisade_guests::backup::VARIABLES));
-        let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
-        scratch::try_out(&point.xml(&folder, run)?, (scratch, &variables), check, run)
+        let (xml, state) =
+            (point.xml(&folder, run)?, point.state.as_ref().map(|state| super::below(scratch, state)));
+        let disks = guest::restore::moved(description::disks(&xml)?.0, scratch);
+        scratch::try_out(&xml, &disks, state.as_deref(), scratch, check, run)
     }
 
     fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {

@@ -24,7 +24,7 @@ fn backup(backup: &Backup) -> String {
         BackupTool::PgBackRest { full_every, .. } | BackupTool::VirtNbdBackup { full_every, .. } => {
             told.push(format!("in full {}", Schedule::Every(*full_every)));
         }
-        BackupTool::Restic { .. } | BackupTool::Command(_) => {}
+        BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } | BackupTool::Command(_) => {}
     }
     told.push(
         backup.prove.as_ref().map_or("never proven".to_owned(), |prove| format!("proven {}", prove.schedule)),

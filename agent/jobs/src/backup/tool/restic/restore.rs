@@ -17,6 +17,7 @@ use nix::errno::Errno;
 use super::{Fetch, Fetched, Restic};
 use crate::backup::attributes;
 use crate::job::Stopped;
+use crate::program::Ended;
 use crate::run::Run;
 use listing::Listing;
 use sparse::Sparse;
@@ -55,10 +56,37 @@ impl Restic<'_> {
     /// Runs restic, and lets `read` take its standard output as bytes.
     fn output<T: Send>(
         &self,
-        mut command: Command,
+        command: Command,
         run: &Run<'_>,
         read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
     ) -> Result<T, Stopped> {
+        let (ended, read) = Self::read_output(command, run, read)?;
+        // A reader that gives up ends restic by SIGPIPE.
+        if read.is_ok() || ended.status.code().is_some() {
+            self.succeeded(&ended)?;
+        }
+        Ok(read?)
+    }
+
+    /// The same for a reader that knows where its data ends, and does not need the rest. restic checks each blob before it writes it.
+    pub(super) fn begin_of_output<T: Send>(
+        &self,
+        command: Command,
+        run: &Run<'_>,
+        read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
+    ) -> Result<T, Stopped> {
+        let (ended, read) = Self::read_output(command, run, read)?;
+        if read.is_err() && ended.status.code().is_some() {
+            self.succeeded(&ended)?;
+        }
+        Ok(read?)
+    }
+
+    fn read_output<T: Send>(
+        mut command: Command,
+        run: &Run<'_>,
+        read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
+    ) -> Result<(Ended, Result<T, String>), Stopped> {
         let (reader, writer) =
             io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
         let output = writer.as_raw_fd();
@@ -70,12 +98,7 @@ impl Restic<'_> {
             drop(writer);
             (ended, reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
-        let ended = ended?;
-        // A reader that gives up ends restic by SIGPIPE.
-        if read.is_ok() || ended.status.code().is_some() {
-            self.succeeded(&ended)?;
-        }
-        Ok(read?)
+        Ok((ended?, read))
     }
 }
 

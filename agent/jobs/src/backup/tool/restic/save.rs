@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -22,14 +23,14 @@ const RECORDING: &str = "/var/lib/palisade/journal/recording";
 /// By this exit status, restic says that it has saved only a part.
 const SOME_UNREAD: i32 = 3;
 /// Another backup may be removing unused data from the same repository.
-const PATIENCE: Duration = Duration::from_secs(600);
+pub(super) const PATIENCE: Duration = Duration::from_secs(600);
 /// So many of the files that could not be read are named.
 const UNREAD_MAX: usize = 4;
 
 /// A line of `restic backup --json`.
 #[derive(Deserialize)]
 #[serde(tag = "message_type", rename_all = "snake_case")]
-enum Line {
+pub(super) enum Line {
     Status {
         #[serde(default)]
         bytes_done: u64,
@@ -52,7 +53,7 @@ enum Line {
 /// The part of a backup in which a file could not be read.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Phase {
+pub(super) enum Phase {
     Scan,
     #[default]
     #[serde(other)]
@@ -60,35 +61,47 @@ enum Phase {
 }
 
 #[derive(Deserialize)]
-struct Summary {
-    snapshot_id: String,
+pub(super) struct Summary {
+    pub(super) snapshot_id: String,
     total_bytes_processed: u64,
-    data_added: u64,
+    pub(super) data_added: u64,
+}
+
+impl Summary {
+    pub(super) fn given(said: Option<Self>) -> Result<Self, String> {
+        said.ok_or_else(|| "restic has not said which snapshot it has made".to_owned())
+    }
 }
 
 impl Restic<'_> {
-    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
-        let paths = &self.backup.paths;
-        let mut command = self.command(&[
-            "backup",
-            "--json",
-            "--cleanup-cache",
-            "--host",
-            &self.backup.owner,
-            "--tag",
-            &self.tags(),
-        ])?;
+    /// `restic backup` with all that names the origin of the backup.
+    pub(super) fn backup_command(&self) -> Result<Command, String> {
+        let (host, tags, stages) = (&self.backup.owner, self.tags(), format!("--exclude={STAGE}*"));
+        let mut command =
+            self.command(&["backup", "--json", "--cleanup-cache", "--host", host, "--tag", &tags, &stages])?;
         if self.repository.append_only {
             let sizes = Ledger::read(self.backup).series(self.backup).sizes;
-            let is_sound = sizes.hold().is_none() && sources::emptied(paths, &sizes).is_empty();
+            let is_sound = sizes.hold().is_none() && sources::emptied(&self.backup.paths, &sizes).is_empty();
             command.args(is_sound.then_some(["--tag", EXPIRES]).into_iter().flatten());
         }
+        Ok(command)
+    }
+
+    /// Marks a snapshot. The cluster also notes it by itself, since an append-only server or a lock may refuse the mark.
+    pub(super) fn incomplete(&self, id: &str, why: &str) -> Stopped {
+        if let Ok(mut tag) = self.command(&["tag", "--add", INCOMPLETE, id]) {
+            drop(Run::for_quick_questions().ask(&mut tag));
+        }
+        format!("the backup is incomplete: {why}").into()
+    }
+
+    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+        let (paths, mut command) = (&self.backup.paths, self.backup_command()?);
         // By itself, restic would compare the files with the last backup of any cluster.
         command.args(
             earlier.iter().rfind(|one| one.age().is_some()).map(|last| format!("--parent={}", last.id)),
         );
-        let stages = format!("{STAGE}*");
-        let own = [RECORDING, &stages].into_iter().chain(SET_ASIDE);
+        let own = [RECORDING].into_iter().chain(SET_ASIDE);
         command.args(
             self.backup
                 .settings
@@ -117,7 +130,7 @@ impl Restic<'_> {
         if !is_partial || saved.is_none() {
             self.succeeded(&ended)?;
         }
-        let saved = saved.ok_or_else(|| "restic has not said which snapshot it has made".to_owned())?;
+        let saved = Summary::given(saved)?;
         if is_partial && !has_vanished && unread.is_empty() {
             unread.extend(
                 ended
@@ -130,10 +143,7 @@ impl Restic<'_> {
         // restic ends with status 0 if a source has vanished meanwhile.
         unread.extend(sources::are_there(paths).err());
         if !unread.is_empty() {
-            // The cluster also notes it by itself, since an append-only server or a lock may refuse this.
-            let mut tag = self.command(&["tag", "--add", INCOMPLETE, &saved.snapshot_id])?;
-            drop(Run::for_quick_questions().ask(&mut tag));
-            return Err(format!("the backup is incomplete: {}", unread.join(". ")).into());
+            return Err(self.incomplete(&saved.snapshot_id, &unread.join(". ")));
         }
         Ok(Saved {
             id: saved.snapshot_id,

@@ -2,18 +2,16 @@
 //! times, fills the holes of an image, and writes missing firmware files to their live paths.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::image::Image;
 use super::point::Point;
 use super::stream::{Piece, Reader};
 use super::{blocks, names};
-use crate::at;
 use crate::backup::guest::description::Disk;
+use crate::backup::guest::image::Image;
 use crate::job::Stopped;
 use crate::run::Run;
 
@@ -34,11 +32,7 @@ pub(super) fn disk(
     }
     let bytes =
         point.images.get(&disk.target).map(|image| image.bytes).or(sizes.last().copied()).unwrap_or(0);
-    let mut image = Image::create(target, &disk.format, bytes, &options(folder, point, disk), socket, run)?;
-    // The description of the guest may name the backing file. Its data would show wherever the image has neither data nor zeros.
-    if disk.has_backing {
-        image.write_zeros(0, bytes)?;
-    }
+    let mut image = Image::create(target, disk, bytes, &options(folder, point, disk), socket, run)?;
     for (place, layer) in layers.iter().enumerate() {
         // Release 0.3.0 has continued a chain after a disk was resized.
         let end = sizes.iter().skip(place).copied().fold(bytes, u64::min);
@@ -48,8 +42,7 @@ pub(super) fn disk(
         })?;
         point.compare(folder, &layer.name, &sum)?;
     }
-    image.finish(run)?;
-    Ok(give_to_guest(point, disk, target).map_err(at(target))?)
+    image.finish(run)
 }
 
 /// Writes a piece as far as it lies before `end`. An image that `is_new` has zeros already.
@@ -92,16 +85,4 @@ fn options(folder: &Path, point: &Point, disk: &Disk) -> Vec<String> {
     ];
     let switches = switches.into_iter().filter(|(is_on, _)| *is_on).map(|(_, option)| option.to_owned());
     cluster.map(|bytes| format!("cluster_size={bytes}")).into_iter().chain(switches).collect()
-}
-
-/// The image gets the owner and the mode of the present image, or else those of the saved one. The numbers of users differ between hosts.
-fn give_to_guest(point: &Point, disk: &Disk, target: &Path) -> std::io::Result<()> {
-    let present = fs::metadata(&disk.file).ok().map(|file| (file.uid(), file.gid(), file.mode()));
-    let saved = point.images.get(&disk.target).map(|image| (image.user, image.group, image.mode));
-    let (made, wanted) = (fs::metadata(target)?, present.or(saved));
-    let (user, group, mode) = wanted.unwrap_or((made.uid(), made.gid(), 0o600));
-    fs::set_permissions(target, fs::Permissions::from_mode(mode & 0o777))?;
-    // An NFS server may forbid this. libvirt then says whether the guest can open the image.
-    chown(target, Some(user), Some(group)).unwrap_or_else(|error| eprintln!("{}: {error}", target.display()));
-    Ok(())
 }

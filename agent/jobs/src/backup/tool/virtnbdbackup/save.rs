@@ -39,14 +39,7 @@ const REASON_MAX: usize = 400;
 impl VirtNbdBackup<'_> {
     pub(super) fn save_guest(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
         let (chains, mut intact) = (self.chains(), self.intact());
-        guest::end_backup(self.domain)?;
-        if guest::backup_job(self.domain).is_some() {
-            return Err(format!(
-                "another program is making a backup of {0}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {0}`",
-                self.domain
-            )
-            .into());
-        }
+        guest::check_is_free(self.domain)?;
         let guest = Guest::read(self.domain, run)?;
         let mut next = match self.increment(&guest, earlier, &mut intact, run)? {
             Ok(increment) => increment,

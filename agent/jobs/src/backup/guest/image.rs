@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use palisade_os::program::Running;
 use serde_json::Value;
 
+use super::description::Disk;
 use crate::job::Stopped;
 use crate::leftovers;
 use crate::program;
@@ -31,7 +32,7 @@ const DISCONNECT: u16 = 2;
 const WRITE_ZEROES: u16 = 6;
 
 /// An image that is being written.
-pub(super) struct Image<'a> {
+pub(crate) struct Image<'a> {
     path: &'a Path,
     format: &'a str,
     bytes: u64,
@@ -54,15 +55,15 @@ impl Drop for Server {
 
 impl<'a> Image<'a> {
     /// Creates an empty image. `options` are those of `qemu-img create`.
-    pub(super) fn create(
+    pub(crate) fn create(
         path: &'a Path,
-        format: &'a str,
+        disk: &'a Disk,
         bytes: u64,
         options: &[String],
         socket: PathBuf,
         run: &Run<'_>,
     ) -> Result<Self, Stopped> {
-        let mut create = Command::new("qemu-img");
+        let (format, mut create) = (disk.format.as_str(), Command::new("qemu-img"));
         create.args(["create", "-q", "-f", format]).args(options.iter().flat_map(|option| ["-o", option]));
         run.does(create.arg("--").arg(path).arg(bytes.to_string()))?;
         leftovers::remove(&socket)?;
@@ -81,6 +82,10 @@ impl<'a> Image<'a> {
         };
         let mut image = Self { path, format, bytes, connection, server };
         image.greet().map_err(|error| image.failed(&error))?;
+        // The description of the guest may name the backing file. Its data would show wherever the image has neither data nor zeros.
+        if disk.has_backing {
+            image.write_zeros(0, bytes)?;
+        }
         Ok(image)
     }
 
@@ -93,12 +98,22 @@ impl<'a> Image<'a> {
         self.connection.read_exact(&mut [0; 10])
     }
 
-    pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
         self.request(WRITE, offset, data.len() as u64, data)
     }
 
+    /// The same for a place that has not been written yet, and so has zeros already.
+    pub(crate) fn write_to_new(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
+        static ZEROS: [u8; 4096] = [0; 4096];
+        if data.chunks(ZEROS.len()).all(|part| ZEROS.starts_with(part)) {
+            Ok(())
+        } else {
+            self.write(offset, data)
+        }
+    }
+
     /// The zeros take no space in the image.
-    pub(super) fn write_zeros(&mut self, offset: u64, length: u64) -> Result<(), String> {
+    pub(crate) fn write_zeros(&mut self, offset: u64, length: u64) -> Result<(), String> {
         let end = offset + length;
         (offset..end)
             .step_by(ZEROS_MAX as usize)
@@ -106,7 +121,7 @@ impl<'a> Image<'a> {
     }
 
     /// Brings the image to the disk, and reads its size back.
-    pub(super) fn finish(mut self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn finish(mut self, run: &Run<'_>) -> Result<(), Stopped> {
         self.request(FLUSH, 0, 0, &[])?;
         self.send(DISCONNECT, 0, 0, &[]).map_err(|error| self.failed(&error))?;
         let begun = Instant::now();

@@ -1,0 +1,109 @@
+//! Reads the disks of a running guest as they are at one moment, wherever they are stored. libvirt calls this a backup in pull mode
+//! (`formatbackup.html`).
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::{self, PipeReader};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use palisade_os::program::Running;
+
+use super::description::{self, Disk, Source, escaped};
+use super::{ANSWER, ask, has_agent, socket, thaw, virsh};
+use crate::job::Stopped;
+use crate::run::Run;
+use crate::{leftovers, program};
+
+/// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
+const NETWORK: &str = "/dev/network";
+
+/// The disks of a running guest.
+pub(crate) struct Export<'a> {
+    name: &'a str,
+    pub(crate) xml: String,
+    pub(crate) disks: Vec<Disk>,
+    /// The size of each disk, by its target.
+    pub(crate) sizes: BTreeMap<String, u64>,
+}
+
+impl<'a> Export<'a> {
+    pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
+        let xml = run.ask(&mut virsh(&["dumpxml", "--domain", name]))?;
+        let (disks, _) = description::disks_by(&xml, path_of)?;
+        if disks.is_empty() {
+            return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
+        }
+        let mut sizes = BTreeMap::new();
+        for Disk { target, .. } in &disks {
+            let answer = run.ask(&mut virsh(&["domblkinfo", "--domain", name, "--device", target]))?;
+            let size = answer.lines().find_map(|line| line.strip_prefix("Capacity:")?.trim().parse().ok());
+            let size = size.ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
+            sizes.insert(target.clone(), size);
+        }
+        Ok(Self { name, xml, disks, sizes })
+    }
+
+    /// The files and devices of this host that hold the disks.
+    pub(crate) fn paths(self) -> Vec<PathBuf> {
+        let paths = self.disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK));
+        paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
+    }
+
+    /// Begins libvirt's job. A [`Guard`](super::guard::Guard) has to end it.
+    pub(crate) fn begin(&self, run: &Run<'_>) -> Result<(), Stopped> {
+        let socket = socket().display().to_string();
+        let mut job =
+            format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
+        for Disk { target, .. } in &self.disks {
+            let scratch = format!("{socket}.{target}");
+            leftovers::remove(Path::new(&scratch))?;
+            let (target, scratch) = (escaped(target), escaped(&scratch));
+            let _ = write!(
+                job,
+                "<disk name='{target}' backup='yes' type='file'><scratch file='{scratch}'/></disk>"
+            );
+        }
+        job += "</disks></domainbackup>";
+        if let Some(why) = has_agent(self.name).then(|| ask(self.name, &["domfsfreeze"]).err()).flatten() {
+            eprintln!(
+                "the backup is like a disk after a power failure, because the freeze has failed: {why}"
+            );
+        }
+        let mut begin = virsh(&["backup-begin", "--domain", self.name, "--backupxml", "/dev/stdin"]);
+        let begun = run.within(ANSWER, &mut begin, job.as_bytes());
+        thaw(self.name)?;
+        begun?.0.succeeded()?;
+        // A snapshot just before the job would give the saved state other disks than these.
+        let now = Self::read(self.name, run)?;
+        match (&now.disks, &now.sizes) == (&self.disks, &self.sizes) {
+            true => Ok(()),
+            false => Err("nothing was saved: the guest's disks have just changed".to_owned().into()),
+        }
+    }
+
+    /// The bytes of a disk, and the program that reads them. If that program fails, the bytes end early.
+    pub(crate) fn open(disk: &Disk, run: &Run<'_>) -> Result<(PipeReader, Running), Stopped> {
+        let (reader, writer) =
+            io::pipe().map_err(|error| format!("cannot make a pipe for nbdcopy: {error}"))?;
+        let mut copy = Command::new("nbdcopy");
+        copy.arg(format!("nbd+unix:///{}?socket={}", disk.target, socket().display()))
+            .arg("-")
+            .stdout(writer);
+        Ok((reader, program::start(run.marked(&mut copy))?))
+    }
+}
+
+fn path_of(target: &str, source: Source<'_>) -> Result<PathBuf, String> {
+    let path = match source {
+        Source::File(path) | Source::Device(path) => path.to_owned(),
+        Source::Volume { pool, volume } => {
+            let path = super::answer(&mut virsh(&["vol-path", "--pool", pool, "--vol", volume]))?;
+            path.trim_end_matches('\n').to_owned()
+        }
+        Source::Other => String::new(),
+    };
+    Ok(Some(PathBuf::from(path))
+        .filter(|path| path.is_absolute())
+        .unwrap_or_else(|| Path::new(NETWORK).join(target)))
+}

@@ -1,0 +1,109 @@
+//! What each tool does to restore a guest, besides reading its own backup.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use palisade_core::config::Workload;
+use palisade_guests::backup as state;
+
+use super::description::{self, Disk, Source};
+use crate::at;
+use crate::backup::prove;
+use crate::backup::restore::{STAGE, make_stage};
+use crate::backup::tool::{Fetch, below};
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// For files that only this host needs, and only until it restarts.
+pub(crate) const RUNS: &str = "/run/palisade/jobs";
+
+/// The user, the group and the mode of a file.
+pub(crate) type Ownership = (u32, u32, u32);
+
+pub(crate) fn ownership(file: &Path) -> Option<Ownership> {
+    fs::metadata(file).ok().map(|file| (file.uid(), file.gid(), file.mode()))
+}
+
+/// Restores the state as one more path beside the disks.
+pub(crate) fn state(domain: &str, bytes: &[u8], fetch: &Fetch<'_>) -> Result<(), String> {
+    let target = fetch.target();
+    prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
+    if fetch.is_live() {
+        state::restore(domain, bytes, fetch.path, &target)
+    } else {
+        state::unpack(bytes, &target)
+    }
+}
+
+/// Restores a disk. `write` gets the path of the new image, and a socket for qemu-nbd.
+pub(crate) fn disk(
+    disk: &Disk,
+    saved: Option<Ownership>,
+    fetch: &Fetch<'_>,
+    run: &Run<'_>,
+    write: impl FnOnce(&Path, PathBuf) -> Result<(), Stopped>,
+) -> Result<(), Stopped> {
+    // Other users can pass the folders of a stage.
+    let (closed, target) = (fetch.stage.join(STAGE), fetch.target());
+    make_stage(&closed, run)?;
+    let image = closed.join("image");
+    write(&image, Path::new(RUNS).join(format!("{}.nbd", run.files.0)))?;
+    // The numbers of users differ between hosts, so the present image counts first.
+    give_to_guest(&image, ownership(&disk.file).or(saved)).map_err(at(&image))?;
+    prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
+    fs::rename(&image, &target).map_err(at(&target))?;
+    Ok(fs::remove_dir(&closed).map_err(at(&closed))?)
+}
+
+fn give_to_guest(image: &Path, wanted: Option<Ownership>) -> std::io::Result<()> {
+    let made = fs::metadata(image)?;
+    let (user, group, mode) = wanted.unwrap_or((made.uid(), made.gid(), 0o600));
+    fs::set_permissions(image, fs::Permissions::from_mode(mode & 0o777))?;
+    // An NFS server may forbid this. libvirt then says whether the guest can open the image.
+    chown(image, Some(user), Some(group)).unwrap_or_else(|error| eprintln!("{}: {error}", image.display()));
+    Ok(())
+}
+
+/// These disks, after they were restored below a folder.
+pub(crate) fn moved(disks: Vec<Disk>, folder: &Path) -> Vec<Disk> {
+    disks.into_iter().map(|disk| Disk { file: below(folder, &disk.file), ..disk }).collect()
+}
+
+/// After a snapshot or a block copy, the guest starts from other files than a backup has, unless its definition is restored too.
+pub(crate) fn check_is_used(domain: &str, disk: &Disk, gets_state: bool) -> Result<(), String> {
+    if disk.is_encrypted {
+        return Err(format!(
+            "disk {} is encrypted, and a restored image is not. Restore with `--as`, and encrypt the image with `qemu-img convert`",
+            disk.target
+        ));
+    }
+    let cluster = crate::configuration()?;
+    let Some(guest) =
+        cluster.workloads.iter().flat_map(Workload::guests).find(|guest| guest.domain == domain)
+    else {
+        return Ok(());
+    };
+    let (xml, whose) = match &guest.xml {
+        Some(file) => (fs::read_to_string(file).ok(), file.display().to_string()),
+        None if gets_state => return Ok(()),
+        None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
+    };
+    let path = |_: &str, source: Source<'_>| match source {
+        Source::File(path) | Source::Device(path) => Ok(path.into()),
+        // A pool is not asked, since it may be stopped together with the guest.
+        Source::Volume { .. } | Source::Other => Ok(disk.file.clone()),
+    };
+    let disks = description::disks_by(&xml.unwrap_or_default(), path).unwrap_or_default().0;
+    match disks.iter().find(|one| one.target == disk.target) {
+        Some(used) if (&used.file, &used.format) != (&disk.file, &disk.format) => Err(format!(
+            "the backup has disk {} as the {} image {}, but {whose} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that first, or restore with `--as`",
+            disk.target,
+            disk.format,
+            disk.file.display(),
+            used.format,
+            used.file.display()
+        )),
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,121 @@
+//! Streams a running guest into restic. restic takes any end of its input for the end of the file, and ends with status 0. So its input is
+//! closed only after every disk was read in full. Otherwise restic is interrupted, and makes no snapshot.
+
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::SystemTime;
+
+use super::archive::{Contents, FILE, Head, SavedDisk};
+use super::{ResticGuest, tag_of};
+use crate::backup::guest::export::Export;
+use crate::backup::guest::guard::Guard;
+use crate::backup::guest::{self, restore};
+use crate::backup::save::SAVING;
+use crate::backup::tool::restic::save::{Line, PATIENCE, Summary};
+use crate::backup::tool::{Saved, Snapshot, Tool};
+use crate::job::Stopped;
+use crate::run::Run;
+
+/// As much as a pipe of Linux holds.
+const BUFFER: usize = 64 << 10;
+
+/// Counts what is written.
+struct Counted<'a, W>(W, &'a AtomicU64);
+
+impl<W: Write> Write for Counted<'_, W> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let bytes = self.0.write(data)?;
+        self.1.fetch_add(bytes as u64, Relaxed);
+        Ok(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+impl ResticGuest<'_> {
+    pub(super) fn back_up(&self, run: &Run<'_>) -> Result<Saved, Stopped> {
+        let restic = &self.restic;
+        // This takes a lock as a backup does. So the guest is not held while another backup removes unused data.
+        let mut lock = restic.command(&["cat", "config"])?;
+        restic.succeeded(&restic.when_unlocked(run, PATIENCE, &mut lock, &mut |_| {})?)?;
+        guest::check_is_free(self.domain)?;
+        let export = Export::read(self.domain, run)?;
+        let (folder, state) = palisade_guests::backup::capture(self.domain)?;
+        let disks = export.disks.iter().map(|disk| SavedDisk {
+            target: disk.target.clone(),
+            path: disk.file.clone(),
+            bytes: export.sizes.get(&disk.target).copied().unwrap_or_default(),
+            ownership: restore::ownership(&disk.file),
+        });
+        let contents = Contents { description: export.xml.clone(), state: folder, disks: disks.collect() };
+        let (summary, sent) = Guard::during(self.domain, &export.sizes, run, |guard| {
+            export.begin(run)?;
+            self.stream(&Head { contents, state }, &export, guard, run)
+        })?;
+
+        let id = summary.snapshot_id;
+        let snapshot = Snapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository);
+        match restic.bytes(&snapshot, run) {
+            Some(bytes) if bytes == sent => Ok(Saved { id, bytes, new_bytes: Some(summary.data_added) }),
+            stored => {
+                let stored = stored.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
+                Err(restic.incomplete(&id, &format!("the repository has {stored} of {sent} bytes")))
+            }
+        }
+    }
+
+    /// Returns what restic says of its snapshot, and how many bytes it was sent.
+    fn stream(
+        &self,
+        head: &Head,
+        export: &Export<'_>,
+        guard: &Guard<'_>,
+        run: &Run<'_>,
+    ) -> Result<(Summary, u64), Stopped> {
+        let mut command = self.restic.backup_command()?;
+        command.args(["--stdin", "--stdin-filename", FILE]);
+        let paths = head.contents.disks.iter().map(|disk| &disk.path).chain([&head.contents.state]);
+        command.args(paths.map(|path| format!("--tag={}", tag_of(path))));
+        let opened = export.disks.iter().map(|disk| Export::open(disk, run));
+        let (disks, readers): (Vec<_>, Vec<_>) = opened.collect::<Result<_, _>>()?;
+        let (input, pipe) = io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
+        let (sent, failure) = (AtomicU64::new(0), OnceLock::new());
+        let (total, mut seen, mut summary) = (export.sizes.values().sum(), 0, None);
+        let ended = std::thread::scope(|threads| {
+            let writing = threads.spawn(|| {
+                let written = head.write(disks, BufWriter::with_capacity(BUFFER, Counted(&pipe, &sent)));
+                let error = written.err()?;
+                // If restic has ended, it says why.
+                if error.kind() != ErrorKind::BrokenPipe {
+                    failure.get_or_init(|| error.to_string());
+                }
+                // The pipe stays open until restic has ended.
+                Some(pipe)
+            });
+            let mut line = |line: &str| {
+                if let Ok(Line::Summary(said)) = serde_json::from_str(line) {
+                    summary = Some(said);
+                }
+            };
+            let ended = run.with_input(&mut command, input.into(), &mut line, &mut || {
+                let done = sent.load(Relaxed);
+                run.count(SAVING, done.min(total), total);
+                if std::mem::replace(&mut seen, done) == done { guard.check(run) } else { guard.look(run) }?;
+                failure.get().map_or(Ok(()), |why| {
+                    Err(format!("nothing was saved, because libvirt's backup job has ended early: {why}")
+                        .into())
+                })
+            });
+            // The thread may wait for either end.
+            drop(command);
+            readers.into_iter().for_each(|mut reader| reader.kill());
+            drop(writing.join());
+            ended
+        })?;
+        self.restic.succeeded(&ended)?;
+        Ok((Summary::given(summary)?, sent.into_inner()))
+    }
+}
