@@ -46,7 +46,13 @@ pub fn saved_definition(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// The state is damaged, or the folder cannot be written.
-pub fn restore(name: &str, bytes: &[u8], folder: &Path, target: &Path) -> Result<(), String> {
+pub fn restore(
+    name: &str,
+    bytes: &[u8],
+    folder: &Path,
+    target: &Path,
+    came_with_disks: bool,
+) -> Result<(), String> {
     let (own, state) = (Own::of(name), State::decode(bytes)?);
     let _lock = own.lock()?;
     let place = match own.place() {
@@ -64,7 +70,7 @@ pub fn restore(name: &str, bytes: &[u8], folder: &Path, target: &Path) -> Result
         }
     };
     own.note_place(&place)?;
-    State { series: place.series, snapshots: Vec::new(), ..state }.write(target)
+    State { series: place.series, snapshots: Vec::new(), came_with_disks, ..state }.write(target)
 }
 
 /// Defines a guest that gets the UEFI variables and the TPM of a state in a backup. That state has been unpacked into `folder`.

@@ -32,6 +32,9 @@ pub(crate) struct State {
     pub(crate) series: String,
     /// The host whose libvirt is the truth. `None`: the state is restored from a backup.
     pub(crate) claim: Option<Claim>,
+    /// Whether the last restore has also brought back all disks of this definition.
+    #[serde(default)]
+    pub(crate) came_with_disks: bool,
     /// libvirt's XML for the next start.
     pub(crate) definition: String,
     /// For a guest with `xml`: the SHA-256 of that file when the guest last agreed with it.

@@ -71,7 +71,11 @@ impl Custody {
     /// Why the definition may be older than the disks, with the way out.
     pub(crate) fn doubt(&self, guest: &Definition, state: Option<&State>) -> Option<String> {
         let none = State::default();
-        let State { images, mirrors, claim, .. } = state.unwrap_or(&none);
+        let State { images, mirrors, claim, came_with_disks, .. } = state.unwrap_or(&none);
+        // The operator has given up the newer images.
+        if claim.is_none() && *came_with_disks {
+            return None;
+        }
         let why = images::doubt(&self.disks_of(guest), images, mirrors, &self.host.raw_images())?;
         let last = claim
             .as_ref()

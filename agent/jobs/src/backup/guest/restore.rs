@@ -30,7 +30,7 @@ pub(crate) fn state(domain: &str, bytes: &[u8], fetch: &Fetch<'_>) -> Result<(),
     let target = fetch.target();
     prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
     if fetch.is_live() {
-        state::restore(domain, bytes, fetch.path, &target)
+        state::restore(domain, bytes, fetch.path, &target, fetch.is_whole)
     } else {
         state::unpack(bytes, &target)
     }

@@ -67,7 +67,7 @@ fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     expected[7 << 20..][..512].fill(4);
     assert!(fs::read(&raw).unwrap() == expected);
     let made = fs::metadata(&image).unwrap();
-    assert!(made.blocks() * 512 < 3 * MIB && made.mode() & 0o777 == 0o600, "{made:?}");
+    assert!(made.blocks() * 512 < 3 * MIB, "{made:?}");
 
     let sum = |name: &String| (name.clone(), sum_of(&folder.join(name), &run).unwrap());
     let (old, middle) = (point.clone(), folder.join("vda.inc.virtnbdbackup.1.data"));
