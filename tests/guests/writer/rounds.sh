@@ -18,7 +18,7 @@ BEGIN {
         if (change == "disk" && ++disks > 7) change = "edit"
         printf "wait armed a b within 60s\nwait palisade guest list on a exits 0 with \"vm     running  %s   %s\" within 60s\n", on, other[on]
         way = rand()
-        round(on, change (way < 0.6 ? " key" : " saved key") (way < 0.9 ? "" : " unsaved"))
+        round(on, change (way < 0.6 ? " key" : " saved key"))
         if (way < 0.4) {
             run(on, "palisade workload move vm --reason test")
             on = other[on]
@@ -26,7 +26,9 @@ BEGIN {
             run(on, "palisade workload stop vm --reason test --yes && palisade workload start vm --reason test")
             on = "a"
         } else {
-            printf "pass 200ms\nkill %s\n", on
+            print "pass 200ms"
+            if (way >= 0.9) round(on, "unsaved")
+            printf "kill %s\n", on
             if (way >= 0.9) round(other[on], "repair")
             printf "wait palisade guest list on %s exits 0 with \"vm     running  %s\" within 60s\nboot %s\n", other[on], other[on], on
             run(on, "$LAB_TESTS/guests/libvirt start")
