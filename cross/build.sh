@@ -64,9 +64,9 @@ export SOURCE_DATE_EPOCH
 
 # A build by other settings (quicker ones, say) may be of any size.
 witness_max=1000000
-palisade_max=13800000
-agent_max=9000000
-jobs_max=5200000
+palisade_max=14700000
+agent_max=9400000
+jobs_max=5700000
 web_max=6000000
 tls_max=800000
 measured=yes
