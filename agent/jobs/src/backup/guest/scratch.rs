@@ -29,9 +29,10 @@ const FOLDERS: [(&str, &str); 6] = [
     ("log", "/var/log/libvirt"),
     ("cgroups", "/sys/fs/cgroup"),
 ];
-/// The sandbox confines QEMU, and leaves libvirt no capabilities to do that.
+/// The sandbox confines QEMU, and leaves libvirt no capabilities to do that. Without `max_core`, the libvirt of Debian 13 would raise the
+/// limit for core files, which the unit of a job forbids.
 const QEMU: &str = "user = \"+0\"\ngroup = \"+0\"\nsecurity_driver = \"none\"\ndynamic_ownership = 0\nremember_owner = 0\n\
-    cgroup_controllers = []\nnamespaces = []\nstdio_handler = \"file\"\n";
+    cgroup_controllers = []\nnamespaces = []\nstdio_handler = \"file\"\nmax_core = 0\n";
 /// Only root can reach the socket's folder.
 const DAEMON: &str =
     "auth_unix_ro = \"none\"\nauth_unix_rw = \"none\"\naudit_level = 0\nlog_outputs = \"3:stderr\"\n";
