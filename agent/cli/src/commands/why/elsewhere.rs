@@ -41,7 +41,7 @@ fn explains(own: &Result<Account, Failure>, account: &Result<Account, Failure>) 
 /// host, or else the first one that tells something.
 pub(super) fn complete(
     socket: &Path,
-    mut records: Records,
+    records: Records,
     names: &Names,
     about: &About<'_>,
 ) -> (Records, Result<Account, Failure>) {
@@ -49,8 +49,7 @@ pub(super) fn complete(
     if is_told(&own) {
         return (records, own);
     }
-    let mut journals = vec![records.moments.iter().map(|moment| moment.entry.clone()).collect::<Vec<Line>>()];
-    let mut left_out = records.left_out;
+    let (mut journals, mut left_out, mut better) = (Vec::new(), records.left_out, None);
     for host in hosts(socket) {
         match read(socket, Some(&host), about.name(), names) {
             Ok(story) => {
@@ -62,16 +61,18 @@ pub(super) fn complete(
                 continue;
             }
         }
-        let all = Records { moments: merge(journals.clone()), left_out };
+        let of_this_host: Vec<Line> = records.moments.iter().map(|moment| moment.entry.clone()).collect();
+        let moments = merge([of_this_host].into_iter().chain(journals.iter().cloned()).collect());
+        let all = Records { moments, left_out };
         let account = find(&all, names, about);
         if is_told(&account) && explains(&own, &account) {
             return (all, account);
         }
         if is_nothing(&own) && !is_nothing(&account) {
-            (records, own) = (all, account);
+            (better, own) = (Some(all), account);
         }
     }
-    (records, own)
+    (better.unwrap_or(records), own)
 }
 
 /// The hosts that can be asked. The coordinator decides most, so it is the first.
