@@ -25,8 +25,9 @@ const ARRIVAL_POLL: Duration = Duration::from_millis(250);
 /// The agent hears of a change after this time. A return to a snapshot ends the guest and starts it again within that time.
 const SETTLE: Duration = Duration::from_secs(1);
 /// While guests start one after the other, those that have started are read only after so long a pause, and after the other time at the latest.
-const STARTS_PAUSE: Duration = Duration::from_secs(1);
-const DEFERRED_MAX: Duration = Duration::from_secs(10);
+/// The pause is longer than one start on a busy host.
+const STARTS_PAUSE: Duration = Duration::from_secs(3);
+const DEFERRED_MAX: Duration = Duration::from_secs(30);
 /// A new guest is not reported as unknown before the other hosts could say where its state is.
 const LEARN: Duration = Duration::from_secs(5);
 
@@ -63,6 +64,8 @@ pub(super) struct Kept {
     is_released: bool,
     /// When it was prepared for a start, until the first save.
     prepared: Option<Instant>,
+    /// Another start was prepared just before that.
+    follows_start: bool,
     unsaved: Option<String>,
     tell_at: Option<Instant>,
     read_at: Instant,
@@ -82,6 +85,7 @@ impl Kept {
             running,
             is_released,
             prepared,
+            follows_start: false,
             unsaved,
             tell_at,
             read_at: now,
@@ -128,8 +132,10 @@ impl Kept {
     fn take_step(&mut self, step: Step, deadline: Instant) -> Result<Option<Start>, String> {
         (self.is_released, self.saved) = (false, None);
         if step == Step::Prepare {
-            self.prepared = Some(Instant::now());
-            *locked(&self.keeper.last_start) = self.prepared;
+            let now = Instant::now();
+            let before = locked(&self.keeper.last_start).replace(now);
+            self.follows_start = before.is_some_and(|before| before.elapsed() < STARTS_PAUSE);
+            self.prepared = Some(now);
             return self
                 .custody
                 .prepare(deadline)
@@ -255,8 +261,9 @@ impl Kept {
             return if is_active { self.save_files(saved) } else { Ok(()) };
         }
         self.save_files(saved)?;
-        let others_start = locked(&self.keeper.last_start)
-            .is_some_and(|last| Some(last) != self.prepared && last.elapsed() < STARTS_PAUSE);
+        let others_start = locked(&self.keeper.last_start).is_some_and(|last| {
+            (self.follows_start || Some(last) != self.prepared) && last.elapsed() < STARTS_PAUSE
+        });
         let may_wait = !is_active || (others_start && saved.state.snapshots.is_empty());
         if self.prepared.is_some_and(|at| may_wait && at.elapsed() < DEFERRED_MAX)
             || self.saved.as_ref() == Some(&self.seen)
