@@ -201,7 +201,8 @@ fn put_in_place(
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
         print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
     }
-    let of_copy = restore.use_copy(run).map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
+    let of_copy =
+        restore.use_copy(run).map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
     fetched.advice.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
     Ok(ExitCode::SUCCESS)
 }
