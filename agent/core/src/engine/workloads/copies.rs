@@ -108,7 +108,7 @@ impl LocalCopy {
         if self.stored == SyncSet::default() { CopyState::Absent } else { self.state }
     }
 
-    /// Of a primary: its copy was usable at the start, and is no longer.
+    /// Whether a primary's copy has become unusable since its start.
     fn has_failed_disk(&self) -> bool {
         self.state == CopyState::Partial
     }
