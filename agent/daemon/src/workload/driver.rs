@@ -170,6 +170,10 @@ pub(super) trait Drive: Any + Send + Sync {
     /// Begins preparations that change nothing, while the parts before this one start.
     fn prepare(&self) {}
     async fn start(&self) -> Result<(), StartError>;
+    /// Starts the part, and returns whether a reading that was taken afterwards shows it running. Most kinds leave that to `status`.
+    async fn start_and_look(&self) -> Result<bool, StartError> {
+        self.start().await.map(|()| false)
+    }
     /// Whether a stop may interrupt a start. The start programs of other kinds run to their end, because they would leave their work half
     /// done.
     fn stops_while_it_starts(&self) -> bool {
@@ -263,8 +267,9 @@ impl Driver {
     }
 
     pub(super) async fn start(&self) -> Result<Observed, TaskError> {
-        match self.0.start().await {
-            Ok(()) => Ok(self.settled().await),
+        match self.0.start_and_look().await {
+            Ok(true) => Ok(Observed::Running),
+            Ok(false) => Ok(self.settled().await),
             // The part was stopped before, and nothing has happened since.
             Err(StartError::NotBegun(why)) => Err(TaskError { why, after: Observed::Stopped }),
             // Processes of a start that has failed must not go on unnoticed.

@@ -20,9 +20,9 @@ use tokio::time::sleep;
 use super::driver::{Connect, Drive, Driver, Host, Limits, MigrateError, Of, Progress, StartError};
 use super::helper_program::HelperProgram;
 use super::process::{RunError, Unkillable};
-use super::{Autostart, Observed, STATUS_TIMEOUT};
+use super::{Autostart, Observed, Options, STATUS_TIMEOUT};
 use states::{Pause, State};
-use virsh::{Virsh, with_hint};
+use virsh::{Virsh, then_list, with_hint};
 
 pub(super) use keeper::Keeper;
 pub(super) use states::States;
@@ -84,15 +84,22 @@ impl Connect for part::Libvirt {
 #[async_trait]
 impl Drive for Domain {
     async fn start(&self) -> Result<(), StartError> {
-        match self.state().await? {
+        self.start_and_look().await.map(drop)
+    }
+
+    /// One `virsh` does both. Each further one would delay the other guests of a lost host.
+    async fn start_and_look(&self) -> Result<bool, StartError> {
+        match if self.has_no_process() { State::Off } else { self.state().await? } {
             // It arrived from the host that was lost a moment ago.
-            State::Active | State::Asleep => return Ok(()),
+            State::Active | State::Asleep => return Ok(false),
             // A crashed guest keeps its name until it is destroyed.
             State::Crashed => drop(self.virsh.order("destroy", &[], DESTROY).await?),
             State::Off | State::ShutDown | State::Paused(_) | State::Other => {}
         }
         let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
-        Ok(self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?)
+        let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
+        *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = Condition::Ordinary;
+        Ok(runs)
     }
 
     /// Neither an error of libvirt nor a `virsh shutdown` that waits for the guest agent shortens the time that the guest has.
@@ -218,6 +225,14 @@ impl Domain {
         self.host.domains.of(&self.virsh, self.settings.stays_off, STATUS_TIMEOUT).await
     }
 
+    /// Whether this host's libvirt is known to have no process for the domain.
+    fn has_no_process(&self) -> bool {
+        let folder = Path::new(PID_DIR);
+        self.virsh.uri == Options::LIBVIRT_URI
+            && folder.is_dir()
+            && matches!(folder.join(format!("{}.pid", self.name())).try_exists(), Ok(false))
+    }
+
     async fn condition_of(&self, state: State) -> Condition {
         match state {
             State::Paused(Pause::StorageFailed) => {
@@ -249,8 +264,8 @@ impl Domain {
     }
 
     /// SAFE-1: `virsh create` is waited for and never killed. libvirt does what it was asked whether or not somebody waits, and a
-    /// domain that reads as absent meanwhile comes up later.
-    async fn create(&self, start: &Start) -> Result<(), String> {
+    /// domain that reads as absent meanwhile comes up later. Returns whether libvirt lists the domain as running afterwards.
+    async fn create(&self, start: &Start) -> Result<bool, String> {
         let mut creation = self.creation.lock().await;
         if let Some(process) = creation.as_mut().and_then(Unkillable::going_on) {
             return Err(self.unanswered(process));
@@ -265,7 +280,7 @@ impl Domain {
         let input = in_memory(xml)
             .map_err(|error| format!("cannot pass the XML of {} to virsh: {error}", self.name()))?;
         // A libvirt that is silent for long is no reason to end either.
-        let argv = self.virsh.argv(&["-k", "0", &commands]);
+        let argv = self.virsh.argv(&["-k", "0", &then_list(&commands)]);
         let failed = |source| with_hint(&RunError::Spawn { program: "virsh".to_owned(), source });
         let begun = creation.insert(Unkillable::begin(&argv, input).map_err(failed)?);
         let Ok(ended) = tokio::time::timeout(self.limits.start, begun.end()).await else {
@@ -276,7 +291,7 @@ impl Domain {
             ));
         };
         *creation = None;
-        self.virsh.answer("create", ended).map(drop)
+        self.virsh.runs_after("create", ended)
     }
 
     /// The process that waits for libvirt to create the domain.

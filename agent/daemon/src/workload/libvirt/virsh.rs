@@ -6,6 +6,8 @@ use super::super::process::{Ended, Output, Program, RunError, run};
 
 /// The length of a UUID with its hyphens.
 const UUID_LEN: usize = 36;
+/// Separates two outputs of one `virsh`. No name of a domain has a slash.
+const LIST_FOLLOWS: &str = "/running/";
 
 pub(super) struct Virsh {
     pub(super) uri: String,
@@ -53,10 +55,29 @@ impl Virsh {
         if ended.status.success() {
             return Ok(ended.output);
         }
-        let lines = ended.output.lines().map(|line| line.trim().trim_start_matches("error: "));
-        let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-        Err(format!("virsh {command} {}: {}: {said}", self.name, ended.how()))
+        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), in_one_line(&ended.output)))
     }
+
+    /// Whether this domain runs after the commands of [`then_list`]. Their exit status is only that of the list.
+    pub(super) fn runs_after(&self, command: &str, ended: Result<Ended, RunError>) -> Result<bool, String> {
+        let output = self.answer(command, ended)?;
+        let (errors, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
+        let runs = running.lines().any(|line| line == self.name);
+        if runs || !errors.contains("error: ") {
+            return Ok(runs);
+        }
+        Err(format!("virsh {command} {}: {}", self.name, in_one_line(errors)))
+    }
+}
+
+/// These commands, and then a list of the running domains.
+pub(super) fn then_list(commands: &str) -> String {
+    format!("{commands}; echo {LIST_FOLLOWS}; list --name --state-running")
+}
+
+fn in_one_line(errors: &str) -> String {
+    let lines = errors.lines().map(|line| line.trim().trim_start_matches("error: "));
+    lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
 pub(super) fn with_hint(error: &RunError) -> String {
