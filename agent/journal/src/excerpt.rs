@@ -10,12 +10,14 @@ use crate::incident::story::Story;
 use crate::incident::{self, Names};
 use crate::{Line, Marks};
 
-/// The newest records, which are always read: some months of a quiet cluster.
+/// The newest records, which are read for a question without a name: some months of a quiet cluster.
 pub const NEWEST_RECORDS: usize = 20_000;
+/// The same for a question about a name, for which older records can be searched.
+pub const NEWEST_FOR_NAME: usize = 2_000;
 /// The most incidents in the list of all incidents, the newest.
 pub const INCIDENTS_MAX: usize = 20;
 /// An incident makes some hundreds of records.
-const WINDOW: Window = Window { before: 500, after: 1_000 };
+const WINDOW: Window = Window { before: 500, after: 1_000, newest: NEWEST_RECORDS as u64 };
 /// The most marks around which records are read: more than a search for a name returns.
 const WINDOWS_MAX: usize = 24;
 
@@ -75,6 +77,7 @@ fn answer<S: Source + ?Sized>(
         return Ok(newest);
     }
     let oldest = first.saturating_sub(newest.left_out);
+    let recent = newest.entries.last().map_or(first, |line| line.n).saturating_sub(reach.newest);
     let Marks { mut numbers, endings } = source.marks(&question.searched(), first)?;
     // If nothing has happened, the answer says since when.
     numbers.push(oldest);
@@ -84,7 +87,7 @@ fn answer<S: Source + ?Sized>(
         if mark >= first.saturating_add(reach.margin()) || first <= oldest {
             continue;
         }
-        let before = mark.saturating_add(reach.after).min(first);
+        let before = if mark > recent { first } else { mark.saturating_add(reach.after).min(first) };
         let count = before.saturating_sub(mark.saturating_sub(reach.before));
         let mut window = source.page(Some(before), usize::try_from(count).unwrap_or_default())?.entries;
         first = window.first().map_or(first, |line| line.n);
@@ -107,6 +110,8 @@ struct Window {
     /// These show which hosts had a vote, and which alarms were active.
     before: u64,
     after: u64,
+    /// From a mark among so many of the newest records, all later records are read.
+    newest: u64,
 }
 
 impl Window {

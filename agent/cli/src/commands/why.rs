@@ -11,7 +11,7 @@ use clap::Args;
 use palisade_client::SOCKET;
 use palisade_core::config::{Cluster, Workload};
 use palisade_journal::Line;
-use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_RECORDS, Source as _, excerpt};
+use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_FOR_NAME, NEWEST_RECORDS, Source as _, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
 
@@ -178,7 +178,8 @@ fn read_about<'a>(
     // A number may be the name of a host that only the records know.
     let is_name = matches!(About::parse(word, &names.hosts), About::Host(_) | About::Everything);
     let records = read(journals, |dir| {
-        let newest = dir.page(None, NEWEST_RECORDS)?;
+        let newest =
+            dir.page(None, if is_name && word.is_some() { NEWEST_FOR_NAME } else { NEWEST_RECORDS })?;
         if is_name { excerpt(dir, newest, word, names) } else { Ok(newest) }
     })?;
     let about = About::parse(word, &hosts(&records, names));
@@ -188,7 +189,7 @@ fn read_about<'a>(
             Ok((read(journals, |dir| dir.page(Some(before), NEWEST_RECORDS))?, about))
         }
         About::Host(name) if !is_name => {
-            let read_one = |dir: &Path| excerpt(dir, dir.page(None, NEWEST_RECORDS)?, Some(name), names);
+            let read_one = |dir: &Path| excerpt(dir, dir.page(None, NEWEST_FOR_NAME)?, Some(name), names);
             Ok((read(journals, read_one)?, about))
         }
         About::Record(..) | About::Host(_) | About::Everything => Ok((records, about)),

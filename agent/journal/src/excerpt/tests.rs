@@ -13,7 +13,7 @@ use crate::testing::{Journal, lost_b, silent_b, three, what, who};
 const HOUR_MS: u64 = 3_600_000;
 /// Enough records to separate two windows.
 const GAP: usize = 40;
-const SMALL: Window = Window { before: 10, after: 20 };
+const SMALL: Window = Window { before: 10, after: 20, newest: 0 };
 
 fn fenced(journal: Journal) -> Journal {
     let off = "bmc-b acknowledged the off and then read off";

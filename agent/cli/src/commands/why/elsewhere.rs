@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::order::is_name;
 use palisade_client::routes::{self, Request};
-use palisade_journal::excerpt::{Source, excerpt};
+use palisade_journal::excerpt::{NEWEST_FOR_NAME, Source, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
 use palisade_journal::{Line, Marks};
@@ -14,8 +14,6 @@ use super::{About, Records, find, page};
 use crate::command::Failure;
 use crate::socket;
 
-/// The newest records of another journal, which are always read: some weeks of a quiet cluster. An answer has at most 500.
-const RECORDS_MAX: usize = 4_000;
 /// After this time, no more of the newest records are requested. An agent of release 0.3.0 parses its whole journal for each answer.
 const NEWEST_TIME_MAX: Duration = Duration::from_secs(1);
 /// A host that has said nothing for longer is not asked.
@@ -89,7 +87,7 @@ fn hosts(socket: &Path) -> Vec<String> {
 /// The records that tell of `name` in the journal of `host`, or of the agent at `socket` itself.
 pub(super) fn read(socket: &Path, host: Option<&str>, name: &str, names: &Names) -> Result<Story, Failure> {
     let journal = AgentJournal { socket, host, name, names };
-    excerpt(&journal, journal.page(None, RECORDS_MAX)?, Some(name), names)
+    excerpt(&journal, journal.page(None, NEWEST_FOR_NAME)?, Some(name), names)
 }
 
 /// The journal of a host, as its agent gives it out.
