@@ -124,7 +124,8 @@ fn outages(moments: &[Moment], host: &str) -> BTreeSet<usize> {
     let mut outages = BTreeSet::new();
     let mut since: Option<(usize, i64)> = None;
     let own = moments.iter().enumerate().filter(|(_, moment)| moment.writer() == host);
-    for (at, moment) in own {
+    let mut restart = Restart::default();
+    for (at, moment) in own.filter(|(_, moment)| !restart.explains(moment)) {
         let ended = match moment.event.as_ref() {
             Some(Event::Quorum(Quorum { quorate: false, .. })) => {
                 since.get_or_insert((at, moment.ms));
@@ -143,6 +144,22 @@ fn outages(moments: &[Moment], host: &str) -> BTreeSet<usize> {
     let now = moments.last().map_or(0, |moment| moment.ms);
     outages.extend(since.filter(|(_, from)| now - from >= OUTAGE_MS).map(|(at, _)| at));
     outages
+}
+
+/// Follows the own records of a host through the restarts of its agent.
+#[derive(Default)]
+pub(super) struct Restart {
+    is_under_way: bool,
+}
+
+impl Restart {
+    /// Whether this next record is of an agent that gives up its quorum to restart. That is no outage, however long the restart takes.
+    pub(super) fn explains(&mut self, moment: &Moment) -> bool {
+        if let Some(event @ (Event::Away(_) | Event::Started(_))) = &moment.event {
+            self.is_under_way = matches!(event, Event::Away(_));
+        }
+        self.is_under_way && matches!(moment.event, Some(Event::Quorum(Quorum { quorate: false, .. })))
+    }
 }
 
 /// The peers that the host had lost just before it lost its quorum.

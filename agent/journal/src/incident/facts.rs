@@ -16,7 +16,7 @@ use palisade_core::record::{
 use palisade_ladder::Command;
 
 use super::clocks::span_ms;
-use super::extent::{Incident, host_of};
+use super::extent::{Incident, Restart, host_of};
 use super::fact::{Fact, FailedProbe, HostOrder, KeptOut, Loss, Moved, Votes};
 use super::places::{Places, placed};
 use super::{Moment, Names};
@@ -193,7 +193,9 @@ impl<'a> Facts<'a> {
     /// When the host itself had no quorum for a while, and when it had one again.
     pub(crate) fn outage(&self) -> Option<(&'a Moment, Option<i64>)> {
         let mut since: Option<&Moment> = None;
-        for Fact { at, record } in self.each::<Quorum>().filter(|quorum| self.own(quorum.at)) {
+        let mut restart = Restart::default();
+        let own = self.moments.iter().filter(|at| self.own(at) && !restart.explains(at));
+        for Fact { at, record } in own.filter_map(|at| Fact::<Quorum>::of(at)) {
             if !record.quorate {
                 since.get_or_insert(at);
             } else if let Some(from) = since.take().filter(|from| at.ms - from.ms >= OUTAGE_MS) {

@@ -110,6 +110,10 @@ fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
     );
     let over = failing().says(900, probe(Verdict::Healthy, ""));
     begins(vec![over], "a", "a was NOT fenced: its agent was restarted at 14:04:10");
+    let gone = three().says(60_000, record::Away {}).stands(5, false, &[], "0 of 3");
+    let slow = gone.says(2_800, record::Started { me: who("a"), resumed: true });
+    let slow = slow.stands(20, true, &["a", "b"], "2 of 3");
+    begins(vec![slow], "a", "a was NOT fenced: its agent was restarted at 14:04:1");
 }
 
 #[test]
