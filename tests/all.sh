@@ -158,7 +158,7 @@ emulating() {
     deep "machines: $long_machines" "$lab" machines --jobs 3 $long_machines
     await rounds
     usual "guests" "$lab" guests
-    deep "guests: drbd-rounds, drbd-disks, drbd-scrub" "$lab" guests drbd-rounds drbd-disks drbd-scrub
+    deep "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-scrub drbd-guest drbd-migrations
 }
 
 # What computes. It lets the tests that wait for a peer or a time-out go first: a compiler beside them would disturb them.
@@ -194,6 +194,7 @@ computing() {
     deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
     deep "simulation: 5000 histories with guests" "$target/sim/sim" --seeds 0..5000 --plot guests
     deep "simulation: 20000 histories with failing disks" "$target/sim/sim" --seeds 0..20000 --plot disks
+    deep "simulation: 100000 histories with copied guests" "$target/sim/sim" --seeds 0..100000 --plot copied-guests
     deep "simulation: 100000 forecasts" "$target/sim/sim" --seeds 0..100000 --plot forecast
     deep "simulation: 900 stories of two sites" "$target/sim/sim" --stories 900
     deep "simulation: recovery times" "$target/sim/sim" --recovery 1000
@@ -302,6 +303,7 @@ main() {
     left_out without-usual "left out, and run without --quick"
     left_out without-deep "left out, and run with --deep"
     left_out unchecked "NOT CHECKED"
+    [ ! -e "$work/failures" ] || grep -E '^ *FAIL' "$work/failures" | head -n 5
     echo "all in $((($(date +%s) - began + 30) / 60)) minutes"
     awk '{ passed += $1; failed += $2 } END { printf "%d passed, %d failed\n", passed, failed; exit failed > 0 }' "$work/steps"
 }

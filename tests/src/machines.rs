@@ -90,7 +90,7 @@ pub(crate) fn disk(packages: &[&str]) -> Result<PathBuf> {
         // Another lab may make the same one now.
         let new = root.with_extension(format!("{}.new", std::process::id()));
         let [from, to] = [&root, &new].map(|path| path.display().to_string());
-        shell::run("mkfs.ext4", &["-q", "-F", "-d", &from, &to, "1G"])?;
+        shell::run("mkfs.ext4", &["-q", "-F", "-d", &from, &to, "2G"])?;
         fs::rename(&new, &disk).during(disk.display())?;
     }
     Ok(disk)

@@ -1,9 +1,12 @@
 //! The tasks that `palisade guest` gives to each host over ssh.
 
+pub(crate) mod copied;
+
 use palisade_client::guests::{Guest, guests_of};
 use palisade_core::config::Cluster;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{self, Candidate};
+use palisade_guests::copying;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +23,8 @@ pub(crate) enum Task {
     Adopt(Vec<Guest>),
     Learn(Vec<StatePlace>),
     HandBack(Vec<Guest>),
+    /// A step with the disks of a guest on DRBD.
+    Copying(Box<copying::Step>),
 }
 
 impl Task {
@@ -44,6 +49,7 @@ impl Task {
             Self::Adopt(guests) => each(guests, |guest| adoption::adopt(me, guest)),
             Self::Learn(places) => json(&places.iter().try_for_each(adoption::learn)?),
             Self::HandBack(guests) => each(guests, |guest| adoption::hand_back(me, guest)),
+            Self::Copying(step) => step.take(),
         }
     }
 }

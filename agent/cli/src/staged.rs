@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
 use palisade_agent::run::in_force;
+use palisade_client::guests::is_volume;
 use palisade_core::config::part::{HandOver, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::command::{Failure, failed};
+use crate::guests::copied::status_of;
 use crate::losses::{self, Losses};
 use crate::objections::{self, Judged};
 use crate::parcel::{self, Packed};
@@ -143,7 +145,9 @@ fn running_additions(new: &Cluster) -> Vec<String> {
     };
     let grows = |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.may_follow(old));
     let of = |workload: &Workload| -> Vec<String> {
-        let added = workload.parts.iter().filter(|part| !is_known(part) && !part.kind.copies_data());
+        let added = workload.parts.iter().filter(|part| {
+            !is_known(part) && !part.kind.copies_data() && !runs_on_own_volumes(&new, workload, part)
+        });
         let running = added.filter_map(|part| part.kind.hand_over()).filter(this_host::runs);
         let name = &workload.name;
         running
@@ -155,6 +159,16 @@ fn running_additions(new: &Cluster) -> Vec<String> {
             .collect()
     };
     new.workloads.iter().filter(grows).flat_map(of).collect()
+}
+
+/// Whether a guest lies on the volumes of a workload that this host runs. No other host can start it then.
+fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> bool {
+    let PartKind::Libvirt(guest) = &part.kind else { return false };
+    let runs_here = || {
+        let status = status_of(&workload.name).ok()??;
+        Some(status.runs_on()? == identity::host_in(cluster)?.name.as_str())
+    };
+    guest.state.as_deref().is_some_and(is_volume) && runs_here() == Some(true)
 }
 
 /// Whether systemd reports that a unit does not exist.

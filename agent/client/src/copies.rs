@@ -76,6 +76,12 @@ pub fn keeper_socket(run_dir: &Path, kind: &str, name: &str) -> PathBuf {
     run_dir.join(format!("copy-{kind}-{name}.sock"))
 }
 
+/// This file exists while the standby that is kept at this socket is open for a guest that arrives.
+#[must_use]
+pub fn open_mark(keeper_socket: &Path) -> PathBuf {
+    keeper_socket.with_extension("open")
+}
+
 /// A host with a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyHost {

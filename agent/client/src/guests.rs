@@ -27,6 +27,22 @@ pub struct Guest {
     pub gets_disks_later: bool,
 }
 
+impl Guest {
+    /// Where the setting `state` puts its state.
+    #[must_use]
+    pub fn configured_state(&self) -> Option<PathBuf> {
+        let state = self.state.as_ref()?;
+        Some(if is_volume(state) { state.clone() } else { state.join(&self.domain) })
+    }
+}
+
+/// Whether a guest's state lies on this volume of DRBD, instead of in a folder.
+#[must_use]
+pub fn is_volume(state: &Path) -> bool {
+    let minor = state.to_str().and_then(|path| path.strip_prefix("/dev/drbd"));
+    minor.is_some_and(|minor| minor.parse::<u32>().is_ok())
+}
+
 /// The guests that a host may run.
 #[must_use]
 pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
@@ -47,7 +63,11 @@ pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
                     gets_disks_later,
                 });
             }
-            gets_disks_later |= !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
+            // The devices of a standby are there too, and such a guest needs nothing else from that part.
+            let has_devices = matches!(part.kind, PartKind::Drbd(_))
+                && workload.guests().all(|guest| guest.state.as_deref().is_some_and(is_volume));
+            gets_disks_later |=
+                !has_devices && !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
         }
     }
     guests

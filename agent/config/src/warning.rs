@@ -108,7 +108,7 @@ impl Cluster {
             warnings.extend(copied_too_seldom(workload));
             if workload.guests().any(|guest| guest.migrate) && !workload.migrates() {
                 warnings.push(format!(
-                    "`migrate = true` has no effect in workload `{name}`, because only a guest without other parts migrates live. Each move shuts the guest down, and starts it on the other host. Remove `migrate`"
+                    "`migrate = true` has no effect in workload `{name}`, because a guest migrates live only if it has no other part, or only a part `drbd` before it. Each move shuts the guest down, and starts it on the other host. Remove `migrate`"
                 ));
             }
             let is_reached = |host: &&HostId| !self.keeps_clients_out(**host);

@@ -2,6 +2,7 @@
 //! writes wait until its handler `fence-peer` has ended, which ends only after the engine has left the other copy out.
 
 mod disk;
+mod migration;
 mod peer;
 mod promotion;
 mod resource;
@@ -73,6 +74,10 @@ pub(crate) struct Drbd {
     asks_to_reinitialise: bool,
     /// An operator wants all data copied again.
     is_rebuilt: bool,
+    /// DRBD may still allow two primaries.
+    allows_two: bool,
+    /// Why the disk could not be opened for the last guest that was to arrive.
+    not_opened: Option<String>,
     details: CopyDetails,
 }
 
@@ -109,6 +114,8 @@ impl Drbd {
             is_remade: false,
             asks_to_reinitialise: false,
             is_rebuilt: false,
+            allows_two: false,
+            not_opened: None,
             details: CopyDetails::default(),
         }
     }
@@ -334,7 +341,7 @@ impl Store for Drbd {
         self.catching_up = None;
     }
 
-    fn configure(&mut self, settings: CopySettings, _agent: &Agent) -> Result<(), String> {
+    fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
         if !self.is_listening {
             self.peer.listen(&self.resource.name)?;
             self.is_listening = true;
@@ -343,9 +350,16 @@ impl Store for Drbd {
         self.found = None;
         self.other.reported = None;
         self.checked = None;
-        if self.resource.state()?.is_some() {
+        if self.is_open() {
+            agent.report(CopyReport::Opened);
+        }
+        if let Some(state) = self.resource.state()? {
             self.known_objection()?;
-            self.resource.apply_settings()?;
+            // DRBD rejects the settings while it has two primaries.
+            self.allows_two = self.is_open() || (state.is_primary && state.peer_is_primary);
+            if !self.allows_two {
+                self.resource.apply_settings()?;
+            }
         }
         Ok(())
     }
@@ -365,7 +379,8 @@ impl Store for Drbd {
             CopyOrder::WaitFor { hosts, order } => {
                 let is_primary = self.is_primary();
                 let waits = !hosts.is_empty();
-                let waited = self.waits_for.replace(hosts).is_some_and(|hosts| !hosts.is_empty());
+                let was_open = self.take_over_open()?;
+                let waited = self.waits_for.replace(hosts).map_or(was_open, |hosts| !hosts.is_empty());
                 self.asked_to_wait = None;
                 self.instruct_handlers(is_primary || self.promotion.is_some());
                 if waits && is_primary {
@@ -396,6 +411,8 @@ impl Store for Drbd {
             CopyOrder::End => {}
             // The engine orders these only for a database.
             CopyOrder::Task(_) => {}
+            // It is not tried again: by then, the migration may be given up.
+            CopyOrder::Open => self.not_opened = self.open(agent).err(),
             CopyOrder::Rebuild => {
                 // It may not be connected.
                 drop(self.resource.adm(&["disconnect"]));
@@ -443,22 +460,29 @@ impl Store for Drbd {
             return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
         }
         self.promotion = None;
+        if self.is_open() {
+            // Unless a guest has written, this also succeeds while DRBD is frozen, and the disk stays attached.
+            drop(self.resource.demote());
+        }
         let end = Instant::now() + CLOSING;
         while self.is_primary() {
             if self.resource.state()?.is_some_and(|state| state.is_frozen) {
                 self.fail_frozen_writes()?;
             }
-            match self.resource.adm(&["secondary"]) {
-                Ok(_) => break,
+            match self.resource.demote() {
+                Ok(()) => break,
                 Err(why) if Instant::now() > end => return Err(why),
                 Err(_) => pause(Duration::from_millis(50)),
             }
         }
-        Ok(())
+        self.close()
     }
 
     fn look(&mut self, agent: &Agent) -> Result<(), String> {
         let now = Instant::now();
+        if self.resource.has_grown() && self.folder.is_some() {
+            self.folder = Some(self.folder()?);
+        }
         let state = self.resource.state()?;
         let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
             return self.attach(state, agent);
@@ -471,7 +495,11 @@ impl Store for Drbd {
             // People see the result, and a start fails with it.
             drop(self.known_objection());
         }
-        let looked = if may_write {
+        self.forbid_two_primaries(state);
+        let looked = if self.is_open() {
+            self.look_at_open(state, now);
+            Ok(())
+        } else if may_write {
             self.look_at_primary(state, now, agent)
         } else {
             self.look_at_standby(state, now, agent)
@@ -483,7 +511,11 @@ impl Store for Drbd {
         let objection = self.checked.as_ref().and_then(|(_, result)| result.clone().err());
         let problem =
             objection.or_else(|| self.disk_problem.clone()).or_else(|| self.details.problem.clone());
-        CopyDetails { problem, ..self.details.clone() }
+        let notes = self
+            .not_opened
+            .iter()
+            .map(|why| format!("the disk was not opened for the last live migration: {why}"));
+        CopyDetails { problem, notes: notes.collect(), ..self.details.clone() }
     }
 }
 

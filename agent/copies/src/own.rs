@@ -323,6 +323,8 @@ impl Store for Own {
             CopyOrder::End => {}
             // The engine orders these only for a database.
             CopyOrder::Task(_) => {}
+            // The engine orders this only for DRBD.
+            CopyOrder::Open => {}
             CopyOrder::Rebuild => {
                 self.end_follow();
                 self.ask_to_reinitialise(agent);

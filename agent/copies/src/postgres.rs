@@ -388,6 +388,8 @@ impl Store for Postgres {
             // The keeper does that for every kind of data.
             CopyOrder::End => {}
             CopyOrder::Task(task) => self.carry_out(task)?,
+            // The engine orders this only for DRBD.
+            CopyOrder::Open => {}
             CopyOrder::Rebuild => {
                 self.removes_old = true;
                 "stops, so that the copy can be made anew".clone_into(&mut self.details.does);

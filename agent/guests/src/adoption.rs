@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
 use serde::{Deserialize, Serialize};
 
@@ -233,19 +233,22 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
     {
         let found = custody.find()?.filter(|saved| !custody.own.holds(&saved.state));
         found.map(|saved| custody.take_over(Some(saved))).transpose()?;
-        let saved = custody.define()?;
+        // The volume is closed by now, and libvirt has the guest.
+        let saved = match custody.find()?.filter(|saved| is_volume(&saved.folder)) {
+            Some(saved) => saved,
+            None => custody.define()?,
+        };
         if let Some(domain) = Domain::read(&guest.domain)?.filter(|_| saved.state.had_autostart) {
             domain.order(&["autostart"])?;
         }
         has_autostart = Some(saved.state.had_autostart);
         let _writing = custody.own.lock_writing()?;
-        fs::remove_file(saved.folder.join(FILE)).map_err(at(&saved.folder))?;
-        // These fail while other files are left.
-        saved
-            .folder
-            .ancestors()
-            .take(1 + usize::from(guest.state.is_none()))
-            .for_each(|folder| drop(fs::remove_dir(folder)));
+        if !is_volume(&saved.folder) {
+            fs::remove_file(saved.folder.join(FILE)).map_err(at(&saved.folder))?;
+            // These fail while other files are left.
+            let folders = saved.folder.ancestors().take(1 + usize::from(guest.state.is_none()));
+            folders.for_each(|folder| drop(fs::remove_dir(folder)));
+        }
     }
     custody.own.forget();
     drop(lock);

@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use palisade_client::guests::is_volume;
 use palisade_core::guest::StatePlace;
 use palisade_os::file::{self, Access, Survives};
 
@@ -53,6 +54,12 @@ pub fn restore(
     target: &Path,
     came_with_disks: bool,
 ) -> Result<(), String> {
+    if is_volume(folder) {
+        return Err(format!(
+            "the state of {name} is on the volume {}, which a restore never overwrites. Restore with `--as`",
+            folder.display()
+        ));
+    }
     let (own, state) = (Own::of(name), State::decode(bytes)?);
     let _lock = own.lock()?;
     let place = match own.place() {

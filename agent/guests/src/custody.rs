@@ -55,7 +55,7 @@ impl Custody {
     /// The saved state. `None`: this host knows of none.
     pub(crate) fn find(&mut self) -> Result<Option<Saved>, String> {
         let place = self.own.place();
-        let configured = self.guest.state.as_ref().map(|state| state.join(self.name()));
+        let configured = self.guest.configured_state();
         let of_file = self.file().ok().flatten().map(|(file, _)| self.folder_for(&file, None));
         let known = place.as_ref().map(|place| PathBuf::from(&place.folder));
         for mut folder in [known, configured, of_file].into_iter().flatten() {
@@ -93,7 +93,7 @@ impl Custody {
         let kept = present
             .filter(|present| possible.is_empty() || possible.iter().any(|folder| folder == present))
             .map(Path::to_owned);
-        let configured = self.guest.state.as_ref().map(|state| state.join(self.name()));
+        let configured = self.guest.configured_state();
         configured.or(kept).or(possible.into_iter().next()).unwrap_or_else(|| self.own.unshared())
     }
 

@@ -43,6 +43,10 @@ pub(crate) struct Disk {
     pub(crate) is_cached: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
     pub(crate) mirror: Option<PathBuf>,
+    /// The same for a file or a device, with whether it has all data.
+    pub(crate) copied_to: Option<(PathBuf, bool)>,
+    /// Why a copy of its blocks cannot take its place.
+    pub(crate) is_special: Option<&'static str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -278,6 +282,21 @@ fn disk(node: Node<'_, '_>) -> Disk {
         mirror: child(node, "mirror")
             .and_then(|mirror| attribute(mirror, "source", "file"))
             .map(PathBuf::from),
+        copied_to: child(node, "mirror").and_then(|mirror| {
+            let path = attribute(mirror, "source", "file").or_else(|| attribute(mirror, "source", "dev"))?;
+            Some((path.into(), mirror.attribute("ready") == Some("yes")))
+        }),
+        is_special: [
+            (child(node, "shareable").is_some(), "is shared with other guests"),
+            (node.attribute("device") == Some("lun"), "is a SCSI device that is passed through"),
+            (
+                node.descendants().any(|inner| inner.has_tag_name("encryption")),
+                "is encrypted by QEMU, and its copy would not be",
+            ),
+            (child(node, "transient").is_some(), "loses its changes at each start"),
+        ]
+        .into_iter()
+        .find_map(|(is, why)| is.then_some(why)),
         is_written,
         source,
     }

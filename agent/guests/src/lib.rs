@@ -6,6 +6,7 @@
 
 pub mod adoption;
 pub mod backup;
+pub mod copying;
 mod custody;
 mod definition;
 mod images;
@@ -17,12 +18,27 @@ mod state;
 
 use std::fmt::Display;
 use std::path::Path;
+use std::process::Command;
+
+use palisade_os::program::{self, TimeLimit};
 
 pub use keeper::run;
 
 /// Adds the file to an error.
 fn at<E: Display>(path: &Path) -> impl Fn(E) -> String {
     move |error| format!("{}: {error}", path.display())
+}
+
+/// Runs a program of LVM or DRBD, and returns its output.
+fn tool(program: &str, words: &[&str]) -> Result<String, String> {
+    let mut command = Command::new(program);
+    let ended = program::output(command.args(words).env("LC_ALL", "C"), TimeLimit::Unlimited)
+        .map_err(|error| error.to_string())?;
+    if ended.status.success() {
+        return Ok(ended.stdout);
+    }
+    let said: Vec<&str> = ended.stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    Err(format!("`{program} {}` has failed: {}", words.join(" "), said.join(" ")))
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {

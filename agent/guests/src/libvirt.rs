@@ -72,8 +72,12 @@ pub(crate) fn is_defined(name: &str) -> bool {
     Path::new(DEFINITIONS).join(format!("{name}.xml")).exists()
 }
 
+fn running_file(name: &str) -> PathBuf {
+    Path::new(RUNNING).join(format!("{name}.xml"))
+}
+
 pub(crate) fn is_active(name: &str) -> bool {
-    Path::new(RUNNING).join(format!("{name}.xml")).exists()
+    running_file(name).exists()
 }
 
 /// The file with a guest's UEFI variables.
@@ -123,7 +127,15 @@ impl Domain {
         let mut texts = both.split_inclusive(END).map(|xml| Definition::parse(&format!("{}\n", xml.trim())));
         let (lasting, running) =
             texts.next().zip(texts.next()).ok_or("`virsh dumpxml` has not printed the definition")?;
-        let (lasting, running) = (lasting?, running?);
+        let (lasting, mut running) = (lasting?, running?);
+        // The form for a migration leaves out block jobs.
+        if fs::read_to_string(running_file(name)).is_ok_and(|xml| xml.contains("<mirror ")) {
+            for disk in Definition::parse(&virsh(&[dump("")])?)?.disks {
+                if let Some(same) = running.disks.iter_mut().find(|same| same.target == disk.target) {
+                    (same.mirror, same.copied_to) = (disk.mirror, disk.copied_to);
+                }
+            }
+        }
         let uuid = running.uuid.clone().ok_or("`virsh dumpxml` has printed no UUID")?;
         Ok(Some(Self { uuid, lasting: is_defined.then_some(lasting), running: is_active.then_some(running) }))
     }

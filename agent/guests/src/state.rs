@@ -1,6 +1,7 @@
 //! The saved state of a guest, and what a host keeps about it on its own disk.
 
 mod files;
+mod volume;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_STATE;
+use palisade_client::guests::is_volume;
 use palisade_core::guest::StatePlace;
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
@@ -18,6 +20,7 @@ use crate::at;
 use crate::definition::Definition;
 use crate::images::Stamp;
 use crate::libvirt::Snapshot;
+pub(crate) use volume::is_standby;
 
 /// The folder beside the disks, which has a folder for each guest.
 pub(crate) const BESIDE_DISKS: &str = ".palisade";
@@ -103,6 +106,9 @@ impl State {
 
     /// The last folder may be missing, but not the storage that it lies on.
     pub(crate) fn write(&self, folder: &Path) -> Result<(), String> {
+        if is_volume(folder) {
+            return volume::write(folder, &self.encode()?);
+        }
         for folder in folder.parent().into_iter().chain([folder]).filter(|folder| !folder.exists()) {
             match DirBuilder::new().mode(0o700).create(folder) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(at(folder)(error)),
@@ -116,11 +122,14 @@ impl State {
 
 /// The state that was read last. A guest's state is large, and seldom changes.
 #[derive(Default)]
-pub(crate) struct Reader(Option<((u64, Stamp), State)>);
+pub(crate) struct Reader(Option<((u64, Stamp), State)>, volume::Reader);
 
 impl Reader {
     /// `None`: the folder has no state.
     pub(crate) fn read(&mut self, folder: &Path) -> Result<Option<State>, String> {
+        if is_volume(folder) {
+            return self.1.read(folder);
+        }
         let path = folder.join(FILE);
         let file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

@@ -99,6 +99,7 @@ fn seeds_with_guests_run_each_once_and_come_to_rest() {
         3481,
     ];
     passes(sim::Plot::Guests, (0..60).chain(rare));
+    passes(sim::Plot::CopiedGuests, 0..30);
 }
 
 /// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.

@@ -11,8 +11,10 @@ use crate::{Duration, HostId, Incarnation, WorkloadId};
 pub const MAX_COPIES: usize = 8;
 /// The most accepted losses that a register names: the last ones.
 pub const MAX_LOSSES: usize = 8;
-/// The most workloads of a cluster whose data is copied: a heartbeat has room for all of them.
-pub const MAX_COPIED: usize = 8;
+/// The most workloads of a cluster whose data is copied.
+pub const MAX_COPIED: usize = 128;
+/// The most notices in one heartbeat. A host with more copies sends their notices in turns.
+pub const MAX_NOTICES: usize = 8;
 
 /// Names the lives whose copies of a workload's data hold every acknowledged write. The host that runs the workload, or that is about to,
 /// writes it.
@@ -116,4 +118,28 @@ pub struct CopyNotice {
     pub behind: Option<Duration>,
     /// The sender runs the workload under this register, which all other copies know and which is on the sender's disk.
     pub in_force: bool,
+    /// The part of this copy in a live migration.
+    #[serde(default)]
+    pub migration: CopyMigration,
+}
+
+/// During a live migration, a guest's disk is open on both hosts (PROTOCOL, "Live migration with copies").
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyMigration {
+    /// The copy has no part in one.
+    #[default]
+    None,
+    /// The sender is the primary, and asks the other host to open its copy.
+    Invites,
+    /// The sender is a standby, and has opened its copy.
+    Open,
+}
+
+/// For how long a notice has been the same. By this, a receiver knows whether the last notice that it has got still holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoticeAge {
+    /// The workload.
+    pub workload: WorkloadId,
+    /// Apart from `behind`, the notice was the same in each heartbeat from `seq - age` on.
+    pub age: u8,
 }

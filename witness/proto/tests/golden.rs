@@ -4,7 +4,7 @@
 mod common;
 
 use common::{bare, full, name};
-use palisade_proto::copies::{CopyNotice, CopyState, Successors, SyncSet};
+use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
 use palisade_proto::message::{
     AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence,
 };
@@ -104,10 +104,15 @@ fn heartbeats() {
         state: CopyState::Usable,
         behind: Some(Duration(90_000)),
         in_force: true,
+        migration: CopyMigration::None,
     };
     let copies = Heartbeat { copies: [copy].into_iter().collect(), ..neighbour.clone() };
     let mut successors = copies.clone();
     successors.copies[0].register.successors = Successors(0b1000_0011);
+    let mut guests = successors.clone();
+    guests.copies[0].migration = CopyMigration::Invites;
+    guests.notice_ages =
+        [(2, 255), (9, 0)].map(|(id, age)| NoticeAge { workload: WorkloadId(id), age }).into_iter().collect();
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -120,6 +125,7 @@ fn heartbeats() {
         (neighbour, include_str!("golden/heartbeat-neighbour.hex")),
         (copies, include_str!("golden/heartbeat-copies.hex")),
         (successors, include_str!("golden/heartbeat-successors.hex")),
+        (guests, include_str!("golden/heartbeat-guests.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

@@ -10,11 +10,13 @@ use crate::terminal;
 commands! {
     Add(add),
     List(list),
+    Grow(grow),
+    AddDisk(add_disk),
     Remove(remove),
     Define(define),
 }
 
-/// Protect running virtual machines, list them, or hand one back to libvirt.
+/// Protect running virtual machines, list them, change their copied disks, or hand one back to libvirt.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

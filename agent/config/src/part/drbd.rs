@@ -84,7 +84,8 @@ mod tests {
         for (second, is_held_back, is_warned) in [
             ("drbd = \"data\"", true, false),
             ("postgres = \"15/main\"", true, false),
-            ("libvirt = { domain = \"shop\", migrate = true }", false, true),
+            ("libvirt = { domain = \"shop\", migrate = true }", false, false),
+            ("libvirt = { domain = \"shop\", migrate = true } }, { systemd = \"x.service\"", false, true),
             ("libvirt = { domain = \"shop\" }", false, false),
         ] {
             let text = format!("{HOST}{WORKLOAD}parts = [\n{{ drbd = \"shop\" }},\n{{ {second} }},\n]\n");

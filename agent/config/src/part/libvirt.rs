@@ -19,7 +19,7 @@ pub struct Libvirt {
     pub domain: String,
     /// The absolute path of a file with its definition. `None`: the definition in libvirt counts, and travels with the guest.
     pub xml: Option<PathBuf>,
-    /// The shared folder for its state. `None`: beside its first disk.
+    /// The shared folder, or the volume of DRBD, for its state. `None`: beside its first disk.
     pub state: Option<PathBuf>,
     /// Whether a planned move migrates it live.
     pub migrate: bool,
@@ -60,7 +60,7 @@ pub(crate) struct Raw {
 impl Kind for Libvirt {
     const NAME: &'static str = "libvirt";
     const EXAMPLE: &'static str = "{ domain = \"vm\", migrate = true }";
-    const MEANING: &'static str = "a virtual machine. Optional: `migrate = true` (planned moves are live migrations), `migrate_timeout` (2min: a migration ends if it makes no progress for so long), `on_shutdown` (restart or stay_off: after a shutdown from inside), `state` (a shared directory for its definition, UEFI variables and TPM, by default beside its first disk), and `xml` (a file from which it starts, instead of its definition in libvirt)";
+    const MEANING: &'static str = "a virtual machine. Optional: `migrate = true` (planned moves are live migrations), `migrate_timeout` (2min: a migration ends if it makes no progress for so long), `on_shutdown` (restart or stay_off: after a shutdown from inside), `state` (a shared directory or a volume of DRBD for its definition, UEFI variables and TPM, by default beside its first disk), and `xml` (a file from which it starts, instead of its definition in libvirt)";
 
     type Raw = Raw;
 

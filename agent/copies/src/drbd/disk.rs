@@ -19,8 +19,17 @@ const FOLDER: &str = "/var/lib/palisade/copies";
 const HAS_FOLLOWED: &str = "has-followed";
 
 impl Drbd {
+    /// A resource keeps its folder when it gets one more volume. DRBD knows whether that volume is complete.
     pub(super) fn folder(&self) -> Result<PathBuf, String> {
-        Ok(PathBuf::from(FOLDER).join(format!("drbd-{}-{}", self.resource.name, self.resource.disks()?)))
+        let named = |disks: &str| Path::new(FOLDER).join(format!("drbd-{}-{disks}", self.resource.name));
+        let disks = self.resource.disks()?;
+        let (folder, before) = (named(&disks), disks.rsplit_once('-').map(|(earlier, _)| named(earlier)));
+        if let Some(before) = before.filter(|before| before.exists() && !folder.exists()) {
+            fs::rename(&before, &folder)
+                .and_then(|()| palisade_os::file::sync_folder(Path::new(FOLDER)))
+                .map_err(at(&before))?;
+        }
+        Ok(folder)
     }
 
     fn attached_folder(&self) -> Result<&Path, String> {

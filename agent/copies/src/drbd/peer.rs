@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::pause;
 
 /// Emptied at each boot, and only root can open it.
-const FOLDER: &str = "/run/palisade";
+pub(super) const FOLDER: &str = "/run/palisade";
 /// How long the handler waits. After that, the program that keeps the copy lets DRBD go on without the handler.
 const PATIENCE: Duration = Duration::from_secs(3600);
 /// Between two attempts to reach the program that keeps the copy.

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::process::Command;
+use std::time::SystemTime;
 
 use palisade_os::program::{self, ErrorKind, TimeLimit};
 
@@ -13,11 +14,32 @@ use super::state::{self, State};
 pub(super) struct Resource {
     pub(super) name: String,
     minors: OnceCell<Vec<u32>>,
+    /// When a file was last replaced in DRBD's configuration.
+    configured_at: Option<SystemTime>,
 }
 
 impl Resource {
     pub(super) fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), minors: OnceCell::new() }
+        Self { name: name.to_owned(), minors: OnceCell::new(), configured_at: None }
+    }
+
+    /// Whether the configuration has got another volume for it, as by `palisade guest add-disk`.
+    pub(super) fn has_grown(&mut self) -> bool {
+        let at = std::fs::metadata("/etc/drbd.d").and_then(|folder| folder.modified()).ok();
+        if std::mem::replace(&mut self.configured_at, at) == at {
+            return false;
+        }
+        let (Some(before), anew) = (self.minors.get(), Self { configured_at: at, ..Self::new(&self.name) })
+        else {
+            return false;
+        };
+        // A volume that DRBD does not have yet would make the whole resource look stopped.
+        let has_grown = anew.minors().is_ok_and(|now| now.len() > before.len() && now.starts_with(before))
+            && anew.state().is_ok_and(|state| state.is_some());
+        if has_grown {
+            *self = anew;
+        }
+        has_grown
     }
 
     /// The numbers of its devices on this host.
@@ -49,6 +71,17 @@ impl Resource {
     pub(super) fn adm(&self, words: &[&str]) -> Result<String, String> {
         run(Command::new("drbdadm").args(words).arg(&self.name))
             .map_err(|why| format!("DRBD resource {}: {why}", self.name))
+    }
+
+    /// Makes the volumes secondary that are still primary. A kill gives this little time, so each attempt goes on where the last one ended.
+    pub(super) fn demote(&self) -> Result<(), String> {
+        for minor in self.minors()? {
+            if state::read(&[*minor])?.is_some_and(|state| state.is_primary) {
+                run(Command::new("drbdsetup").args(["secondary", &minor.to_string()]))
+                    .map_err(|why| format!("DRBD resource {}: {why}", self.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// The reason why this resource would lose writes as it is configured.
@@ -89,6 +122,8 @@ impl Resource {
         let [devices, places] = [self.adm(&["sh-md-dev"])?, self.adm(&["sh-md-idx"])?];
         let mut names = Vec::new();
         for ((minor, device), place) in self.minors()?.iter().zip(devices.lines()).zip(places.lines()) {
+            // The two programs have different words for DRBD's data on a disk of its own.
+            let place = if place == "flexible" { "flex-external" } else { place };
             // The disk may be in use, and the number never changes.
             let words = ["--force", &minor.to_string(), "v08", device, place, "read-dev-uuid"];
             let told = run(Command::new("drbdmeta").args(words))?;

@@ -6,7 +6,7 @@ use palisade_core::action::{
     Action, CopyOrder, CopyReport, Request, RunState, WorkloadAction, WorkloadReport,
 };
 use palisade_core::persisted::{Saved, SavedState};
-use palisade_proto::copies::{CopyNotice, CopyState, Successors, SyncSet};
+use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
 use palisade_proto::message::{Grant, Presence};
 use palisade_proto::wire::{HEARTBEAT_VERSION, MACS_VERSION, encode_heartbeat};
 use palisade_proto::{Founding, HostId, Incarnation, Time, WorkloadId};
@@ -17,9 +17,11 @@ const SHOP: WorkloadId = WorkloadId(0);
 
 /// Host a of three. It and b copy the data of a workload. `admitted`: it is a member.
 fn bench(extra: &str, admitted: bool) -> Bench {
-    let shop = format!(
-        "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n{extra}"
-    );
+    bench_of(&format!("postgres = \"15/main\"\n{extra}"), admitted)
+}
+
+fn bench_of(parts: &str, admitted: bool) -> Bench {
+    let shop = format!("[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\n{parts}");
     let cluster = parsed(&(text(3, "", &[]) + &shop));
     let mut saved = Saved::new(0);
     let me = Bench::start(Arc::clone(&cluster), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
@@ -75,7 +77,14 @@ fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Opt
 
 fn notice(register: &SyncSet, in_force: bool) -> CopyNotice {
     let state = CopyState::Usable;
-    CopyNotice { workload: SHOP, register: register.clone(), state, behind: None, in_force }
+    CopyNotice {
+        workload: SHOP,
+        register: register.clone(),
+        state,
+        behind: None,
+        in_force,
+        migration: CopyMigration::None,
+    }
 }
 
 fn accept_loss(bench: &mut Bench) {
@@ -121,6 +130,68 @@ pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_copy_knows_it() {
     assert_eq!(stores(&bench), 0, "b does not know the register yet");
     live(&mut bench, 200, &proposed, false);
     assert_eq!(stores(&bench), 1);
+}
+
+/// Host b sends its notices in turns. It may have gone on without this host since the last one.
+#[test]
+pub(crate) fn safe_13_a_notice_that_has_changed_since_decides_nothing() {
+    let mut bench = bench("", true);
+    let (b, c) = (life(1, 1), life(2, 1));
+    let before = register(3, 7, b, &[life(0, 9), b]);
+    found(&mut bench, &before);
+    let mut seq = 0;
+    let mut live = |bench: &mut Bench, sent: Option<CopyNotice>, age| {
+        for _ in 0..60 {
+            bench.wait(50);
+            seq += 1;
+            for from in [b, c] {
+                let mut word = bench.word(from, seq, &[b, c]);
+                word.speaks = HEARTBEAT_VERSION;
+                word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                if from == b {
+                    word.busy =
+                        sent.iter().filter(|notice| notice.in_force).map(|notice| notice.workload).collect();
+                    word.refused = [SHOP].into_iter().filter(|id| !word.busy.contains(*id)).collect();
+                    word.copies = sent.iter().cloned().collect();
+                    word.notice_ages = [NoticeAge { workload: SHOP, age }].into_iter().collect();
+                }
+                bench.hear(word);
+            }
+        }
+    };
+    live(&mut bench, Some(notice(&before, true)), 0);
+    live(&mut bench, None, 0);
+    assert_eq!(told(&bench), before);
+    live(&mut bench, Some(notice(&before, false)), 1);
+    let proposed = told(&bench);
+    assert_eq!((proposed.by, stores(&bench)), (Some(bench.me()), 0));
+}
+
+/// Host b goes on alone as soon as this host repeats its register. By then, no guest may arrive here any more.
+#[test]
+pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
+    let parts = r#"parts = [{ drbd = "shop" }, { libvirt = { domain = "shop", migrate = true, state = "/dev/drbd100" } }]"#;
+    let mut bench = bench_of(parts, true);
+    let (b, c) = (life(1, 1), life(2, 1));
+    let (both, alone) = (register(3, 7, b, &[bench.me(), b]), register(3, 8, b, &[b]));
+    let tell = |bench: &mut Bench, report| {
+        bench.engine.handle_workload(SHOP, report, Time(bench.now));
+        bench.drain();
+    };
+    found(&mut bench, &both);
+    live(&mut bench, 2_500, &both, true);
+    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    let invites = CopyNotice { migration: CopyMigration::Invites, ..notice(&both, true) };
+    live_with(&mut bench, 500, &[b, c], Some(&invites));
+    assert_eq!(orders(&bench, |order| *order == CopyOrder::Open), 1);
+    live(&mut bench, 500, &alone, true);
+    assert_eq!(told(&bench), both);
+    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    live(&mut bench, 200, &alone, true);
+    assert_eq!((bench.acts.last(), told(&bench)), (Some(&(SHOP, WorkloadAction::Kill)), both));
+    tell(&mut bench, WorkloadReport::Stopped);
+    live(&mut bench, 200, &alone, true);
+    assert_eq!(told(&bench), alone);
 }
 
 /// Each step protects from a loss of power in between: the writes that were acknowledged so far are on a disk that may start.

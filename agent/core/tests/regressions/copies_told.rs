@@ -153,7 +153,7 @@ impl Shop {
 }
 
 fn notice(register: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
-    CopyNotice { workload: SHOP, register, state, behind: None, in_force }
+    CopyNotice { workload: SHOP, register, state, behind: None, in_force, migration: Default::default() }
 }
 
 #[test]

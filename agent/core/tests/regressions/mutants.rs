@@ -33,6 +33,8 @@ fn a_broken_rule_fails_its_test() {
                 copies::safe_13_a_restarted_agent_knows_that_its_copy_was_left_out
             }
             Mutant::CopySuccessorUnheard => copies::safe_13_a_successor_is_removed_only_when_it_is_heard,
+            Mutant::CopyOldNoticeCounts => copies::safe_13_a_notice_that_has_changed_since_decides_nothing,
+            Mutant::CopyOpenLearns => copies::safe_13_an_open_copy_is_closed_before_it_is_left_out,
             Mutant::CopyDeadSpeak => copies::safe_13_a_delayed_word_of_a_dead_host_changes_no_register,
             Mutant::CopyNewcomerTakes => copies::safe_13_a_host_that_joins_takes_no_register,
             Mutant::CopyRemadeWhileNamed => copies::safe_13_a_copy_that_counts_is_not_made_anew,

@@ -13,6 +13,10 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (24, "CopyNotice", 5),
+    (24, "Heartbeat", 36),
+    (24, "LocalCopy", 23),
+    (24, "Workloads", 13),
     (23, "Reads", 4),
     (23, "Workloads", 11),
     (22, "LocalCopy", 21),

@@ -174,6 +174,7 @@ impl Flight {
             fenced_ago: Default::default(),
             neighbour: Default::default(),
             copies: Default::default(),
+            notice_ages: Default::default(),
         }
     }
 

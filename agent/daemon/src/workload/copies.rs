@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
+use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket, open_mark};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_os::secret;
@@ -33,6 +33,7 @@ struct Copied {
     limits: Limits,
     /// The file that says whether Debian starts the PostgreSQL cluster at boot.
     start_conf: Option<PathBuf>,
+    open_mark: PathBuf,
 }
 
 impl Connect for part::Postgres {
@@ -68,7 +69,7 @@ impl Copied {
         let keeper = Arc::new(keeper);
         let link = of.host.copies.link(&socket);
         link.is_kept_by(&keeper);
-        Self { keeper, link, limits, start_conf }
+        Self { keeper, link, limits, start_conf, open_mark: open_mark(&socket) }
     }
 }
 
@@ -88,6 +89,10 @@ impl Drive for Copied {
 
     async fn status(&self) -> Observed {
         self.keeper.look(self.limits.look).await
+    }
+
+    fn is_open_for_guest(&self) -> bool {
+        self.open_mark.exists()
     }
 
     async fn autostart(&self) -> Autostart {

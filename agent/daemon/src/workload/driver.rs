@@ -197,6 +197,10 @@ pub(super) trait Drive: Any + Send + Sync {
     async fn migrate(&self, _to: &str, _progress: Progress<'_>) -> Result<(), MigrateError> {
         Err(MigrateError::RunsHere("only a libvirt domain can be live-migrated".to_owned()))
     }
+    /// Of a copy: whether it accepts writes only because a guest may arrive.
+    fn is_open_for_guest(&self) -> bool {
+        false
+    }
     /// Of a guest: the reason for the state that was read last.
     fn condition(&self) -> Option<Condition> {
         None
@@ -349,6 +353,10 @@ impl Driver {
 
     pub(super) fn obstacle(&self) -> Option<String> {
         self.0.obstacle()
+    }
+
+    pub(super) fn is_open_for_guest(&self) -> bool {
+        self.0.is_open_for_guest()
     }
 
     pub(super) fn condition(&self) -> Option<Condition> {

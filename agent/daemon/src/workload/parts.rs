@@ -160,7 +160,13 @@ impl Parts {
             return Observed::Unknown { why: "a part that was removed has not stopped yet".to_owned() };
         }
         let names = self.active().iter().map(|part| part.name.as_str());
-        let each = self.look().await;
+        let mut each = self.look().await;
+        // Asked after the look, because a copy is marked before it is opened.
+        if let [disks @ Observed::Running, Observed::Stopped] = each.as_mut_slice()
+            && self.active().first().is_some_and(|part| part.driver.is_open_for_guest())
+        {
+            *disks = Observed::Stopped;
+        }
         let down = first_down(&each);
         let seen = together(names.zip(each).collect());
         let down = if matches!(seen, Observed::Partly { .. }) { down } else { UNREAD };
@@ -224,14 +230,18 @@ impl Parts {
     }
 
     pub(super) async fn migrate(&self, to: &str, progress: Progress<'_>) -> Result<Observed, TaskError> {
-        match self.parts.as_slice() {
-            [part] if !self.has_removed() => part.driver.migrate(to, progress).await,
-            _ => Err(TaskError {
-                why: "only a workload that consists of a single virtual machine can be live-migrated"
-                    .to_owned(),
+        let is_settled = !self.has_removed() && self.added().is_none();
+        let Some((guest, disks)) = self.parts.split_last().filter(|_| is_settled) else {
+            return Err(TaskError {
+                why: "the parts of the workload are being changed".to_owned(),
                 after: self.status().await,
-            }),
+            });
+        };
+        let sent = guest.driver.migrate(to, progress).await;
+        if *after(&sent) != Observed::Stopped {
+            return sent;
         }
+        self.noted(stop(disks).await)
     }
 }
 

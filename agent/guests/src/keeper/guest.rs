@@ -15,7 +15,7 @@ use crate::custody::{Custody, Saved};
 use crate::definition::Definition;
 use crate::images::Stamp;
 use crate::libvirt::{self, DEFINITIONS, RUNNING, SNAPSHOTS};
-use crate::state::State;
+use crate::state::{State, is_standby};
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while something is wrong, so that a repair counts soon.
@@ -143,6 +143,7 @@ impl Kept {
                 .inspect_err(|_| (self.prepared, self.read_at) = (None, Instant::now()));
         }
         let mut saved = match self.custody.find()? {
+            Some(saved) if is_standby(&saved.folder) => return Ok(None),
             Some(saved) if self.custody.own.holds(&saved.state) => saved,
             // The agent migrates only a guest that it runs.
             found if step == Step::Release => match self.custody.take_over(found) {
@@ -256,7 +257,8 @@ impl Kept {
             }
             *found = Some(self.custody.take_over(found.clone())?);
         }
-        let Some(saved) = found else { return Ok(()) };
+        // What changes in a stopped guest on DRBD is saved before its next start here.
+        let Some(saved) = found.as_mut().filter(|saved| !is_standby(&saved.folder)) else { return Ok(()) };
         if self.is_released {
             return if is_active { self.save_files(saved) } else { Ok(()) };
         }

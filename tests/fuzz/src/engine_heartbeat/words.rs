@@ -82,6 +82,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut Bytes<'_>) -> Heartbeat {
         fenced_ago: Default::default(),
         neighbour: Default::default(),
         copies: Default::default(),
+        notice_ages: Default::default(),
     };
     for _ in 0..bytes.byte() % 8 {
         change(&mut word, bench, bytes);

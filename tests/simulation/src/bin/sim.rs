@@ -102,7 +102,7 @@ fn many(from: u64, to: u64, plot: Option<Plot>, most_hosts: usize) -> bool {
         began.elapsed().as_secs_f64()
     );
     println!("{:?}", tally.forecasts);
-    if matches!(plot, Some(Plot::Copies | Plot::Disks)) {
+    if matches!(plot, Some(Plot::Copies | Plot::Disks | Plot::CopiedGuests)) {
         println!("{:?}", tally.copies);
     }
     tally.failed.keys().take(MAX_TOLD).for_each(|seed| tell_shrunk(History { seed: *seed, plot }));

@@ -92,7 +92,11 @@ impl World {
                 copy.writes.clear();
                 CopyReport::Found { state: copy.state, register: copy.register.clone() }
             }
-            CopyOrder::Reinitialise { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => {
+            CopyOrder::Reinitialise { .. }
+            | CopyOrder::Rebuild
+            | CopyOrder::End
+            | CopyOrder::Task(_)
+            | CopyOrder::Open => {
                 return;
             }
         };

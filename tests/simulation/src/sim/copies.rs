@@ -2,6 +2,7 @@
 //! there are never two primaries.
 
 mod disks;
+mod migration;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +43,8 @@ struct Copy {
     asks_to_reinitialise: bool,
     /// The primary that the standby's program was told to follow.
     follows: Option<usize>,
+    /// The boot in which a guest that arrives can open the standby.
+    open_in: Option<u64>,
     /// On their way from the agent, and to it. Each is carried out after the one before.
     orders: VecDeque<Sent<CopyOrder>>,
     reports: VecDeque<Sent<CopyReport>>,
@@ -99,6 +102,8 @@ pub(super) struct Database {
 pub struct CopyEvents {
     /// A host became the primary.
     pub takeovers: u64,
+    /// A guest has migrated live from one copy to the other.
+    pub migrations: u64,
     /// A copy was made anew.
     pub remade: u64,
     /// A primary went on without the copy of a living host.
@@ -124,6 +129,7 @@ pub struct CopyEvents {
 impl CopyEvents {
     pub(super) fn add(&mut self, other: &Self) {
         self.takeovers += other.takeovers;
+        self.migrations += other.migrations;
         self.remade += other.remade;
         self.left_out += other.left_out;
         self.failed_disks += other.failed_disks;
@@ -157,6 +163,7 @@ impl Database {
             remade_by: None,
             asks_to_reinitialise: false,
             follows: None,
+            open_in: None,
             orders: VecDeque::new(),
             reports: VecDeque::new(),
         };
@@ -200,8 +207,10 @@ impl World {
         let Some(copy) = self.database.as_ref().and_then(|database| database.copies.get(host)) else {
             return;
         };
-        let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
-        self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
+        let found = CopyReport::Found { state: copy.state, register: copy.register.clone() };
+        for report in self.is_copy_open(host).then_some(CopyReport::Opened).into_iter().chain([found]) {
+            self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
+        }
     }
 
     pub(super) fn copy_order(&mut self, host: usize, order: CopyOrder) {
@@ -255,6 +264,9 @@ impl World {
     fn carry_out_copy_order(&mut self, host: usize, process: u64, order: CopyOrder) -> Option<CopyReport> {
         let is_alive = self.is_process(host, process);
         self.check_needed_copies(host, &order);
+        if order == CopyOrder::Open {
+            return self.open_copy(host);
+        }
         let lives: Vec<Option<Incarnation>> =
             self.machines.iter().map(|machine| machine.living().map(|(who, _)| who)).collect();
         let database = self.database.as_mut()?;
@@ -270,6 +282,7 @@ impl World {
                 Some(CopyReport::Stored(register))
             }
             CopyOrder::WaitFor { hosts, order } => {
+                copy.open_in = None;
                 copy.waits_for = hosts.iter().map(|host| host.index()).collect();
                 Some(CopyReport::Waits(order))
             }
@@ -282,7 +295,7 @@ impl World {
                 None
             }
             // No operator wants that here.
-            CopyOrder::Rebuild | CopyOrder::Task(_) => None,
+            CopyOrder::Rebuild | CopyOrder::Task(_) | CopyOrder::Open => None,
             CopyOrder::Reinitialise { .. } if !is_alive => None,
             CopyOrder::Reinitialise { from: primary, .. } => {
                 copy.follows = Some(primary.index());
@@ -517,6 +530,9 @@ impl World {
         if database.copies[primary].runs_without_disk() {
             return Some(format!("{} is primary without its disk", NAMES[primary]));
         }
+        if let Some(host) = (0..database.copies.len()).find(|host| self.is_copy_open(*host)) {
+            return Some(format!("the copy of {} is still open", NAMES[host]));
+        }
         let process = self.machines[primary].process.as_ref();
         let Some(register) = process.and_then(|process| process.engine.copies_in_force(DATA)) else {
             return Some("the register is not in force".to_owned());
@@ -559,6 +575,7 @@ fn in_words(order: &CopyOrder) -> String {
         }
         CopyOrder::Rebuild => "stop, so that the copy can be made anew".to_owned(),
         CopyOrder::Task(task) => format!("{task:?}"),
+        CopyOrder::Open => "open".to_owned(),
         CopyOrder::End => "end".to_owned(),
         CopyOrder::Follow(host) => format!("follow {}", NAMES[host.index()]),
         CopyOrder::Reinitialise { from: host, .. } => format!("make it anew from {}", NAMES[host.index()]),

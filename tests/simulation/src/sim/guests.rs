@@ -145,7 +145,11 @@ impl World {
             && is_up(to)
             && self.machines[to].boot == its_boot
             && !self.machines[to].runs.contains_key(&id);
-        let report = if can_arrive && self.hear_each_other(from, to) && self.rng.chance(800) {
+        let report = if can_arrive
+            && self.hear_each_other(from, to)
+            && self.rng.chance(800)
+            && self.hands_over_disks(id, from, to)
+        {
             self.machines[from].runs.remove(&id);
             self.machines[to].runs.insert(id, Run { step: 0, ..run });
             WorkloadReport::Stopped

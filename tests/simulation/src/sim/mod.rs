@@ -108,6 +108,14 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
     let setup = match history.plot {
         Some(Plot::Copies) => setup.with_copies(&rng),
         Some(Plot::Disks) => Setup { copies: 2, max_loss: 0, copied_every: None, ..setup.with_copies(&rng) },
+        Some(Plot::CopiedGuests) => Setup {
+            guests: true,
+            addresses: false,
+            copies: 2,
+            max_loss: 0,
+            copied_every: None,
+            ..setup.with_copies(&rng)
+        },
         Some(Plot::Guests) => Setup { guests: true, addresses: false, ..setup },
         Some(Plot::Sites) => setup.with_sites(&rng),
         Some(Plot::Forecast) => setup.with_constraints(&rng),

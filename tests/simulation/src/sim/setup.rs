@@ -392,6 +392,11 @@ impl Setup {
                 (true, true) => "storage = [\"disk\"]",
             };
             let program = match copies_data {
+                true if self.guests => {
+                    format!(
+                        "parts = [ {{ drbd = \"w{id}\" }}, {{ libvirt = {{ domain = \"w{id}\", migrate = true }} }} ]"
+                    )
+                }
                 true => "postgres = \"15/main\"".to_owned(),
                 false if self.guests => format!("libvirt = {{ domain = \"w{id}\", migrate = true }}"),
                 false => {

@@ -1,6 +1,8 @@
 //! Two hosts and a witness: a disk that DRBD keeps on both hosts, and a workload that writes to it.
 
 pub(super) mod disks;
+pub(super) mod guest;
+mod hypervisor;
 mod pair;
 
 use std::time::Instant;
@@ -10,7 +12,7 @@ use serde_json::json;
 use super::expect;
 use crate::guests::Rack;
 use crate::lab::trouble::{Context, Result};
-use pair::{HOSTS, Pair};
+use pair::{HOSTS, Load, Pair};
 
 const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
 const KEEPER: &str = "$(ps -o pid,args | awk '/[k]eep-copy keep/ { print $1 }')";
@@ -46,7 +48,7 @@ const FAULTS: [Fault; 11] = [
 ];
 
 pub(super) fn once(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack)?;
+    let mut pair = Pair::start(rack, Load::Records)?;
     [Fault::PrimaryDies, Fault::PrimaryDiskFails]
         .into_iter()
         .try_for_each(|fault| round(&mut pair, fault).map(drop))
@@ -54,7 +56,7 @@ pub(super) fn once(rack: &Rack) -> Result<()> {
 
 /// Each fault twice, in two orders.
 pub(super) fn often(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack)?;
+    let mut pair = Pair::start(rack, Load::Records)?;
     for (number, fault) in (1..).zip(FAULTS.iter().rev().chain(&FAULTS)) {
         let result = round(&mut pair, *fault).during(format!("round {number}, {fault:?}"))?;
         println!("round {number}: {fault:?}, {result}");
@@ -65,7 +67,7 @@ pub(super) fn often(rack: &Rack) -> Result<()> {
 
 /// A difference between the disks is found, and is gone after the remedy that the alarm names.
 pub(super) fn scrub(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack)?;
+    let mut pair = Pair::start(rack, Load::Records)?;
     pair.repair()?;
     pair.guest(0)?.run(SCRUB)?;
     // For seconds, the requests of this scrub wait for the standby, and nothing is written.
@@ -103,10 +105,7 @@ fn inject(pair: &mut Pair<'_>, fault: Fault, primary: usize, standby: usize) -> 
         Fault::HostsPart => pair.guest(primary)?.run("ip link set eth0 down").map(drop),
         Fault::BothDieAndStandbyReturns => return_in_turn(pair, standby, primary),
         Fault::BothDieAndPrimaryReturns => return_in_turn(pair, primary, standby),
-        Fault::AgentIsKilled => {
-            pair.guest(primary)?.run("kill -KILL $(cat /tmp/agent.pid)")?;
-            pair.start_agent(primary)
-        }
+        Fault::AgentIsKilled => pair.restart_agent(primary),
         Fault::KeeperIsKilled => pair.guest(primary)?.run(&format!("kill -KILL {KEEPER}")).map(drop),
         Fault::PrimaryDiskFails => disks::fail_under_primary(pair, primary),
         Fault::Moves => {

@@ -119,6 +119,16 @@ const LONG: &[Check] = &[
         "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
         drbd::scrub,
     ),
+    (
+        "drbd-guest",
+        "a guest on local disks is protected by one command, migrates live, loses its host, grows and is handed back, and no acknowledged write is lost",
+        drbd::guest::check,
+    ),
+    (
+        "drbd-migrations",
+        "a host, an agent or the link fails while a guest on DRBD migrates: the guest runs at the end, and no acknowledged write is lost",
+        drbd::guest::with_faults,
+    ),
 ];
 
 /// Runs the checks of these names (all of `CHECKS` when there is none), `jobs` at a time, each in a rack of its own. Prints one line

@@ -4,17 +4,26 @@ use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{DecodeError, Field, WireName, names_from_wire, wire_name};
-use crate::copies::{CopyNotice, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES, Successors, SyncSet};
-use crate::{Duration, Heartbeat, WorkloadId};
+use crate::copies::{
+    CopyMigration, CopyNotice, CopyState, MAX_COPIED, MAX_COPIES, MAX_LOSSES, MAX_NOTICES, NoticeAge,
+    Successors, SyncSet,
+};
+use crate::{Duration, Heartbeat, WorkloadId, WorkloadSet};
 
 /// What version 8 says beyond version 7. The lives are written in full: most of those that a disk remembers ended long ago, so the
 /// heartbeat's table does not have them.
-pub(super) type Copies = Vec<Notice, MAX_COPIED>;
+pub(super) type Copies = Vec<Notice, MAX_NOTICES>;
 
 /// What version 9 says beyond version 8: the successors of each notice's register. It is written only if a register has any.
-pub(super) type AllSuccessors = Vec<Successors, MAX_COPIED>;
+pub(super) type AllSuccessors = Vec<Successors, MAX_NOTICES>;
+
+/// What version 10 says beyond version 9: the workloads of which the sender has copies, and the age of each notice. Its notices also have the
+/// flags of a migration, and its successors may all be empty.
+pub(super) type Ages<'a> = (&'a [u8], Vec<u8, MAX_COPIED>);
 
 const IN_FORCE: u8 = 1;
+const INVITES: u8 = 2;
+const OPEN: u8 = 4;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Notice {
@@ -40,7 +49,12 @@ pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
                 CopyState::Partial => 1,
                 CopyState::Usable => 2,
             },
-            flags: if notice.in_force { IN_FORCE } else { 0 },
+            flags: if notice.in_force { IN_FORCE } else { 0 }
+                | match notice.migration {
+                    CopyMigration::None => 0,
+                    CopyMigration::Invites => INVITES,
+                    CopyMigration::Open => OPEN,
+                },
             losses: losses.clone(),
             term: *term,
             version: *version,
@@ -52,25 +66,46 @@ pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
     heartbeat.copies.iter().take(count).map(notice).collect()
 }
 
-/// The successors of the first `count` notices, if there are any.
-pub(super) fn successors(heartbeat: &Heartbeat, count: usize) -> Option<AllSuccessors> {
-    let all = heartbeat.copies.iter().take(count).map(|notice| notice.register.successors);
-    Some(all.collect()).filter(has_successors)
+/// The successors of the first `count` notices.
+pub(super) fn successors(heartbeat: &Heartbeat, count: usize) -> AllSuccessors {
+    heartbeat.copies.iter().take(count).map(|notice| notice.register.successors).collect()
 }
 
-fn has_successors(all: &AllSuccessors) -> bool {
+pub(super) fn has_successors(all: &AllSuccessors) -> bool {
     all.iter().any(|successors| *successors != Successors::default())
 }
 
+pub(super) fn has_migration(notices: &Copies) -> bool {
+    notices.iter().any(|notice| notice.flags & (INVITES | OPEN) != 0)
+}
+
+/// One set of ages has one encoding.
+pub(super) fn ages(all: &[NoticeAge]) -> (WorkloadSet, Vec<u8, MAX_COPIED>) {
+    let copied: WorkloadSet = all.iter().map(|one| one.workload).collect();
+    let age_of = |id| Some(all.iter().find(|one| one.workload == id)?.age);
+    (copied, copied.iter().filter_map(age_of).collect())
+}
+
+pub(super) fn read_ages(
+    copied: &WorkloadSet,
+    ages: &[u8],
+) -> Result<Vec<NoticeAge, MAX_COPIED>, DecodeError> {
+    if copied.iter().count() != ages.len() {
+        return Err(DecodeError::AgesCount);
+    }
+    Ok(copied.iter().zip(ages).map(|(workload, &age)| NoticeAge { workload, age }).collect())
+}
+
+/// `may_migrate`: the version has the flags of a migration.
 pub(super) fn read_copies(
     notices: &Copies,
     successors: Option<&AllSuccessors>,
-) -> Result<Vec<CopyNotice, MAX_COPIED>, DecodeError> {
-    // One message has one encoding.
-    if successors.is_some_and(|all| all.len() != notices.len() || !has_successors(all)) {
+    may_migrate: bool,
+) -> Result<Vec<CopyNotice, MAX_NOTICES>, DecodeError> {
+    if successors.is_some_and(|all| all.len() != notices.len()) {
         return Err(DecodeError::SuccessorsCount);
     }
-    let mut copies: Vec<CopyNotice, MAX_COPIED> = Vec::new();
+    let mut copies: Vec<CopyNotice, MAX_NOTICES> = Vec::new();
     for (at, notice) in notices.iter().enumerate() {
         let workload = WorkloadId(notice.workload);
         let rises = copies.last().is_none_or(|last| last.workload < workload);
@@ -83,9 +118,12 @@ pub(super) fn read_copies(
             2 => CopyState::Usable,
             code => return Err(DecodeError::UnknownCode { field: Field::Copies, code }),
         };
-        if notice.flags & !IN_FORCE != 0 {
-            return Err(DecodeError::UnknownCode { field: Field::Copies, code: notice.flags });
-        }
+        let migration = match notice.flags & !IN_FORCE {
+            0 => CopyMigration::None,
+            INVITES if may_migrate => CopyMigration::Invites,
+            OPEN if may_migrate => CopyMigration::Open,
+            _ => return Err(DecodeError::UnknownCode { field: Field::Copies, code: notice.flags }),
+        };
         let by = names_from_wire(notice.by.as_slice())?.iter().next();
         let complete = names_from_wire(&notice.complete)?.iter().collect();
         let register = SyncSet {
@@ -104,6 +142,7 @@ pub(super) fn read_copies(
             state,
             behind: notice.behind_ms.map(Duration),
             in_force,
+            migration,
         });
     }
     Ok(copies)

@@ -171,6 +171,8 @@ pub enum DecodeError {
     CopiesNotRising,
     /// Version 9 without any successor, or not with one set of successors for each copy.
     SuccessorsCount,
+    /// Version 10 with nothing that needs it, or not with one age for each copy.
+    AgesCount,
 }
 
 impl fmt::Display for DecodeError {
@@ -239,6 +241,7 @@ impl fmt::Display for DecodeError {
             Self::SuccessorsCount => {
                 f.write_str("the list of successors in the message is empty, or does not match its list of copied workloads")
             }
+            Self::AgesCount => f.write_str("the ages of the notices in the message do not match its list of copied workloads"),
             Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }

@@ -1,5 +1,6 @@
 //! `palisade guest add`: brings running virtual machines under protection.
 
+mod copy;
 mod plan;
 
 use std::path::Path;
@@ -30,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The command looks at all hosts, says what it will change and what stands against it, and asks. It then saves the state of each guest beside
 /// its disks, switches its autostart off, and adds a workload to cluster.toml on every host. For a guest that has `xml` in cluster.toml, it
 /// removes that setting.
+///
+/// With --copy, it first moves the disks of the running guest to volumes that DRBD keeps on two hosts. The old disks stay. The command can be
+/// interrupted at any moment, and goes on when it is run again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The names of the guests, as `virsh list` shows them on any host.
@@ -41,6 +45,15 @@ pub(crate) struct Options {
     /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
     #[arg(long, value_name = "DIR")]
     state: Option<String>,
+    /// The disks are local: keep a copy of them on a second host.
+    #[arg(long, conflicts_with = "state")]
+    copy: bool,
+    /// The host for the copy. A cluster with more than two hosts needs it.
+    #[arg(long, value_name = "HOST", requires = "copy")]
+    with: Option<String>,
+    /// The volume group of LVM for the disks, on both hosts. By default, each host takes the one with the most room.
+    #[arg(long, value_name = "NAME", requires = "copy")]
+    volume_group: Option<String>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -61,6 +74,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let found = found.collect::<Result<Vec<_>, Failure>>()?;
     let mut plan = Plan::new(before);
     let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
+    if options.copy {
+        return copy::add(&hosts, &plan, &chosen, options);
+    }
     for host in hosts.all() {
         let guests: Vec<_> =
             chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
@@ -83,7 +99,13 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     ask(options.yes)?;
     adopt(&hosts, &plan).inspect_err(|_| undo(&hosts, &plan))?;
-    await_protection(&plan.guests)
+    let is_fit = |seen: &Seen<'_>| seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
+    let added = plan.guests.iter().map(|seen| Added {
+        workload: seen.guest.workload.clone(),
+        on: seen.on,
+        has_fit_host: is_fit(seen),
+    });
+    await_protection(&added.collect::<Vec<_>>())
 }
 
 /// For each candidate, what each other host makes of it.
@@ -135,14 +157,20 @@ fn undo(hosts: &Hosts, plan: &Plan<'_>) {
     }
 }
 
+/// A guest that has got its workload.
+struct Added<'a> {
+    workload: String,
+    on: &'a Host,
+    has_fit_host: bool,
+}
+
 /// Reads from the agents that each guest runs as before, and that the hosts which were fit could start it.
-fn await_protection(guests: &[Seen<'_>]) -> Ended {
+fn await_protection(guests: &[Added<'_>]) -> Ended {
     let begun = Instant::now();
-    let is_protected = |status: &Status, seen: &Seen<'_>| {
-        let is_fit = seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
-        status.workload_named(&seen.guest.workload).is_some_and(|one| {
+    let is_protected = |status: &Status, seen: &Added<'_>| {
+        status.workload_named(&seen.workload).is_some_and(|one| {
             one.runs_on() == Some(&seen.on.name)
-                && (!is_fit || one.can_run_on.iter().flatten().next().is_some())
+                && (!seen.has_fit_host || one.can_run_on.iter().flatten().next().is_some())
         })
     };
     let status = loop {
@@ -152,7 +180,7 @@ fn await_protection(guests: &[Seen<'_>]) -> Ended {
         }
         std::thread::park_timeout(POLL_INTERVAL);
     };
-    for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.guest.workload)) {
+    for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.workload)) {
         let name = &workload.name;
         print(&match (workload.runs_on(), workload.can_run_on.as_deref().unwrap_or_default()) {
             (Some(host), []) => {

@@ -1,8 +1,12 @@
 //! `palisade guest remove`.
 
+mod copy;
+
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::guests::is_volume;
 use palisade_core::config::Workload;
 use palisade_guests::adoption::Found;
 
@@ -17,11 +21,16 @@ use crate::hosts::{Hosts, of_cluster};
 ///
 /// A guest stays defined on the host that runs it, or has run it last. If libvirt started it at boot before `palisade guest add`, it does so
 /// again. No disk is deleted.
+///
+/// The disks of a guest that was added with --copy are moved to image files on its host first, and such a guest is restarted once.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The names of the guests.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    /// The directory for the image files of a guest that was added with --copy.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
+    to: PathBuf,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -39,7 +48,9 @@ pub(crate) fn run(options: &Options) -> Ended {
                 guest.domain
             )));
         }
-        if !before.cluster().workload_named(workload).is_some_and(Workload::can_be_handed_back) {
+        let is_copied = guest.state.as_deref().is_some_and(is_volume);
+        let is_alone = |one: &Workload| one.can_be_handed_back() || (is_copied && one.parts.len() == 2);
+        if !before.cluster().workload_named(workload).is_some_and(is_alone) {
             return Err(Failure::failed(format!(
                 "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
             )));
@@ -55,12 +66,20 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
     }
     let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
+    let copied = removed.iter().filter(|guest| guest.state.as_deref().is_some_and(is_volume));
+    let copied = copied
+        .map(|guest| copy::Leaving::read(&hosts, before.cluster(), guest, &options.to))
+        .collect::<Result<Vec<_>, _>>()?;
+    let restarts: String = copied.iter().map(copy::Leaving::in_words).collect();
     print(&format!(
-        "No host starts {} any more when a host is lost, and no backup is made. No guest is restarted.\ncluster.toml changes on every host:\n{lines}",
-        options.names.join(", ")
+        "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{lines}",
+        options.names.join(", "),
+        if restarts.is_empty() { "No guest is restarted." } else { &restarts }
     ));
     ask(options.yes)?;
+    copied.iter().try_for_each(|leaving| leaving.leave_volumes(&hosts))?;
     push_with(&hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest remove"), &|_| Ok(()))?;
+    copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
     let mut kept = Vec::new();
     for host in hosts.all() {
         let held: Vec<Option<bool>> = Task::HandBack(removed.clone()).on(&hosts, host)?;
@@ -78,6 +97,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             kept.push(name.clone());
         }
     }
+    copied.iter().try_for_each(|leaving| leaving.retire(&hosts))?;
     match removed.iter().find(|guest| !kept.contains(&guest.domain)) {
         None => Ok(ExitCode::SUCCESS),
         Some(guest) => Err(Failure::failed(format!(

@@ -171,13 +171,13 @@ fn copies_are_limited() {
         format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{}]\n{kind}\n", hosts.join(", "))
     };
     let copied = |id: usize| format!("postgres = \"15/w{id}\"\nmax_loss = \"{id}min\"");
-    let all: Vec<String> = (0..9).map(|id| workload(id, 2, &copied(id))).collect();
+    let all: Vec<String> = (0..129).map(|id| workload(id, 2, &copied(id))).collect();
     let cluster = Cluster::parse(&text(2, &all[..8]), "f").unwrap();
     assert_eq!(cluster.workloads.iter().map(|one| one.max_loss.0).max(), Some(7 * 60_000));
     let other = text(2, &all[..8]).replace("\"7min\"", "\"8min\"");
     assert_ne!(cluster.digest(), Cluster::parse(&other, "f").unwrap().digest());
     for (text, message) in [
-        (text(2, &all), "the file has more than 8 workloads whose hosts copy their data"),
+        (text(2, &all), "the file has more than 128 workloads whose hosts copy their data"),
         (
             text(9, &[workload(0, 9, &copied(0))]),
             "workload `w0` has more than 8 hosts, and each of them copies its data",

@@ -107,8 +107,8 @@ impl Forecast<'_> {
     /// What a member says about its copy in its heartbeats.
     fn notice(&self, workload: &Workload, who: Incarnation) -> Option<CopyNotice> {
         if who == self.engine.me {
-            return self.engine.told_copies().into_iter().find(|notice| notice.workload == workload.id);
+            return self.engine.own_notices().find(|notice| notice.workload == workload.id);
         }
-        self.engine.heartbeat_of(who)?.copy_of(workload.id).cloned()
+        self.engine.notice_in(self.engine.heartbeat_of(who)?, workload.id).cloned()
     }
 }

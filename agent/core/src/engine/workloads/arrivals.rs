@@ -26,7 +26,7 @@ impl Engine {
         self.cluster.workload(id).is_some_and(|workload| {
             let is_guest =
                 matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Libvirt(_)));
-            is_guest && workload.hosts.contains(&self.me.host)
+            (is_guest || workload.migrates()) && workload.hosts.contains(&self.me.host)
         })
     }
 

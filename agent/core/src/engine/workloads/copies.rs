@@ -5,9 +5,11 @@
 //! after the life with this copy has reported that it knows the newer register, or after that life is proven dead.
 //!
 //! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. The data program itself is
-//! the task of the workload's driver. `shown`, `alarms` and `records` tell people.
+//! the task of the workload's driver. `notices` exchanges the registers, and `migration` lets a guest move live. `shown`, `alarms` and `records` tell people.
 
 mod alarms;
+mod migration;
+mod notices;
 mod orders;
 mod readers;
 mod records;
@@ -18,9 +20,9 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIED, Successors, SyncSet};
+use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::{COPIES_VERSION, HEARTBEAT_VERSION};
+use palisade_proto::wire::SUCCESSORS_VERSION;
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +31,8 @@ use crate::action::{Action, CopyOrder, CopyReport};
 use crate::config::Cluster;
 use crate::engine::Engine;
 use crate::persisted::Saved;
+use migration::Opening;
+pub(super) use notices::Notices;
 
 /// This host's copy of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -78,6 +82,12 @@ pub(crate) struct LocalCopy {
     /// Since when this standby has been recent enough for readers, and until when it stays so without another report.
     #[serde(default)]
     readable: Option<(Time, Time)>,
+    /// Whether this standby is open for a guest that arrives.
+    #[serde(default)]
+    opening: Opening,
+    /// Since when this primary waits for the other host to open its copy.
+    #[serde(default)]
+    invited_at: Option<Time>,
 }
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
@@ -154,6 +164,10 @@ impl Engine {
                 }
                 CopyReport::CannotFollow => copy.cannot_follow = true,
                 CopyReport::Problem(_) => {}
+                CopyReport::Opened => {
+                    copy.opening = Opening::Open;
+                    self.dirty = true;
+                }
                 CopyReport::Behind { ms } => copy.behind = Some((self.now, Duration(ms))),
                 CopyReport::Readable(delay_ms) => copy.take_readable(me, delay_ms, self.now),
                 CopyReport::Waits(order) => copy.waits = Some(order),
@@ -197,7 +211,7 @@ impl Engine {
         if !is_member || !is_living || heartbeat.found != self.membership.found() {
             return;
         }
-        for notice in &heartbeat.copies {
+        for notice in &self.newer_notices(heartbeat) {
             let runs = matches!(
                 self.workloads.here.get(&notice.workload),
                 Some(here) if !matches!(here, LocalWorkload::Claimed(_) | LocalWorkload::Intended(..))
@@ -205,7 +219,7 @@ impl Engine {
             let Some(copy) = self.workloads.copies.get_mut(&notice.workload).filter(|_| !runs) else {
                 continue;
             };
-            if notice.register.by == Some(heartbeat.from) && notice.register.is_newer(&copy.known) {
+            if copy.opening == Opening::Closed || mutant::on(Mutant::CopyOpenLearns) {
                 let before = std::mem::replace(&mut copy.known, notice.register.clone());
                 self.dirty = true;
                 if mutant::on(Mutant::CopyMembersStore) {
@@ -215,26 +229,6 @@ impl Engine {
                 self.record_left_out(notice.workload, &before);
             }
         }
-    }
-
-    pub(in crate::engine) fn told_copies(&self) -> heapless::Vec<CopyNotice, MAX_COPIED> {
-        // As long as an older agent is heard, no register comes into force: a primary goes on, and no other host takes over.
-        let mut copies = self.workloads.copies.values();
-        let has_successors = copies.any(|copy| copy.known.successors != Successors::default());
-        let version = if has_successors { HEARTBEAT_VERSION } else { COPIES_VERSION };
-        if self.workloads.copies.is_empty() || self.speaks_to_older(version) {
-            return heapless::Vec::new();
-        }
-        let notice = |(id, copy): (&WorkloadId, &LocalCopy)| CopyNotice {
-            workload: *id,
-            register: copy.known.clone(),
-            state: copy.told_state(),
-            behind: copy.behind_at(self.now),
-            in_force: copy.known == copy.stored
-                && copy.known.by == Some(self.me)
-                && self.workloads.here.get(id) == Some(&LocalWorkload::Running),
-        };
-        self.workloads.copies.iter().take(MAX_COPIED).map(notice).collect()
     }
 
     /// The other living members that have a copy or should have one, each with its last notice about it. A host that a register names counts
@@ -250,11 +244,11 @@ impl Engine {
         let may_succeed = move |who: &Incarnation| {
             let names = |register: &SyncSet| register.successors.contains(who.host);
             copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
-                && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(HEARTBEAT_VERSION))
+                && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(SUCCESSORS_VERSION))
                 && !mutant::on(Mutant::CopySuccessorUnheard)
         };
         let others = self.electorate.living().filter(|who| *who != self.me);
-        others.map(move |who| (who, self.heartbeat_of(who).and_then(|said| said.copy_of(id)))).filter(
+        others.map(move |who| (who, self.heartbeat_of(who).and_then(|said| self.notice_in(said, id)))).filter(
             move |(who, notice)| {
                 notice.is_some() || hosts.contains(&who.host) || is_named(who) || may_succeed(who)
             },

@@ -60,11 +60,17 @@ struct State {
 impl State {
     fn begin(&mut self, order: &CopyOrder) {
         let kind = std::mem::discriminant(order);
-        // A host that waits for other copies follows none any more.
-        let is_over =
-            |open: &CopyOrder| matches!((open, order), (CopyOrder::Follow(_), CopyOrder::WaitFor { .. }));
+        // A host that waits for other copies follows none any more. SAFE-13: a standby must never be told again to wait for nobody.
+        let is_over = |open: &CopyOrder| {
+            matches!(
+                (open, order),
+                (CopyOrder::Follow(_), CopyOrder::WaitFor { .. })
+                    | (CopyOrder::WaitFor { .. }, CopyOrder::Follow(_) | CopyOrder::Open)
+            )
+        };
         self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
-        self.open.push(order.clone());
+        // A kill closes the copy, and starts the program again.
+        self.open.extend((*order != CopyOrder::Open).then(|| order.clone()));
     }
 
     fn end(&mut self, report: &CopyReport) {
@@ -73,7 +79,9 @@ impl State {
             (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
             (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
             // The program reports that the copy has to be made anew, and the engine orders it again.
-            (CopyOrder::Reinitialise { .. } | CopyOrder::End | CopyOrder::Task(_), _) => false,
+            (CopyOrder::Reinitialise { .. } | CopyOrder::End | CopyOrder::Task(_) | CopyOrder::Open, _) => {
+                false
+            }
             // These orders say how things are to be from now on.
             (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
             (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,

@@ -94,7 +94,9 @@ impl Parts {
         self.stop_removed().await.map_err(|error| harmless(error.why))?;
         for part in added {
             let found = part.driver.status().await;
-            if found != Observed::Stopped {
+            // `palisade guest add --copy` adds a guest that runs. libvirt never starts it a second time.
+            let is_adopted = found == Observed::Running && part.driver.condition().is_some();
+            if found != Observed::Stopped && !is_adopted {
                 return Err(harmless(format!("{}: before its start, it was {found}", part.name)));
             }
         }

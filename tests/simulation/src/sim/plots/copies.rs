@@ -4,6 +4,40 @@ use crate::sim::faults::{Fault, Timeline};
 use crate::sim::timeline::{draw_fault, partition};
 use crate::sim::{Micros, Rng, Setup, ms};
 
+/// The guest is moved again and again, and most migrations meet a fault.
+pub(super) fn copied_guests(
+    rng: &mut Rng,
+    setup: &Setup,
+    begin: Micros,
+    length: Micros,
+    line: &mut Timeline,
+) {
+    for _ in 0..rng.range(2, 6) {
+        let at = begin + rng.below(length);
+        line.extend((0..setup.copies).map(|on| (at, Fault::OperatorMoves { on, workload: 0, to: None })));
+        let soon = at + ms(rng.scale(1, 4000));
+        match rng.below(8) {
+            0 | 1 => {
+                let length = ms(rng.scale(setup.lease / 2, setup.lease * 10));
+                line.extend((0..setup.copies).map(|host| (soon, Fault::StandbyHangs { host, length })));
+            }
+            2 => line.push((soon, Fault::PrimaryDiskFails { length: ms(rng.scale(50, 20_000)) })),
+            3 => line.push((
+                soon,
+                Fault::PowerLoss { host: rng.index(setup.copies), back: Some(ms(rng.scale(50, 20_000))) },
+            )),
+            4 | 5 => {
+                let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
+                draw_fault(rng, setup, soon, kind, line);
+            }
+            _ => {}
+        }
+    }
+    if rng.chance(300) {
+        crate::sim::guests::guests(rng, setup, begin, length, line);
+    }
+}
+
 /// The primary's disk fails, often shortly before something happens to the other copy.
 pub(super) fn disks(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
     for _ in 0..rng.range(1, 4) {

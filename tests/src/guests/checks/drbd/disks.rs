@@ -1,7 +1,7 @@
 //! The disks below a DRBD resource fail.
 
 use super::KEEPER;
-use super::pair::{HOSTS, IS_PRIMARY, Pair};
+use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
 use crate::guests::Rack;
 use crate::lab::trouble::{Context, Result};
 
@@ -22,7 +22,7 @@ pub(super) fn fail_under_primary(pair: &mut Pair<'_>, primary: usize) -> Result<
 }
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack)?;
+    let mut pair = Pair::start(rack, Load::Records)?;
     replace_standby(&mut pair).during("the standby's disk is replaced")?;
     stay_without_disk(&mut pair).during("the primary stays without its disk")?;
     lose_power_at_once(&mut pair).during("the power fails just after the disk")

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::hypervisor;
 use crate::guests::checks::expect;
 use crate::guests::process::Process;
 use crate::guests::{Bmc, Guest, Hardware, Kernel, Rack, bmc, scripts};
@@ -51,8 +52,18 @@ const KNOWS_BOTH_COMPLETE: &str =
 /// So many writes show that the workload goes on. One or two may have been under way at a fault.
 const GOES_ON: usize = 5;
 
+/// What writes the records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Load {
+    /// A script, on a resource that is set up by hand.
+    Records,
+    /// A guest of libvirt. The pair begins without a resource and without a workload.
+    Guest,
+}
+
 pub(super) struct Pair<'a> {
     rack: &'a Rack,
+    load: Load,
     keys: Keys,
     bmcs: Vec<Bmc>,
     guests: [Option<Guest>; 2],
@@ -63,7 +74,7 @@ pub(super) struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    pub(super) fn start(rack: &'a Rack) -> Result<Self> {
+    pub(super) fn start(rack: &'a Rack, load: Load) -> Result<Self> {
         let keys = Keys::fresh()?;
         // The tools of DRBD come with the image.
         Rack::image(Kernel::Stable)?;
@@ -72,7 +83,12 @@ impl<'a> Pair<'a> {
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let services = [broker(rack)?, witness(rack, &keys)?];
         let (guests, acknowledged) = ([None, None], BTreeSet::new());
-        let mut pair = Self { rack, keys, bmcs, guests, started: 0, acknowledged, _services: services };
+        let mut pair = Self { rack, load, keys, bmcs, guests, started: 0, acknowledged, _services: services };
+        if load == Load::Guest {
+            hypervisor::prepare(rack, &HOSTS)?;
+            (0..HOSTS.len()).try_for_each(|id| pair.switch_on(id))?;
+            return (0..HOSTS.len()).try_for_each(|id| pair.start_agent(id)).map(|()| pair);
+        }
         for (id, name) in HOSTS.iter().enumerate() {
             pair.replace_disk(id)?;
             let own = rack.dir().join(format!("own-{name}"));
@@ -92,9 +108,17 @@ impl<'a> Pair<'a> {
     }
 
     pub(super) fn start_agent(&mut self, id: usize) -> Result<()> {
+        if self.load == Load::Guest {
+            hypervisor::await_boot(self.guest(id)?)?;
+        }
         let start =
             "PATH=/opt:/sbin:/bin setsid palisade agent >>/tmp/agent.log 2>&1 & echo $! >/tmp/agent.pid";
         self.guest(id)?.run(start).map(drop)
+    }
+
+    pub(super) fn restart_agent(&mut self, id: usize) -> Result<()> {
+        self.guest(id)?.run("kill -KILL $(cat /tmp/agent.pid)")?;
+        self.start_agent(id)
     }
 
     pub(super) fn guest(&mut self, id: usize) -> Result<&mut Guest> {
@@ -106,7 +130,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Adds what the hosts say, for the person who reads about a failure.
-    fn with_story(&mut self, trouble: &Trouble) -> Trouble {
+    pub(super) fn with_story(&mut self, trouble: &Trouble) -> Trouble {
         let ask = "palisade status; cat /proc/drbd; cat /var/lib/palisade/copies/*/*; tail -n 30 /tmp/agent.log; \
             for file in /run/palisade/*; do test -f $file && tail -n 5 $file; done; dmesg | grep -i drbd | tail -n 30";
         let mut story = trouble.to_string();
@@ -213,6 +237,10 @@ impl<'a> Pair<'a> {
     /// Two primaries would write different records with one number, so one of them would be missing. Returns the number of records.
     pub(super) fn has_all(&mut self) -> Result<usize> {
         let records = self.ask_primary(&format!("records read && {IS_PRIMARY}"))?;
+        self.are_all_in(&records)
+    }
+
+    pub(super) fn are_all_in(&self, records: &str) -> Result<usize> {
         let records: BTreeSet<&str> = records.lines().collect();
         let lost: Vec<&String> =
             self.acknowledged.iter().filter(|record| !records.contains(record.as_str())).collect();
@@ -231,44 +259,32 @@ impl<'a> Pair<'a> {
             // It outlives the host.
             hardware.device(["-drive", &format!("id={id},file={},format=raw,if=virtio", disk.display())]);
         }
-        let programs = Binaries::beside()?;
-        let files = &mut hardware.files;
-        files
-            .program(&programs.palisade, "/opt/palisade")?
-            .program(&programs.agent(), "/opt/palisade-agent")?
-            .program(&programs.palisade.with_file_name("palisade-jobs"), "/opt/palisade-jobs")?;
-        let tools = crate::kept().join("guests/drbd-utils");
-        for tool in [
-            "sbin/drbdadm",
-            "sbin/drbdsetup",
-            "sbin/drbdmeta",
-            "lib/drbd/drbdadm-84",
-            "lib/drbd/drbdsetup-84",
-        ] {
-            files.program(&tools.join(tool), &format!("/{tool}"))?;
+        match self.load {
+            Load::Records => equip(&mut hardware)?,
+            Load::Guest => hypervisor::equip(self.rack, &mut hardware)?,
         }
-        files.copy(&scripts().join("records"), "/opt/records")?;
-        files.write(
-            "/etc/drbd.conf",
-            format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(),
-            0o644,
-        )?;
         for (file, text) in [
             ("cluster.toml", self.file()?),
             ("cluster.key", format!("{}\n", self.keys.cluster)),
             ("witness.key", format!("{}\n", self.keys.witness)),
             ("bmc.pass", format!("{}\n", bmc::PASSWORD)),
         ] {
-            files.write(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
+            hardware.files.write(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
         }
         self.started += 1;
         let mut guest = Guest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
         guest.connect(name, &address(id))?;
         guest.run(
             "for driver in virtio_blk crc32c_generic ext4 drbd; do modprobe $driver || exit 1; done; \
-             mkdir -p /var/lib/palisade /var/lib/drbd /var/run/drbd /var/lock && mount /dev/vdb /var/lib/palisade && \
-             mount -t cgroup2 cgroup /sys/fs/cgroup && ip addr add 10.0.2.15/24 dev eth1 && ip link set eth1 up",
+             ip addr add 10.0.2.15/24 dev eth1 && ip link set eth1 up",
         )?;
+        match self.load {
+            Load::Records => drop(guest.run(
+                "mkdir -p /var/lib/palisade /var/lib/drbd /var/run/drbd /var/lock && mount /dev/vdb /var/lib/palisade && \
+                 mount -t cgroup2 cgroup /sys/fs/cgroup",
+            )?),
+            Load::Guest => hypervisor::boot(&mut guest)?,
+        }
         if let Some(place) = self.guests.get_mut(id) {
             *place = Some(guest);
         }
@@ -294,12 +310,34 @@ impl<'a> Pair<'a> {
                 guid(id),
             );
         }
+        if self.load == Load::Guest {
+            return Ok(file);
+        }
         file.push_str(
             "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\", \"b\"]\nparts = [\n  { drbd = \"shop\" },\n  \
              { command = { start = [\"/opt/records\", \"start\"], stop = [\"/opt/records\", \"stop\"], status = [\"/opt/records\", \"status\"] } },\n]\n",
         );
         Ok(file + BACKUP)
     }
+}
+
+/// The programs and the resource for [`Load::Records`].
+fn equip(hardware: &mut Hardware) -> Result<()> {
+    let programs = Binaries::beside()?;
+    let files = &mut hardware.files;
+    files
+        .program(&programs.palisade, "/opt/palisade")?
+        .program(&programs.agent(), "/opt/palisade-agent")?
+        .program(&programs.palisade.with_file_name("palisade-jobs"), "/opt/palisade-jobs")?;
+    let tools = crate::kept().join("guests/drbd-utils");
+    for tool in
+        ["sbin/drbdadm", "sbin/drbdsetup", "sbin/drbdmeta", "lib/drbd/drbdadm-84", "lib/drbd/drbdsetup-84"]
+    {
+        files.program(&tools.join(tool), &format!("/{tool}"))?;
+    }
+    files.copy(&scripts().join("records"), "/opt/records")?;
+    files.write("/etc/drbd.conf", format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(), 0o644)?;
+    Ok(())
 }
 
 fn broker(rack: &Rack) -> Result<Process> {

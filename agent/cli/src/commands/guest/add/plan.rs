@@ -44,7 +44,7 @@ impl<'a> Seen<'a> {
         // Such a guest has no disks on the other hosts while it runs here.
         (self.sharing().next().is_none() && !self.guest.gets_disks_later).then(|| {
             format!(
-                "no other host has its disks.{} Move the disks to shared storage first",
+                "no other host has its disks.{} Add --copy, or move the disks to shared storage first",
                 apart.collect::<String>()
             )
         })
@@ -81,7 +81,7 @@ impl<'a> Seen<'a> {
 }
 
 /// A string of JSON is a string of TOML.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
@@ -93,7 +93,7 @@ pub(super) struct Plan<'a> {
     pub(super) guests: Vec<Seen<'a>>,
     /// Each guest that cannot be added, and why.
     pub(super) objections: Vec<(String, String)>,
-    notes: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 impl<'a> Plan<'a> {

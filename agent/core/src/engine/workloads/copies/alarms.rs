@@ -98,7 +98,7 @@ impl Engine {
         let never_waits = workload.parts.iter().any(|part| matches!(part.kind, PartKind::OwnCopy(_)));
         let (name, here) = (self.name(host), self.name(self.me.host));
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
-        let state = heard.map(|said| said.copy_of(workload.id).map(|notice| notice.state));
+        let state = heard.map(|said| self.notice_in(said, workload.id).map(|notice| notice.state));
         match state {
             _ if self.is_in_maintenance(host) => {
                 format!("{name} is in maintenance. To end it, run `palisade maintenance off {name}`")

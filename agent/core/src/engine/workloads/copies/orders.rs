@@ -22,6 +22,11 @@ impl Engine {
         }
         let refused = |why: String| Err(RequestRefused::Copy { why });
         let (name, here) = (self.what(id), self.name(self.me.host).to_owned());
+        if !self.has_current_notices(id) {
+            return refused(format!(
+                "another host has news about its copy of {name}. Run the command again in a moment"
+            ));
+        }
         // If a third copy has other writes, neither of two complete copies starts until an operator has chosen one.
         let is_named =
             self.workloads.copies.get(&id).is_some_and(|copy| copy.known.complete.contains(&self.me));
@@ -92,7 +97,7 @@ impl Engine {
         }
         let primary = copy.known.by.filter(|by| *by != self.me);
         let primary = primary.filter(|by| {
-            let notice = self.hears(*by).and_then(|said| said.copy_of(id));
+            let notice = self.hears(*by).and_then(|said| self.notice_in(said, id));
             notice.is_some_and(|notice| notice.in_force)
         });
         let Some(primary) = primary else {

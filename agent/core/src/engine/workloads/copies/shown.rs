@@ -36,7 +36,7 @@ impl Engine {
         let is_me = host == self.me.host;
         let heard = self.accepted(host).and_then(|accepted| self.hears(accepted.heartbeat.from));
         let own = self.workloads.copies.get(&id).filter(|copy| is_me && copy.looked).map(|copy| copy.state);
-        let state = own.or_else(|| Some(heard?.copy_of(id)?.state));
+        let state = own.or_else(|| Some(self.notice_in(heard?, id)?.state));
         let runs = match is_me {
             true => self.workloads.here.get(&id) == Some(&LocalWorkload::Running),
             false => heard.is_some_and(|said| said.runs(id)),
@@ -56,7 +56,7 @@ impl Engine {
             !is_partial && life.map_or_else(|| newest.names(host), |life| newest.complete.contains(&life));
         let age = match is_me {
             true => self.workloads.copies.get(&id).and_then(|copy| copy.behind_at(self.now)),
-            false => heard.and_then(|said| said.copy_of(id)?.behind),
+            false => heard.and_then(|said| self.notice_in(said, id)?.behind),
         };
         let is_own_standby = is_me && !runs;
         let is_barred =
@@ -89,7 +89,8 @@ impl Engine {
     fn why_no_copy_starts(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
         let is_refused = |who: &Incarnation| {
-            self.heartbeat_of(*who).is_none_or(|said| said.copy_of(id).is_none() || said.refused.contains(id))
+            self.heartbeat_of(*who)
+                .is_none_or(|said| self.notice_in(said, id).is_none() || said.refused.contains(id))
         };
         let others_refuse = self.quorum.view().iter().filter(|who| **who != self.me).all(is_refused);
         let is_wanted = !self.workloads.desired.stopped.contains(id) && !self.someone_busy(id);
@@ -113,9 +114,14 @@ impl Engine {
                 let others = self.newest_register(workload.id).complete;
                 let others: Vec<HostId> =
                     others.iter().map(|who| who.host).filter(|host| *host != self.me.host).collect();
+                let is_database =
+                    workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)));
                 match others.is_empty() {
-                    true => format!(
+                    true if is_database => format!(
                         "no host reports a complete copy of the data of {name}. On the host that has the data, run `palisade copy setup {name}`"
+                    ),
+                    true => format!(
+                        "no host reports a complete copy of the data of {name}. On the host that has the data, run `palisade copy origin {name}`"
                     ),
                     false if !others.iter().any(|host| workload.hosts.contains(host)) => format!(
                         "{here} has no complete copy of the data of {name}, and waits for {0}, which no longer stands in the workload's `hosts`. Add {0} there again, until another copy has all data",

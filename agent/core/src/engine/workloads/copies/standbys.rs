@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use palisade_proto::copies::{CopyNotice, CopyState, MAX_COPIES, Successors, SyncSet};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::wire::SUCCESSORS_VERSION;
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use super::LocalCopy;
@@ -18,6 +18,7 @@ impl Engine {
     /// A primary goes on without copies that are lost or fall behind, and lets them count again when they have caught up.
     pub(in crate::engine) fn run_copies(&mut self) {
         self.note_lost_copies();
+        self.run_copied_guests();
         let here = &self.workloads.here;
         // A start or a stop also writes, and would otherwise wait for a lost copy.
         let may_write = |id: &&WorkloadId| match here.get(*id) {
@@ -35,7 +36,9 @@ impl Engine {
         let primary_of: Vec<WorkloadId> =
             self.workloads.copies.keys().filter(may_write).filter(is_copied).copied().collect();
         for id in primary_of {
-            self.guard_copies(id);
+            if self.has_current_notices(id) && !self.is_between_hosts(id) {
+                self.guard_copies(id);
+            }
             self.leave_failed_disk(id);
         }
         if self.is_admitted() {
@@ -43,7 +46,7 @@ impl Engine {
             let standby_of: Vec<WorkloadId> =
                 self.workloads.copies.keys().filter(standby_of).copied().collect();
             for id in standby_of {
-                if self.still_keeps_copy(id) {
+                if self.still_keeps_copy(id) && self.has_current_notices(id) {
                     self.follow_primary(id);
                 }
             }
@@ -71,7 +74,8 @@ impl Engine {
         let me = self.me.host;
         let Some(copy) = self.workloads.copies.get(&id) else { return };
         let primary = copy.known.by.filter(|by| *by != self.me).and_then(|by| self.hears(by));
-        let Some(notice) = primary.and_then(|said| said.copy_of(id)).filter(|notice| notice.in_force) else {
+        let Some(notice) = primary.and_then(|said| self.notice_in(said, id)).filter(|notice| notice.in_force)
+        else {
             return;
         };
         // The primary goes on without this copy, so no host needs it any more.
@@ -128,7 +132,7 @@ impl Engine {
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
             if complete != next.complete || successors != named {
                 self.write_register(id, SyncSet { complete, successors, ..next });
-            } else if wanted != named && !self.speaks_to_older(HEARTBEAT_VERSION) {
+            } else if wanted != named && !self.speaks_to_older(SUCCESSORS_VERSION) {
                 // A new successor learns of this register only when it is on the disk.
                 self.store_register(id, SyncSet { successors: wanted, ..next });
             } else {

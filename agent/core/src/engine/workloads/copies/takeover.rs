@@ -185,7 +185,7 @@ impl Engine {
             return true;
         }
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
-        if copy.storing.is_some() {
+        if copy.storing.is_some() || !self.has_current_notices(id) {
             return false;
         }
         let is_newer = |notice: &CopyNotice| notice.register.is_newer(&copy.known);

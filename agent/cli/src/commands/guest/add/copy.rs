@@ -1,0 +1,263 @@
+//! `palisade guest add --copy`: moves the disks of a running guest to DRBD, and protects the guest.
+//!
+//! The workload gets its part `drbd` first, so the agents keep the copies before the guest depends on them. The guest becomes a part of the
+//! workload only when all its disks are there. So no host ever starts it from half a copy.
+
+use std::process::ExitCode;
+
+use palisade_client::guests::Guest;
+use palisade_core::config::{PartKind, Written};
+use palisade_core::guest::StatePlace;
+use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side, Step};
+use palisade_jobs::backup::size;
+
+use super::super::{ask, changed};
+use super::plan::{Plan, quoted};
+use super::{Added, Options, await_protection};
+use crate::command::{Ended, Failure, print};
+use crate::commands::push::push_with;
+use crate::files::written;
+use crate::guests::Task;
+use crate::guests::copied::{self, take, until};
+use crate::hosts::{Host, Hosts, PALISADE};
+
+/// What a link of 1 Gbit/s carries, in bytes per minute.
+const GIGABIT_MINUTE: u64 = 60 * 110_000_000;
+
+/// A guest whose disks can be copied.
+struct Copy<'a> {
+    on: &'a Host,
+    guest: GuestFacts,
+    layout: Layout,
+    /// Of both hosts, in the order of the layout.
+    facts: [HostFacts; 2],
+}
+
+pub(super) fn add(hosts: &Hosts, plan: &Plan<'_>, chosen: &[(&Host, Guest)], options: &Options) -> Ended {
+    let (mut copies, mut objections) = (Vec::<Copy<'_>>::new(), plan.objections.clone());
+    print(&plan.notes.iter().map(|note| format!("{note}\n")).collect::<String>());
+    for (on, guest) in chosen {
+        match examine(hosts, on, &guest.domain, options, &copies)
+            .and_then(|copy| Ok((copy.in_words()?, copy)))
+        {
+            Ok((words, copy)) => {
+                print(&words);
+                copies.push(copy);
+            }
+            Err(failure) => objections.push((guest.domain.clone(), failure.message)),
+        }
+    }
+    print(&objections.iter().map(|(name, why)| format!("{name} is NOT ADDED: {why}\n")).collect::<String>());
+    if !objections.is_empty() && (!options.all || copies.is_empty()) {
+        return Err(Failure::failed("nothing was changed"));
+    }
+    if copies.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    print(
+        "No guest is restarted. The old disks stay until you delete them. Autostart is switched off, and cluster.toml gets a workload for each guest.\n",
+    );
+    ask(options.yes)?;
+    await_protection(&copies.iter().map(|copy| copy.carry_out(hosts)).collect::<Result<Vec<_>, _>>()?)
+}
+
+/// `earlier`: the other guests of this command, which take devices, ports and room too.
+fn examine<'a>(
+    hosts: &Hosts,
+    on: &'a Host,
+    name: &str,
+    options: &Options,
+    earlier: &[Copy<'_>],
+) -> Result<Copy<'a>, Failure> {
+    let before = written()?;
+    if before.cluster().workload_named(name).is_some_and(|workload| !matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == name))) {
+        return Err(Failure::failed(format!("cluster.toml already has a workload {name}. Remove it first, or rename the guest")));
+    }
+    let guest: GuestFacts = take(hosts, on, Step::ReadGuest(name.to_owned()))?;
+    guest.objection.clone().map_or(Ok(()), |why| Err(Failure::failed(why)))?;
+    let read = |host: &Host| {
+        let mut facts: HostFacts =
+            take(hosts, host, Step::ReadHost(name.to_owned(), Some(guest.xml.clone())))?;
+        earlier.iter().for_each(|copy| copy.layout.reserve(&host.name, &mut facts));
+        Ok::<_, Failure>(facts)
+    };
+    let own = read(on)?;
+    let begun = own
+        .layout
+        .iter()
+        .flat_map(|layout| &layout.sides)
+        .map(|side| &side.host)
+        .find(|host| **host != on.name);
+    let others: Vec<&Host> = hosts.all().iter().filter(|host| *host != on).collect();
+    let other = match (begun.or(options.with.as_ref()), others.as_slice()) {
+        (Some(name), _) if *name != on.name => copied::host(hosts, name)?,
+        (None, [only]) => only,
+        (Some(_) | None, _) => {
+            return Err(Failure::usage(format!(
+                "it runs on {}. Name another host for its copy with --with HOST",
+                on.name
+            )));
+        }
+    };
+    let facts = [own, read(other)?];
+    let side = |host: &Host, facts| {
+        let link = before
+            .cluster()
+            .hosts
+            .iter()
+            .find(|one| one.name == host.name)
+            .and_then(|host| host.links.first());
+        Side::choose(
+            &host.name,
+            link.ok_or("the host has no link")?.ip(),
+            facts,
+            options.volume_group.as_deref(),
+        )
+    };
+    let layout = match facts[0].layout.clone() {
+        Some(begun) => begun.still_fits(&guest, &on.name).map(|()| begun),
+        None => side(on, &facts[0])
+            .and_then(|first| Layout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())),
+    };
+    let copy = Copy { on, guest, layout: layout.map_err(Failure::failed)?, facts };
+    if copy.facts[1].layout.as_ref().is_some_and(|there| *there != copy.layout) {
+        return Err(Failure::failed(format!(
+            "{} has another /etc/drbd.d/{name}.res, from an earlier command. Run `drbdadm down {name}` there, and remove the file",
+            other.name
+        )));
+    }
+    // What the file would not take is found before anything changes.
+    let all = earlier
+        .iter()
+        .chain([&copy])
+        .try_fold(before, |file, copy| copy.with_guest(&copy.with_disks(&file)?));
+    all.map(drop).map(|()| copy)
+}
+
+impl<'a> Copy<'a> {
+    fn in_words(&self) -> Result<String, Failure> {
+        let Layout { name, port, sides: [_, other], .. } = &self.layout;
+        let room = copied::room(&self.layout, self.facts.each_ref()).map_err(Failure::failed)?;
+        let disks = self.guest.disks.iter().zip(self.layout.disks());
+        let disks = disks.map(|(disk, volume)| {
+            format!(
+                "  {}: {} from {} to {}\n",
+                disk.name,
+                size(disk.bytes),
+                disk.source,
+                volume.device().display()
+            )
+        });
+        let minutes = self.guest.disks.iter().map(|disk| disk.bytes).sum::<u64>().div_ceil(GIGABIT_MINUTE);
+        let lacks = self.facts[1]
+            .lacks
+            .iter()
+            .map(|why| format!("  warning: {} cannot start it yet: {why}\n", other.host));
+        let tied = self
+            .guest
+            .is_tied
+            .then(|| "  warning: it has a device of its host, so a move restarts it\n".to_owned());
+        Ok(format!(
+            "{name} runs on {}. DRBD keeps its disks there and on {}, over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{room}",
+            self.on.name,
+            other.host,
+            disks.chain(lacks).chain(tied).collect::<String>()
+        ))
+    }
+
+    /// The configuration with a workload for the disks alone.
+    fn with_disks(&self, before: &Written) -> Result<Written, Failure> {
+        if before.cluster().workload_named(&self.layout.name).is_some() {
+            return Ok(before.clone());
+        }
+        let (name, [first, second]) =
+            (quoted(&self.layout.name), self.layout.sides.each_ref().map(|side| quoted(&side.host)));
+        let lines =
+            format!("name = {name}\nhosts = [{first}, {second}]\nparts = [\n  {{ drbd = {name} }},\n]\n");
+        valid(changed(before, |edit| edit.add_workload(&lines)))
+    }
+
+    fn with_guest(&self, before: &Written) -> Result<Written, Failure> {
+        let (name, state) = (&self.layout.name, self.layout.state());
+        let migrate = if self.guest.is_tied { "" } else { ", migrate = true" };
+        let part = format!(
+            "libvirt = {{ domain = {}{migrate}, state = {} }}",
+            quoted(name),
+            quoted(&state.to_string_lossy())
+        );
+        let mut is_added = false;
+        let changed = changed(before, |edit| is_added = edit.add_part(name, "drbd", &part));
+        valid(if is_added {
+            changed
+        } else {
+            Err(format!("write the parts of workload {name} as one list `parts`"))
+        })
+    }
+
+    fn carry_out(&self, hosts: &Hosts) -> Result<Added<'a>, Failure> {
+        let (Self { on, layout, .. }, name) = (self, &self.layout.name);
+        let push = |new: Written| {
+            push_with(hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest add"), &|_| {
+                Ok(())
+            })
+        };
+        if written()?.cluster().workload_named(name).is_none() {
+            print(&format!("making the volumes of {name}\n"));
+            // The file comes first, so that the next run finds the same devices and port.
+            copied::configure(hosts, layout)?;
+            copied::make_volumes(hosts, on, layout)?;
+            push(self.with_disks(&written()?)?)?;
+        }
+        let what = format!(
+            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade copy list {name}`, and move the workload to {0} if it runs elsewhere",
+            on.name
+        );
+        let mut rejected = None;
+        let begun = until(&what, || {
+            let Some(status) = copied::status_of(name)? else { return Ok(false) };
+            if status.copies.as_ref().is_some_and(|copies| copies.last_primary.is_none()) {
+                // This is rejected until both hosts have told that they have no copy, and from then on.
+                rejected = hosts.run(on, &[PALISADE, "copy", "origin", name], &[]).err();
+            }
+            Ok(status.runs_on() == Some(&on.name) && copied::is_complete(&status))
+        });
+        begun.map_err(|failure| rejected.map_or(failure, Failure::failed))?;
+        let places: Vec<_> =
+            layout.disks().iter().map(|volume| (volume.disk.clone(), volume.device())).collect();
+        copied::move_disks(hosts, on, name, &places)?;
+        // A disk may have been attached meanwhile.
+        layout
+            .still_fits(&take(hosts, on, Step::ReadGuest(name.clone()))?, &on.name)
+            .map_err(Failure::failed)?;
+        let new = self.with_guest(&written()?)?;
+        let saved: Vec<StatePlace> =
+            Task::Adopt(vec![crate::guests::named(new.cluster(), name)?]).on(hosts, on)?;
+        Task::Learn(saved).on::<()>(hosts, copied::host(hosts, &layout.sides[1].host)?)?;
+        push(new)?;
+        until(
+            &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),
+            || {
+                let status =
+                    crate::socket::status_at(std::path::Path::new(palisade_client::SOCKET), &on.name)?;
+                Ok(status
+                    .workload_named(name)
+                    .is_some_and(|workload| workload.runs_on().is_some() && workload.part.is_none()))
+            },
+        )?;
+        for (disk, _) in
+            self.guest.disks.iter().zip(&places).filter(|(disk, (_, place))| *place != *disk.source)
+        {
+            print(&format!(
+                "{name} no longer uses {} on {}. Delete it when you no longer want it\n",
+                disk.source, on.name
+            ));
+        }
+        Ok(Added { workload: name.clone(), on, has_fit_host: self.facts[1].lacks.is_none() })
+    }
+}
+
+fn valid(changed: Result<(Written, String), String>) -> Result<Written, Failure> {
+    changed
+        .map(|(new, _)| new)
+        .map_err(|why| Failure::failed(format!("cluster.toml would not be valid with it:\n{why}")))
+}

@@ -1,0 +1,60 @@
+//! `palisade guest grow`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_jobs::backup::size;
+
+use super::ask;
+use crate::command::{Ended, Failure, print};
+use crate::files::written;
+use crate::guests::copied::{Copied, parse_size};
+use crate::hosts::{Hosts, of_cluster};
+use crate::orders::unknown_name;
+
+/// Enlarge a disk of a guest that was added with --copy, while the guest runs.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The name of the guest.
+    name: String,
+    /// The disk, as `virsh domblklist` shows it, such as vda.
+    disk: String,
+    /// Its new size, such as 40G.
+    #[arg(value_parser = parse_size)]
+    size: u64,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (Options { name, disk, size: bytes, yes }, written) = (options, written()?);
+    let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
+    let mut copied = Copied::read(&hosts, written.cluster(), name)?;
+    let guest = copied.running(&hosts)?;
+    let is_used = |volume: &&palisade_guests::copying::Volume| {
+        guest.disks.iter().any(|one| one.name == volume.disk && volume.device() == *one.source)
+    };
+    let known: Vec<String> =
+        copied.layout.disks().iter().filter(is_used).map(|volume| volume.disk.clone()).collect();
+    let volume = copied.layout.volumes.iter_mut().find(|volume| volume.disk == *disk && known.contains(disk));
+    let volume = volume.ok_or_else(|| unknown_name("copied disk", disk, &known))?;
+    if *bytes < volume.bytes {
+        return Err(Failure::usage(format!(
+            "disk {disk} already has {}, and a disk never shrinks. Write the new size, not the difference",
+            size(volume.bytes)
+        )));
+    }
+    print(&format!(
+        "Disk {disk} of {name} grows from {} to {}. This cannot be undone.\n",
+        size(volume.bytes),
+        size(*bytes)
+    ));
+    volume.bytes = *bytes;
+    copied.offer(&hosts, disk, || ask(*yes))?;
+    print(&format!(
+        "disk {disk} of {name} has {} now. Enlarge its partition and its file system inside the guest\n",
+        size(*bytes)
+    ));
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,74 @@
+//! The steps of `palisade guest remove` for a guest on DRBD.
+
+use std::path::{Path, PathBuf};
+
+use palisade_client::guests::Guest;
+use palisade_core::config::Cluster;
+use palisade_guests::copying::Step;
+
+use crate::command::{Failure, print};
+use crate::guests::copied::{self, Copied, take};
+use crate::hosts::{Hosts, PALISADE};
+
+/// A guest that goes back to image files.
+pub(super) struct Leaving<'a> {
+    copied: Copied<'a>,
+    /// The file for each disk.
+    places: Vec<(String, PathBuf)>,
+}
+
+impl<'a> Leaving<'a> {
+    pub(super) fn read(
+        hosts: &'a Hosts,
+        cluster: &Cluster,
+        guest: &Guest,
+        folder: &Path,
+    ) -> Result<Self, Failure> {
+        if !folder.is_absolute() || folder.starts_with("/dev") {
+            return Err(Failure::usage(format!(
+                "--to {}: write the whole path of a directory",
+                folder.display()
+            )));
+        }
+        let copied = Copied::read(hosts, cluster, &guest.domain)?;
+        let file = |disk: &str| folder.join(format!("{}-{disk}.qcow2", guest.domain));
+        let places =
+            copied.layout.disks().iter().map(|volume| (volume.disk.clone(), file(&volume.disk))).collect();
+        Ok(Self { copied, places })
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let files: Vec<String> = self.places.iter().map(|(_, file)| file.display().to_string()).collect();
+        format!(
+            "\nThe disks of {} move to {} on {}. Then the guest is RESTARTED once.",
+            self.copied.layout.name,
+            files.join(", "),
+            self.copied.on.name
+        )
+    }
+
+    /// An agent gives up copied data only while its workload is stopped.
+    pub(super) fn leave_volumes(&self, hosts: &Hosts) -> Result<(), Failure> {
+        let Copied { on, layout, status, .. } = &self.copied;
+        copied::move_disks(hosts, on, &layout.name, &self.places)?;
+        let stop = [PALISADE, "workload", "stop", &status.name, "--reason", "palisade guest remove"];
+        hosts.run(on, &stop, &[]).map(drop).map_err(Failure::failed)
+    }
+
+    pub(super) fn start(&self, hosts: &Hosts) -> Result<(), Failure> {
+        take(hosts, self.copied.on, Step::Start(self.copied.layout.name.clone()))
+    }
+
+    pub(super) fn retire(&self, hosts: &Hosts) -> Result<(), Failure> {
+        let layout = &self.copied.layout;
+        for side in &layout.sides {
+            take::<()>(hosts, copied::host(hosts, &side.host)?, Step::Retire(layout.clone()))?;
+            print(&format!(
+                "{} still has the old volumes. To delete them, run there: lvremove {}\n",
+                side.host,
+                layout.paths(side).join(" ")
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,221 @@
+//! What the commands for guests on DRBD have in common.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use palisade_client::SOCKET;
+use palisade_client::jobs;
+use palisade_client::status::WorkloadStatus;
+use palisade_core::config::Cluster;
+use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress, Step};
+use palisade_jobs::backup::size;
+use serde::de::DeserializeOwned;
+
+use super::Task;
+use crate::command::{Failure, print};
+use crate::hosts::{Host, Hosts};
+use crate::{backups, socket, terminal};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// For so long a command waits until the hosts or the agents have done their part of a step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Has a host take a step.
+pub(crate) fn take<T: DeserializeOwned>(hosts: &Hosts, host: &Host, step: Step) -> Result<T, Failure> {
+    Task::Copying(Box::new(step)).on(hosts, host)
+}
+
+pub(crate) fn host<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Host, Failure> {
+    hosts
+        .all()
+        .iter()
+        .find(|host| host.name == name)
+        .ok_or_else(|| Failure::failed(format!("cluster.toml has no host {name}")))
+}
+
+/// Waits until `is_done` says so. `what` is the failure otherwise.
+pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
+    let begun = Instant::now();
+    while !is_done()? {
+        if begun.elapsed() > STEP_TIMEOUT {
+            return Err(Failure::failed(format!("{what}. Then run the command again")));
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+pub(crate) fn status_of(workload: &str) -> Result<Option<WorkloadStatus>, Failure> {
+    Ok(socket::status(Path::new(SOCKET))?.workload_named(workload).cloned())
+}
+
+/// Whether both hosts have all data.
+pub(crate) fn is_complete(workload: &WorkloadStatus) -> bool {
+    workload
+        .copies
+        .as_ref()
+        .is_some_and(|copies| copies.hosts.iter().filter(|copy| copy.complete).count() == 2)
+}
+
+/// A line for each host about the room that the layout needs there, or the host that lacks it.
+pub(crate) fn room(layout: &Layout, facts: [&HostFacts; 2]) -> Result<String, String> {
+    let line = |(side, facts)| {
+        let (needed, free) = layout.room(side, facts)?;
+        let (host, group, bytes) = (&side.host, &side.group, (size(needed), size(free)));
+        match needed <= free {
+            true => Ok(format!(
+                "{host} needs {} in its volume group {group}, which has {} free.\n",
+                bytes.0, bytes.1
+            )),
+            false => Err(format!(
+                "{host} needs {} in its volume group {group}, which has only {} free. Enlarge it with `vgextend`",
+                bytes.0, bytes.1
+            )),
+        }
+    };
+    layout.sides.iter().zip(facts).map(line).collect()
+}
+
+/// Makes the volumes on both hosts, waits until DRBD keeps them, and writes the resource into its configuration.
+pub(crate) fn make_volumes(hosts: &Hosts, on: &Host, layout: &Layout) -> Result<(), Failure> {
+    for side in &layout.sides {
+        take::<()>(hosts, host(hosts, &side.host)?, Step::MakeVolumes(layout.clone(), side.host.clone()))?;
+    }
+    let what = format!(
+        "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and see `cat /proc/drbd`",
+        layout.port
+    );
+    until(&what, || take(hosts, on, Step::Connect(layout.clone())))?;
+    configure(hosts, layout)
+}
+
+pub(crate) fn configure(hosts: &Hosts, layout: &Layout) -> Result<(), Failure> {
+    layout
+        .sides
+        .iter()
+        .try_for_each(|side| take(hosts, host(hosts, &side.host)?, Step::Configure(layout.clone())))
+}
+
+/// Moves the disks of a running guest to these places, with a bar.
+pub(crate) fn move_disks(
+    hosts: &Hosts,
+    on: &Host,
+    name: &str,
+    places: &[(String, PathBuf)],
+) -> Result<(), Failure> {
+    let mut begins = true;
+    loop {
+        let step = Step::Copy {
+            name: name.to_owned(),
+            places: places.to_vec(),
+            begins: std::mem::take(&mut begins),
+        };
+        let Progress { done, total, has_ended } = take(hosts, on, step)?;
+        if let Some((columns, _)) = terminal::size() {
+            let progress = jobs::Progress {
+                step: format!("copying the disks of {name}"),
+                done_bytes: done,
+                total_bytes: total,
+                unchanged_ms: None,
+            };
+            let bar = if has_ended { String::new() } else { backups::bar(&progress) };
+            print(&format!("\r\x1b[K{}", terminal::clip(&bar, columns)));
+        }
+        if has_ended {
+            return Ok(());
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+/// A guest that `palisade guest add --copy` has added.
+pub(crate) struct Copied<'a> {
+    /// The host that runs it, or has run it last.
+    pub(crate) on: &'a Host,
+    pub(crate) status: WorkloadStatus,
+    /// Of both hosts, the one with the most volumes and bytes: a command may have been interrupted.
+    pub(crate) layout: Layout,
+    /// In the order of the layout's hosts.
+    facts: [HostFacts; 2],
+}
+
+impl<'a> Copied<'a> {
+    pub(crate) fn read(hosts: &'a Hosts, cluster: &Cluster, name: &str) -> Result<Self, Failure> {
+        let guest = super::named(cluster, name)?;
+        let not_ours = || {
+            Failure::failed(format!("guest {name} was not added with --copy. Change its disks with virsh"))
+        };
+        let status = status_of(&guest.workload)?.ok_or_else(not_ours)?;
+        let last = status.copies.as_ref().ok_or_else(not_ours)?.last_primary.as_ref();
+        let on = host(hosts, status.runs_on().or(last.map(String::as_str)).ok_or_else(not_ours)?)?;
+        let read = |host| take::<HostFacts>(hosts, host, Step::ReadHost(guest.domain.clone(), None));
+        let known = read(on)?.layout.ok_or_else(not_ours)?;
+        let [first, second] = known.sides.each_ref().map(|side| read(host(hosts, &side.host)?));
+        let facts = [first?, second?];
+        let bytes = |layout: &&Layout| layout.volumes.iter().map(|volume| volume.bytes).sum::<u64>();
+        let layout = facts
+            .iter()
+            .filter_map(|facts| facts.layout.as_ref())
+            .max_by_key(bytes)
+            .cloned()
+            .unwrap_or(known);
+        Ok(Self { on, status, layout, facts })
+    }
+
+    pub(crate) fn facts(&self) -> [&HostFacts; 2] {
+        self.facts.each_ref()
+    }
+
+    /// The guest, if its disks can be changed now.
+    pub(crate) fn running(&self, hosts: &Hosts) -> Result<GuestFacts, Failure> {
+        let name = &self.status.name;
+        if self.status.runs_on().is_none() || !is_complete(&self.status) {
+            return Err(Failure::failed(format!(
+                "the guest must run, and both hosts must have all its data. See `palisade copy list {name}`"
+            )));
+        }
+        take(hosts, self.on, Step::ReadGuest(self.layout.name.clone()))
+    }
+
+    /// Says how much room the changed layout needs, lets the operator `agree`, and gives the guest this disk of it.
+    pub(crate) fn offer(
+        &self,
+        hosts: &Hosts,
+        disk: &str,
+        agree: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        print(&room(&self.layout, self.facts()).map_err(Failure::failed)?);
+        agree()?;
+        make_volumes(hosts, self.on, &self.layout)?;
+        take(hosts, self.on, Step::Offer(self.layout.clone(), disk.to_owned()))
+    }
+}
+
+/// A size as LVM and QEMU read it, such as `40G`.
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
+    let upper = text.to_ascii_uppercase();
+    let (number, unit) =
+        upper.split_at(upper.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(upper.len()));
+    let shift = [("M", 20), ("G", 30), ("T", 40)]
+        .into_iter()
+        .find(|(name, _)| matches!(unit.strip_prefix(name), Some("" | "IB")));
+    let bytes =
+        number.parse::<u64>().ok().zip(shift).and_then(|(number, (_, shift))| number.checked_mul(1 << shift));
+    // DRBD 8.4 keeps at most 1 PiB.
+    bytes
+        .filter(|bytes| (1..1 << 50).contains(bytes))
+        .ok_or_else(|| "write a whole number with M, G or T, such as 40G, and less than 1024T".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_has_a_binary_unit() {
+        assert_eq!(["40G", "512m", "2TiB"].map(parse_size), [Ok(40 << 30), Ok(512 << 20), Ok(2 << 40)]);
+        for wrong in ["40", "G", "0G", "1.5G", "+5G", "40GB", "1024T", "99999999999999T", "4ä"] {
+            assert!(parse_size(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The second primary of a live migration (PROTOCOL, "Live migration with copies"). Its handler `fence-peer` waits until the engine says for
+//! which hosts writes wait, so none of its writes is acknowledged without the other host until then.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use palisade_client::copies::{keeper_socket, open_mark};
+use palisade_core::action::CopyReport;
+
+use super::Drbd;
+use super::peer::FOLDER;
+use super::state::{Connection, State};
+use crate::files::at;
+use crate::link::Agent;
+
+impl Drbd {
+    fn mark(&self) -> PathBuf {
+        open_mark(&keeper_socket(Path::new(FOLDER), "drbd", &self.resource.name))
+    }
+
+    /// The mark outlives this program, and the agent reads it too.
+    pub(super) fn is_open(&self) -> bool {
+        self.mark().exists()
+    }
+
+    pub(super) fn open(&mut self, agent: &Agent) -> Result<(), String> {
+        if !self
+            .resource
+            .state()?
+            .is_some_and(|state| state.is_complete() && state.peer_is_primary && !state.is_primary)
+        {
+            return Err("it is not a complete standby that is connected to its primary".to_owned());
+        }
+        (self.waits_for, self.allows_two) = (None, true);
+        fs::write(self.mark(), "").map_err(at(&self.mark()))?;
+        // DRBD passes this setting on to the other host.
+        self.resource.adm(&["net-options", "--allow-two-primaries=yes"])?;
+        self.resource.adm(&["primary"])?;
+        agent.report(CopyReport::Opened);
+        Ok(())
+    }
+
+    /// An open copy becomes the primary. False: it was not open.
+    pub(super) fn take_over_open(&mut self) -> Result<bool, String> {
+        if !self.is_open() {
+            return Ok(false);
+        }
+        (self.following, self.other.reported, self.other.followed) = (None, None, Instant::now());
+        fs::remove_file(self.mark()).map(|()| true).map_err(at(&self.mark()))
+    }
+
+    /// The resource is no longer primary.
+    pub(super) fn close(&mut self) -> Result<(), String> {
+        if !self.is_open() {
+            return Ok(());
+        }
+        fs::remove_file(self.mark()).map_err(at(&self.mark()))
+    }
+
+    pub(super) fn look_at_open(&mut self, state: State, now: Instant) {
+        if state.connection == Connection::Connected {
+            self.peer.was_connected(now);
+        }
+        "is open for a guest that migrates to this host".clone_into(&mut self.details.does);
+    }
+
+    /// Without a connection, the next one gets its settings from the configuration.
+    pub(super) fn forbid_two_primaries(&mut self, state: State) {
+        if self.allows_two && !(state.is_primary && state.peer_is_primary) && !self.is_open() {
+            self.allows_two = state.connection != Connection::StandAlone
+                && self.resource.adm(&["net-options", "--allow-two-primaries=no"]).is_err();
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The notices by which hosts tell each other about their copies. A host with more copies than a heartbeat has room for sends them in turns,
+//! and says in each heartbeat for how long each notice has been the same (PROTOCOL, "Copies", rule 10).
+
+use std::collections::BTreeMap;
+
+use palisade_proto::copies::{CopyMigration, CopyNotice, MAX_COPIED, MAX_NOTICES, NoticeAge, Successors};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::wire::{COPIES_VERSION, GUESTS_VERSION, SUCCESSORS_VERSION};
+use palisade_proto::{Duration, Heartbeat, HostId, Seq, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
+
+use crate::engine::Engine;
+use crate::engine::workloads::LocalWorkload;
+
+/// A changed notice is sent so often before the others get their turn, because a packet may be lost.
+const REPEATS: u8 = 2;
+
+/// The notices that are sent in turns. It is empty while no host has more than [`MAX_NOTICES`] copies.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Notices {
+    sent: BTreeMap<WorkloadId, Sent>,
+    heard: BTreeMap<(HostId, WorkloadId), Heard>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Sent {
+    /// Without `behind`, which changes all the time.
+    notice: CopyNotice,
+    /// The first heartbeat for which it held, and the last one that had it.
+    since: Seq,
+    last: Seq,
+    repeats: u8,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Heard {
+    notice: CopyNotice,
+    /// The last heartbeat for which it is known to hold.
+    holds_at: Seq,
+    /// The time to which its `behind` refers.
+    at: Time,
+}
+
+impl Engine {
+    /// The notices about this host's copies. None while an agent is heard that could not read them. Then no register comes into force: a
+    /// primary goes on, and no other host takes over.
+    pub(in crate::engine) fn own_notices(&self) -> impl Iterator<Item = CopyNotice> {
+        let copies = &self.workloads.copies;
+        let version = match copies.values().any(|copy| copy.known.successors != Successors::default()) {
+            _ if copies.len() > MAX_NOTICES => GUESTS_VERSION,
+            true => SUCCESSORS_VERSION,
+            false => COPIES_VERSION,
+        };
+        let is_read = !copies.is_empty() && !self.speaks_to_older(version);
+        let tells_migrations = is_read && !self.speaks_to_older(GUESTS_VERSION);
+        copies.iter().take(if is_read { MAX_COPIED } else { 0 }).map(move |(id, copy)| CopyNotice {
+            workload: *id,
+            register: copy.known.clone(),
+            state: copy.told_state(),
+            behind: copy.behind_at(self.now),
+            in_force: copy.known == copy.stored
+                && copy.known.by == Some(self.me)
+                && self.workloads.here.get(id) == Some(&LocalWorkload::Running),
+            migration: if tells_migrations { self.part_in_migration(*id) } else { CopyMigration::None },
+        })
+    }
+
+    /// Adds the notices whose turn it is to this host's heartbeat. True: a changed one had no room.
+    pub(in crate::engine) fn add_notices(&mut self, heartbeat: &mut Heartbeat) -> bool {
+        let (mut all, seq): (Vec<CopyNotice>, _) = (self.own_notices().collect(), heartbeat.seq);
+        let mut before = std::mem::take(&mut self.workloads.notices.sent);
+        let sent = &mut self.workloads.notices.sent;
+        if all.len() > MAX_NOTICES {
+            for notice in &all {
+                let (workload, notice) = (notice.workload, CopyNotice { behind: None, ..notice.clone() });
+                let same = before.remove(&workload).filter(|before| before.notice == notice);
+                let one = same.unwrap_or(Sent { notice, since: seq, last: 0, repeats: 0 });
+                // There are no more notices than it has room for.
+                let _ = heartbeat
+                    .notice_ages
+                    .push(NoticeAge { workload, age: u8::try_from(seq - one.since).unwrap_or(u8::MAX) });
+                sent.insert(workload, one);
+            }
+            all.sort_by_key(|notice| {
+                sent.get(&notice.workload).map(|one| (one.repeats, one.last, one.since))
+            });
+            all.truncate(MAX_NOTICES);
+            all.sort_by_key(|notice| notice.workload);
+        }
+        for notice in &all {
+            sent.entry(notice.workload)
+                .and_modify(|one| (one.last, one.repeats) = (seq, REPEATS.min(one.repeats + 1)));
+        }
+        heartbeat.copies = all.into_iter().collect();
+        sent.values().any(|one| one.repeats < REPEATS)
+    }
+
+    /// Keeps the notices of a host that sends them in turns. `is_same_life`: as that of the host's last heartbeat.
+    pub(in crate::engine) fn keep_notices(&mut self, heartbeat: &Heartbeat, is_same_life: bool) {
+        let (host, now, heard) = (heartbeat.from.host, self.now, &mut self.workloads.notices.heard);
+        heard.retain(|(of, id), one| {
+            let Some(age) = age_in(heartbeat, *id).filter(|_| *of == host && is_same_life) else {
+                return *of != host;
+            };
+            if one.holds_at.saturating_add(u64::from(age)) >= heartbeat.seq {
+                one.holds_at = heartbeat.seq;
+            }
+            one.notice.behind =
+                one.notice.behind.map(|behind| Duration(behind.0.saturating_add(now.since(one.at).0)));
+            one.at = now;
+            true
+        });
+        for notice in heartbeat.copies.iter().filter(|notice| age_in(heartbeat, notice.workload).is_some()) {
+            heard.insert(
+                (host, notice.workload),
+                Heard { notice: notice.clone(), holds_at: heartbeat.seq, at: now },
+            );
+        }
+    }
+
+    /// The last notice about a copy from the host of this heartbeat, which is the last one of that host. It may have changed since.
+    pub(in crate::engine) fn notice_in<'a>(
+        &'a self,
+        said: &'a Heartbeat,
+        id: WorkloadId,
+    ) -> Option<&'a CopyNotice> {
+        said.copy_of(id).or_else(|| Some(&self.workloads.notices.heard.get(&(said.from.host, id))?.notice))
+    }
+
+    /// SAFE-13: whether each member's last notice about this workload holds for its last heartbeat. Nothing is decided by an older one.
+    pub(in crate::engine::workloads) fn has_current_notices(&self, id: WorkloadId) -> bool {
+        let is_current = |said: &Heartbeat| {
+            let heard = self.workloads.notices.heard.get(&(said.from.host, id));
+            age_in(said, id).is_none() || heard.is_some_and(|heard| heard.holds_at == said.seq)
+        };
+        mutant::on(Mutant::CopyOldNoticeCounts)
+            || self.electorate.living().filter_map(|who| self.heartbeat_of(who)).all(is_current)
+    }
+
+    /// The notices with a register that the host of this heartbeat has written, and that is newer than the one which this host knows.
+    pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<CopyNotice> {
+        let newer = self.workloads.copies.iter().filter_map(|(id, copy)| {
+            self.notice_in(said, *id).filter(|notice| {
+                notice.register.by == Some(said.from) && notice.register.is_newer(&copy.known)
+            })
+        });
+        newer.cloned().collect()
+    }
+}
+
+fn age_in(heartbeat: &Heartbeat, id: WorkloadId) -> Option<u8> {
+    let at = heartbeat.notice_ages.binary_search_by_key(&id, |one| one.workload).ok()?;
+    Some(heartbeat.notice_ages.get(at)?.age)
+}

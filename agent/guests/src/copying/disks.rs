@@ -1,0 +1,231 @@
+//! The disks of a running guest in libvirt: reading them, moving them, and changing their size.
+
+use std::fs::{self, File};
+use std::io::{Seek as _, SeekFrom};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Layout, host};
+use crate::definition::{Definition, Disk, Source};
+use crate::libvirt::{self, Domain};
+use crate::{at, tool};
+
+/// A running guest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestFacts {
+    /// Its definition.
+    pub xml: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// The disks that it writes to.
+    pub disks: Vec<DiskFacts>,
+    /// The names of all its disks and drives.
+    pub drives: Vec<String>,
+    /// Why its disks cannot be moved now, with the way out.
+    pub objection: Option<String>,
+    /// Whether devices of the host are passed through, so that it cannot migrate.
+    pub is_tied: bool,
+    pub(super) variables_bytes: u64,
+}
+
+/// One disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskFacts {
+    /// Such as `vda`.
+    pub name: String,
+    /// Where it is, for people.
+    pub source: String,
+    /// Its size, as the guest sees it.
+    pub bytes: u64,
+}
+
+/// How far the disks are copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// In bytes.
+    pub done: u64,
+    /// In bytes. It grows while the guest writes.
+    pub total: u64,
+    /// The guest uses the new disks, and so does its definition for the next start.
+    pub has_ended: bool,
+}
+
+/// A guest, and its definition as it runs.
+fn running(name: &str) -> Result<(Domain, Definition), String> {
+    let domain = Domain::read(name)?;
+    domain
+        .and_then(|mut domain| domain.running.take().map(|running| (domain, running)))
+        .ok_or_else(|| format!("{name} does not run"))
+}
+
+/// A number in an answer of `virsh` such as `Capacity: 1024` or `cur=1024`.
+fn number(answer: &str, name: &str) -> Option<u64> {
+    answer.lines().find_map(|line| line.trim().strip_prefix(name)?.trim().parse().ok())
+}
+
+fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
+    number(&domain.order(&["domblkinfo", "--device", disk])?, "Capacity:")
+        .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
+}
+
+pub(super) fn read(name: &str) -> Result<GuestFacts, String> {
+    let (domain, guest) = running(name)?;
+    let written = || guest.disks.iter().filter(|disk| disk.is_written && disk.source != Source::Empty);
+    let facts = |disk: &Disk| {
+        Ok(DiskFacts {
+            name: disk.target.clone(),
+            source: disk.source.to_string(),
+            bytes: capacity(&domain, &disk.target)?,
+        })
+    };
+    let special = written().find_map(|disk| {
+        Some(format!(
+            "its disk {} {}. Detach that disk, or use shared storage",
+            disk.target, disk.is_special?
+        ))
+    });
+    let objections = [
+        (written().next().is_none(), "it has no disk that it writes to. Run the command without --copy"),
+        (domain.lasting.is_none(), "libvirt forgets it when it stops. Define it with `virsh define`"),
+        (
+            domain.lasting.as_ref().is_some_and(|next| !next.has_disks_of(&guest)),
+            "it gets other disks at its next start. Shut it down and start it first",
+        ),
+        (
+            !domain.snapshots(name)?.is_empty(),
+            "it has snapshots, which its new disks would not have. Delete them with `virsh snapshot-delete`",
+        ),
+    ];
+    Ok(GuestFacts {
+        disks: written().map(facts).collect::<Result<_, String>>()?,
+        drives: guest.disks.iter().map(|disk| disk.target.clone()).collect(),
+        objection: special
+            .or_else(|| objections.into_iter().find_map(|(stands, why)| stands.then(|| why.to_owned()))),
+        is_tied: guest.passed_through() > 0,
+        variables_bytes: libvirt::variables_of(&guest)
+            .and_then(|path| fs::metadata(path).ok())
+            .map_or(0, |file| file.len()),
+        uuid: domain.uuid,
+        xml: guest.xml,
+    })
+}
+
+/// The disks that are not at their places yet.
+fn elsewhere<'a>(
+    guest: &'a Definition,
+    places: &'a [(String, PathBuf)],
+) -> impl Iterator<Item = (&'a Disk, &'a PathBuf)> {
+    let each = places
+        .iter()
+        .filter_map(|(name, place)| Some((guest.disks.iter().find(|disk| disk.target == *name)?, place)));
+    each.filter(
+        |(disk, place)| !matches!(&disk.source, Source::File(path) | Source::Device(path) if path == *place),
+    )
+}
+
+/// libvirt does the work, and goes on with it if the command ends. Until the switch, the guest does not wait for the new disks.
+pub(super) fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Progress, String> {
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
+    if domain.lasting.as_ref().is_some_and(|_| {
+        domain.lasting.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
+    }) {
+        return Ok(Progress { has_ended: true, ..Progress::default() });
+    }
+    let guest = domain
+        .running
+        .as_ref()
+        .ok_or_else(|| format!("{name} does not run. Start it, and run the command again"))?;
+    if elsewhere(guest, places).next().is_none() {
+        return Err(format!(
+            "{name} uses its new disks, but its next start would not. Write them into its definition with `virsh edit {name}`"
+        ));
+    }
+    let (mut progress, mut is_ready) = (Progress::default(), true);
+    for (disk, place) in elsewhere(guest, places) {
+        let (target, path) = (disk.target.as_str(), place.display().to_string());
+        is_ready &= disk.copied_to.as_ref().is_some_and(|(_, is_ready)| *is_ready);
+        match &disk.copied_to {
+            Some((other, _)) if other != place => {
+                return Err(format!(
+                    "another job copies disk {target} to {}. Let it end first",
+                    other.display()
+                ));
+            }
+            Some(_) => {
+                let job = domain.order(&["blockjob", "--raw", "--path", target])?;
+                progress.done += number(&job, "cur=").unwrap_or(0);
+                progress.total += number(&job, "end=").unwrap_or(0);
+            }
+            None if begins => {
+                let kind: &[&str] = if place.starts_with("/dev") {
+                    &["--blockdev", "--reuse-external", "--format=raw"]
+                } else {
+                    &["--format=qcow2"]
+                };
+                domain.order(
+                    &[&["blockcopy", "--transient-job", "--path", target, "--dest", &path], kind].concat(),
+                )?;
+            }
+            None => {
+                return Err(format!(
+                    "copying disk {target} to {path} has failed, and the guest goes on with its old disk. See /var/log/libvirt/qemu/{name}.log"
+                ));
+            }
+        }
+    }
+    for (disk, _) in elsewhere(guest, places).filter(|_| is_ready) {
+        domain.order(&["blockjob", "--pivot", "--path", &disk.target])?;
+    }
+    Ok(progress)
+}
+
+pub(super) fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
+    let (domain, guest) = running(&layout.name)?;
+    let (number, volume) = layout
+        .volumes
+        .iter()
+        .enumerate()
+        .find(|(_, volume)| volume.disk == disk)
+        .ok_or("the layout has no such disk")?;
+    let (device, has_it) = (volume.device(), guest.disks.iter().any(|one| one.target == disk));
+    let (path, seen) = (device.display().to_string(), if has_it { capacity(&domain, disk)? } else { 0 });
+    if seen < volume.bytes {
+        host::adm(layout, &["primary"], Some(number))?;
+        if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(&device))?
+            < volume.bytes
+        {
+            host::adm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
+        }
+        // This makes the new blocks equal on both hosts, and keeps the data of earlier volumes from the guest.
+        tool("blkdiscard", &["--force", "--zeroout", &format!("--offset={seen}"), &path])?;
+        match has_it {
+            true => {
+                domain.order(&["blockresize", "--path", disk, "--size", &format!("{}B", volume.bytes)])?
+            }
+            false => domain.order(&[
+                "attach-disk",
+                "--persistent",
+                "--sourcetype=block",
+                "--subdriver=raw",
+                "--cache=none",
+                "--source",
+                &path,
+                "--target",
+                disk,
+            ])?,
+        };
+    }
+    match capacity(&domain, disk)? {
+        bytes if bytes == volume.bytes => Ok(()),
+        bytes => Err(format!("the guest sees {bytes} bytes of disk {disk}, instead of {}", volume.bytes)),
+    }
+}
+
+pub(super) fn start(name: &str) -> Result<(), String> {
+    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
+    if domain.running.is_none() {
+        domain.order(&["start"])?;
+    }
+    running(name).map(drop)
+}

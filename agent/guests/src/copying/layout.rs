@@ -1,0 +1,342 @@
+//! Where the copies of a guest's disks lie. Nothing here asks a host.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{GuestFacts, HostFacts};
+
+/// Begins the line of a resource's file that has its layout.
+const MARK: &str = "# palisade-layout 1 ";
+/// The name of the volume for the guest's state. No disk of libvirt has it.
+const STATE: &str = "state";
+/// Lower numbers are left to resources that administrators make.
+const FIRST_MINOR: u32 = 100;
+const FIRST_PORT: u16 = 7800;
+/// The folder that says what a copy is worth is named by all volumes, with 17 bytes for each.
+const DISKS_MAX: usize = 9;
+const MIB: u64 = 1 << 20;
+
+/// The DRBD resource of one guest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    /// Of the guest, the resource and the workload.
+    pub name: String,
+    /// Of the guest. Its logical volumes have it as a tag.
+    pub uuid: String,
+    /// On both hosts.
+    pub port: u16,
+    /// By this, the hosts know each other.
+    pub secret: String,
+    /// The first host ran the guest when it was added.
+    pub sides: [Side; 2],
+    /// In the order of their numbers. The first one has the guest's state.
+    pub volumes: Vec<Volume>,
+    /// The last disk, while the guest has not got it yet.
+    pub unused: Option<String>,
+}
+
+/// One host of a resource.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Side {
+    /// Its name in the cluster.
+    pub host: String,
+    /// What `uname -n` prints.
+    pub node: String,
+    /// Its address on the first link.
+    pub address: IpAddr,
+    /// Its volume group.
+    pub group: String,
+}
+
+/// One disk of the guest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    /// Such as `vda`.
+    pub disk: String,
+    /// The number of its device, on both hosts.
+    pub minor: u32,
+    /// Exactly the size of the disk: QEMU copies to no other.
+    pub bytes: u64,
+}
+
+impl Volume {
+    /// Its device.
+    #[must_use]
+    pub fn device(&self) -> PathBuf {
+        format!("/dev/drbd{}", self.minor).into()
+    }
+}
+
+impl Side {
+    /// Takes the `wanted` volume group, or else the one with the most room.
+    ///
+    /// # Errors
+    /// The host has no such group.
+    pub fn choose(
+        host: &str,
+        address: IpAddr,
+        facts: &HostFacts,
+        wanted: Option<&str>,
+    ) -> Result<Self, String> {
+        let groups = facts.groups.iter().filter(|group| wanted.is_none_or(|wanted| wanted == group.name));
+        let group = groups.max_by_key(|group| group.free).ok_or_else(|| match wanted {
+            Some(wanted) => format!("{host} has no volume group {wanted}. `vgs` lists the groups there"),
+            None => format!("{host} has no volume group of LVM. Make one with `vgcreate`"),
+        })?;
+        Ok(Self { host: host.to_owned(), node: facts.node.clone(), address, group: group.name.clone() })
+    }
+}
+
+impl Layout {
+    /// The layout for a guest that has none yet.
+    ///
+    /// # Errors
+    /// What stands against it.
+    pub fn new(
+        name: &str,
+        guest: &GuestFacts,
+        sides: [Side; 2],
+        facts: [&HostFacts; 2],
+    ) -> Result<Self, String> {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if !name.bytes().all(is_plain)
+            || !name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            || name == "all"
+        {
+            return Err("DRBD and LVM cannot use its name. Rename it with `virsh domrename`".to_owned());
+        }
+        if sides[0].node == sides[1].node || sides[0].address.is_ipv4() != sides[1].address.is_ipv4() {
+            return Err("DRBD needs two hosts with different names in `uname -n`, whose first links both have IPv4 or both have IPv6".to_owned());
+        }
+        let is_free = |port: &u16| facts.iter().all(|facts| !facts.ports.contains(port));
+        let port = (FIRST_PORT..=u16::MAX).find(is_free).ok_or("no TCP port is free on both hosts")?;
+        let (uuid, secret) = (guest.uuid.clone(), crate::unique()? + &crate::unique()?);
+        let mut layout =
+            Self { name: name.to_owned(), uuid, port, secret, sides, volumes: Vec::new(), unused: None };
+        // Two states, in which the UEFI variables are written in Base64.
+        layout.add(STATE, (guest.variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB), facts)?;
+        guest.disks.iter().try_for_each(|disk| layout.add(&disk.name, disk.bytes, facts))?;
+        Ok(layout)
+    }
+
+    /// Adds a volume with a device that neither host uses.
+    ///
+    /// # Errors
+    /// The guest has too many disks.
+    pub fn add(&mut self, disk: &str, bytes: u64, facts: [&HostFacts; 2]) -> Result<(), String> {
+        if self.disks().len() == DISKS_MAX {
+            return Err(format!(
+                "a guest can have at most {DISKS_MAX} copied disks. Use fewer and larger ones"
+            ));
+        }
+        let own = self.volumes.iter().map(|volume| &volume.minor);
+        let used: BTreeSet<&u32> = facts.iter().flat_map(|facts| &facts.minors).chain(own).collect();
+        let minor = (FIRST_MINOR..).find(|minor| !used.contains(minor)).unwrap_or(FIRST_MINOR);
+        self.volumes.push(Volume { disk: disk.to_owned(), minor, bytes });
+        Ok(())
+    }
+
+    /// The volumes without that of the state.
+    #[must_use]
+    pub fn disks(&self) -> &[Volume] {
+        self.volumes.get(1..).unwrap_or_default()
+    }
+
+    /// The device with the guest's state.
+    #[must_use]
+    pub fn state(&self) -> PathBuf {
+        self.volumes.first().map(Volume::device).unwrap_or_default()
+    }
+
+    /// The name and the size of the logical volume for the data, and of the one for DRBD's own data. That has one bit for each 4 KiB, and a
+    /// log (DRBD's User's Guide, "Estimating metadata size").
+    pub(super) fn logical(&self, volume: &Volume) -> [(String, u64); 2] {
+        let name = format!("{}-{}", self.name, volume.disk);
+        [
+            (name.clone(), volume.bytes),
+            (format!("{name}-meta"), (volume.bytes / 32_768 + MIB).next_multiple_of(MIB)),
+        ]
+    }
+
+    /// The paths of all logical volumes on one host.
+    #[must_use]
+    pub fn paths(&self, side: &Side) -> Vec<String> {
+        self.volumes
+            .iter()
+            .flat_map(|volume| self.logical(volume))
+            .map(|(name, _)| format!("{}/{name}", side.group))
+            .collect()
+    }
+
+    pub(super) fn tag(&self) -> String {
+        format!("palisade-{}", self.uuid)
+    }
+
+    /// The bytes that a host still has to allocate, and those that its volume group has free.
+    ///
+    /// # Errors
+    /// The group is gone, or a logical volume of such a name belongs to something else.
+    pub fn room(&self, side: &Side, facts: &HostFacts) -> Result<(u64, u64), String> {
+        let Side { host, group, .. } = side;
+        let found = facts
+            .groups
+            .iter()
+            .find(|found| found.name == *group)
+            .ok_or_else(|| format!("{host} has no volume group {group}"))?;
+        let mut needed = 0;
+        for (name, bytes) in self.volumes.iter().flat_map(|volume| self.logical(volume)) {
+            let present = facts.volumes.iter().find(|one| one.group == *group && one.name == name);
+            if present.is_some_and(|present| !present.tags.contains(&self.tag())) {
+                return Err(format!(
+                    "{host} already has a logical volume {group}/{name}. Rename it with `lvrename`"
+                ));
+            }
+            needed += bytes
+                .next_multiple_of(found.extent.max(1))
+                .saturating_sub(present.map_or(0, |present| present.bytes));
+        }
+        Ok((needed, found.free))
+    }
+
+    /// Takes from a host's facts what this layout is going to use there.
+    pub fn reserve(&self, host: &str, facts: &mut HostFacts) {
+        facts.ports.insert(self.port);
+        facts.minors.extend(self.volumes.iter().map(|volume| volume.minor));
+        let Some(side) = self.sides.iter().find(|side| side.host == host) else { return };
+        let needed = self.room(side, facts).map_or(0, |(needed, _)| needed);
+        facts
+            .groups
+            .iter_mut()
+            .filter(|group| group.name == side.group)
+            .for_each(|group| group.free = group.free.saturating_sub(needed));
+    }
+
+    /// Whether a command can go on with this layout, for a guest that runs `on` this host.
+    ///
+    /// # Errors
+    /// The guest has changed.
+    pub fn still_fits(&self, guest: &GuestFacts, on: &str) -> Result<(), String> {
+        let planned = self.disks().iter().map(|volume| (&volume.disk, volume.bytes));
+        if self.uuid == guest.uuid
+            && self.sides[0].host == on
+            && planned.eq(guest.disks.iter().map(|disk| (&disk.name, disk.bytes)))
+        {
+            return Ok(());
+        }
+        let (name, host) = (&self.name, &self.sides[0].host);
+        Err(format!(
+            "its disks, their sizes or its host have changed since /etc/drbd.d/{name}.res was written for it on {host}. Undo that change, and run the command again"
+        ))
+    }
+
+    /// `None`: Palisade has not written this file.
+    pub(super) fn read(file: &str) -> Option<Self> {
+        serde_json::from_str(file.lines().find_map(|line| line.strip_prefix(MARK))?).ok()
+    }
+
+    /// The file for `/etc/drbd.d`.
+    pub(super) fn text(&self) -> String {
+        let Self { name, port, secret, .. } = self;
+        let mut text = format!(
+            "# `palisade guest` writes this file anew when a disk grows or is added. Write your own settings into the section `common`.\n\
+             {MARK}{}\n\
+             resource {name} {{\n  \
+               disk {{ fencing resource-and-stonith; }}\n  \
+               handlers {{ fence-peer \"/usr/bin/palisade drbd-fence-peer\"; }}\n  \
+               net {{ protocol C; cram-hmac-alg sha256; shared-secret \"{secret}\"; verify-alg crc32c; }}\n",
+            serde_json::to_string(self).unwrap_or_default()
+        );
+        for Side { node, address, group, .. } in &self.sides {
+            let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
+            let _ =
+                writeln!(text, "  on {node} {{\n    address {family} {};", SocketAddr::new(*address, *port));
+            for (number, volume) in self.volumes.iter().enumerate() {
+                let ([(data, _), (meta, _)], minor, sectors) =
+                    (self.logical(volume), volume.minor, volume.bytes / 512);
+                let _ = writeln!(
+                    text,
+                    "    volume {number} {{ device minor {minor}; disk /dev/{group}/{data}; meta-disk /dev/{group}/{meta}; disk {{ size {sectors}s; }} }}"
+                );
+            }
+            text.push_str("  }\n");
+        }
+        text + "}\n"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::disks::DiskFacts;
+    use super::super::host::{Group, Logical};
+    use super::*;
+
+    fn host(node: &str, minors: &[u32], ports: &[u16]) -> HostFacts {
+        let group = |name: &str, free| Group { name: name.to_owned(), free, extent: 4 * MIB };
+        let groups = vec![group("system", 8 * MIB), group("data", 100 * MIB)];
+        HostFacts {
+            node: node.to_owned(),
+            groups,
+            minors: minors.iter().copied().collect(),
+            ports: ports.iter().copied().collect(),
+            ..HostFacts::default()
+        }
+    }
+
+    fn layout(name: &str, facts: [&HostFacts; 2]) -> Result<Layout, String> {
+        let disks = vec![DiskFacts { name: "vda".to_owned(), source: String::new(), bytes: 33 * MIB + 512 }];
+        let guest = GuestFacts { uuid: "1".to_owned(), disks, ..GuestFacts::default() };
+        Layout::new(
+            name,
+            &guest,
+            facts.map(|facts| Side::choose(&facts.node, "fd00::1".parse().unwrap(), facts, None).unwrap()),
+            facts,
+        )
+    }
+
+    #[test]
+    fn a_layout_takes_what_is_free_on_both_hosts_and_is_read_from_its_file() {
+        let (a, b) = (host("a", &[100], &[7800]), host("b", &[102], &[7801]));
+        let layout = layout("erp", [&a, &b]).unwrap();
+        assert_eq!(
+            (layout.port, layout.state(), layout.disks()[0].device()),
+            (7802, "/dev/drbd101".into(), "/dev/drbd103".into())
+        );
+        let text = layout.text();
+        assert!(text.contains("address ipv6 [fd00::1]:7802;"), "{text}");
+        assert!(text.contains("volume 1 { device minor 103; disk /dev/data/erp-vda; meta-disk /dev/data/erp-vda-meta; disk { size 67585s; } }"), "{text}");
+        assert_eq!(Layout::read(&text.replace('\n', "\r\n")), Some(layout));
+        assert_eq!(Layout::read("resource erp {}"), None);
+    }
+
+    #[test]
+    fn what_stands_against_a_layout_is_named() {
+        let (mut a, b) = (host("a", &[], &[]), host("b", &[], &[]));
+        for name in ["all", "-x", "a b", "a/b"] {
+            assert!(layout(name, [&a, &b]).unwrap_err().contains("virsh domrename"), "{name}");
+        }
+        assert!(layout("erp", [&a, &a]).unwrap_err().contains("uname -n"));
+        assert!(
+            Side::choose("a", [10, 0, 0, 1].into(), &a, Some("x")).unwrap_err().contains("no volume group x")
+        );
+        let layout = layout("erp", [&a, &b]).unwrap();
+        assert_eq!(layout.room(&layout.sides[0], &a), Ok((60 * MIB, 100 * MIB)));
+        a.volumes.push(Logical {
+            group: "data".to_owned(),
+            name: "erp-vda".to_owned(),
+            bytes: 32 * MIB,
+            tags: Vec::new(),
+        });
+        assert!(
+            layout
+                .room(&layout.sides[0], &a)
+                .unwrap_err()
+                .contains("already has a logical volume data/erp-vda")
+        );
+        a.volumes[0].tags.push(layout.tag());
+        assert_eq!(layout.room(&layout.sides[0], &a), Ok((28 * MIB, 100 * MIB)));
+    }
+}
