@@ -119,14 +119,17 @@ fn interrupt(pair: &mut Pair<'_>, fault: Fault) -> Result<()> {
     match fault {
         Fault::SenderDies => pair.switch_off(sender)?,
         Fault::ReceiverDies => pair.switch_off(receiver)?,
-        Fault::SendersAgentIsKilled => pair.restart_agent(sender)?,
-        Fault::ReceiversAgentIsKilled => pair.restart_agent(receiver)?,
+        Fault::SendersAgentIsKilled => kill_agent(pair, sender)?,
+        Fault::ReceiversAgentIsKilled => kill_agent(pair, receiver)?,
         Fault::HostsPart => drop(pair.guest(sender)?.run("ip link set eth0 down")?),
-    }
-    if matches!(fault, Fault::SendersAgentIsKilled | Fault::ReceiversAgentIsKilled) {
-        pair.wait(sender, "! grep -q ro:Primary/Primary /proc/drbd")?;
     }
     pair.goes_on()?;
     println!("{fault:?}: writes go on");
     settle(pair).map(drop)
+}
+
+/// Returns when the migration is over. The other host is asked, because a host whose agent returns late is fenced.
+fn kill_agent(pair: &mut Pair<'_>, host: usize) -> Result<()> {
+    pair.restart_agent(host)?;
+    pair.wait(1 - host, "! grep -q ro:Primary/Primary /proc/drbd")
 }
