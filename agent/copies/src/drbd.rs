@@ -76,6 +76,8 @@ pub(crate) struct Drbd {
     is_rebuilt: bool,
     /// DRBD may still allow two primaries.
     allows_two: bool,
+    /// When the engine was last told that the copy is open.
+    told_open: Instant,
     /// Why the disk could not be opened for the last guest that was to arrive.
     not_opened: Option<String>,
     details: CopyDetails,
@@ -115,6 +117,7 @@ impl Drbd {
             asks_to_reinitialise: false,
             is_rebuilt: false,
             allows_two: false,
+            told_open: now,
             not_opened: None,
             details: CopyDetails::default(),
         }
@@ -497,7 +500,7 @@ impl Store for Drbd {
         }
         self.forbid_two_primaries(state);
         let looked = if self.is_open() {
-            self.look_at_open(state, now);
+            self.look_at_open(state, now, agent);
             Ok(())
         } else if may_write {
             self.look_at_primary(state, now, agent)

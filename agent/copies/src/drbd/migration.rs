@@ -8,9 +8,9 @@ use std::time::Instant;
 use palisade_client::copies::{keeper_socket, open_mark};
 use palisade_core::action::CopyReport;
 
-use super::Drbd;
 use super::peer::FOLDER;
 use super::state::{Connection, State};
+use super::{Drbd, REPORT_AGAIN};
 use crate::files::at;
 use crate::link::Agent;
 
@@ -37,6 +37,7 @@ impl Drbd {
         // DRBD passes this setting on to the other host.
         self.resource.adm(&["net-options", "--allow-two-primaries=yes"])?;
         self.resource.adm(&["primary"])?;
+        self.told_open = Instant::now();
         agent.report(CopyReport::Opened);
         Ok(())
     }
@@ -58,7 +59,12 @@ impl Drbd {
         fs::remove_file(self.mark()).map_err(at(&self.mark()))
     }
 
-    pub(super) fn look_at_open(&mut self, state: State, now: Instant) {
+    /// A kill may end without closing the copy, and the agent's looks take an open copy for stopped. So the engine hears of it again.
+    pub(super) fn look_at_open(&mut self, state: State, now: Instant, agent: &Agent) {
+        if now > self.told_open + REPORT_AGAIN {
+            self.told_open = now;
+            agent.report(CopyReport::Opened);
+        }
         if state.connection == Connection::Connected {
             self.peer.was_connected(now);
         }

@@ -192,6 +192,12 @@ pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
     tell(&mut bench, WorkloadReport::Stopped);
     live(&mut bench, 200, &alone, true);
     assert_eq!(told(&bench), alone);
+    // The kill has not closed the copy.
+    bench.acts.clear();
+    report(&mut bench, CopyReport::Opened);
+    tell(&mut bench, WorkloadReport::Seen(RunState::Stopped));
+    live(&mut bench, 200, &alone, true);
+    assert_eq!(bench.acts.last(), Some(&(SHOP, WorkloadAction::Kill)));
 }
 
 /// Each step protects from a loss of power in between: the writes that were acknowledged so far are on a disk that may start.
