@@ -51,7 +51,7 @@ impl Drbd {
         fs::remove_file(self.mark()).map(|()| true).map_err(at(&self.mark()))
     }
 
-    /// The resource is no longer primary.
+    /// Removes the mark, after the resource has become secondary.
     pub(super) fn close(&mut self) -> Result<(), String> {
         if !self.is_open() {
             return Ok(());

@@ -142,7 +142,8 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
     let said =
         tool("drbdadm", &[&["--config-file", &path.display().to_string()], words, &[&object]].concat());
     drop(fs::remove_file(path));
-    said
+    // SAFE-6: `drbdadm` repeats a command that has failed, with all its settings.
+    said.map_err(|why| why.replace(&layout.secret, "(secret)"))
 }
 
 /// The line of `/proc/drbd` about a volume. It is empty if the volume does not exist.

@@ -17,6 +17,8 @@ use crate::{at, tool};
 
 const MAGIC: [u8; 16] = *b"palisade state 1";
 const HEADER_BYTES: u64 = 64;
+/// Partition tables and file systems leave their marks within so many bytes from the beginning.
+const BLANK_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Header {
@@ -66,12 +68,23 @@ fn newest(file: &File, headers: &[Header]) -> io::Result<Option<(Header, Vec<u8>
     Ok(None)
 }
 
+fn is_blank(file: &File, bytes: u64) -> io::Result<bool> {
+    let mut beginning = vec![0; usize::try_from(bytes.min(BLANK_BYTES)).map_err(io::Error::other)?];
+    file.read_exact_at(&mut beginning, 0)?;
+    Ok(beginning.iter().all(|byte| *byte == 0))
+}
+
 pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
     let file = File::options().read(true).write(true).open(volume);
     let file = file.map_err(|error| {
         at(volume)(format!("{error}. Only the host that runs the guest can save its state"))
     })?;
     let (half, all) = headers(&file).map_err(at(volume))?;
+    if all.is_empty() && !is_blank(&file, half * 2).map_err(at(volume))? {
+        return Err(at(volume)(
+            "this volume has other data, which Palisade does not overwrite. Set `state` to a volume that has only zeros",
+        ));
+    }
     let length = state.len() as u64;
     if HEADER_BYTES + length > half {
         return Err(at(volume)(format!(
@@ -159,5 +172,14 @@ mod tests {
             [&b"palisade state 1"[..], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 5]].concat();
         assert!(std::fs::read(path).unwrap().starts_with(&header));
         assert!(write(path, &[0; 65]).unwrap_err().contains("too large"));
+    }
+
+    #[test]
+    fn a_volume_with_other_data_is_not_overwritten() {
+        let volume = tempfile::NamedTempFile::new().unwrap();
+        let disk = [&[0; 510][..], &[0x55, 0xaa], &[0; 512]].concat();
+        std::fs::write(volume.path(), &disk).unwrap();
+        assert!(write(volume.path(), b"state").unwrap_err().contains("has other data"));
+        assert_eq!(std::fs::read(volume.path()).unwrap(), disk);
     }
 }

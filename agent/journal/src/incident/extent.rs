@@ -153,7 +153,7 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    /// Whether this next record is of an agent that gives up its quorum to restart. That is no outage, however long the restart takes.
+    /// Whether the next record says that an agent gives up its quorum to restart. A restart does not count as an outage, however long it takes.
     pub(super) fn explains(&mut self, moment: &Moment) -> bool {
         if let Some(event @ (Event::Away(_) | Event::Started(_))) = &moment.event {
             self.is_under_way = matches!(event, Event::Away(_));

@@ -5,7 +5,8 @@
 //! after the life with this copy has reported that it knows the newer register, or after that life is proven dead.
 //!
 //! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. The data program itself is
-//! the task of the workload's driver. `notices` exchanges the registers, and `migration` lets a guest move live. `shown`, `alarms` and `records` tell people.
+//! the task of the workload's driver. `notices` exchanges the registers, and `migration` lets a guest move live.
+//! `shown`, `alarms` and `records` tell people.
 
 mod alarms;
 mod migration;
