@@ -26,7 +26,8 @@ fn bash_completes_commands_and_options() {
     terminal.tmux(&["send-keys", "-l", "--", "--without"]);
     terminal.tmux(&["send-keys", "Tab"]);
     terminal.shows("palisade fence --without-quorum");
-    terminal.tmux(&["send-keys", "C-c"]);
+    // Unlike Ctrl-C, this key is no signal, so the keys after it cannot overtake it.
+    terminal.tmux(&["send-keys", "C-u"]);
     terminal.tmux(&["send-keys", "-l", "palisade audit ver"]);
     terminal.tmux(&["send-keys", "Tab"]);
     terminal.shows("palisade audit verify");
