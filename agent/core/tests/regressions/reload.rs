@@ -200,7 +200,14 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.report(WorkloadReport::Added { from: 1 });
     assert_eq!(bench.acts, [(id, WorkloadAction::Start)]);
     bench.live(300, &[b, c]);
+    bench.disk_hangs = true;
     bench.report(WorkloadReport::Added { from: 1 });
+    bench.live(300, &[b, c]);
+    assert!(
+        bench.told().runs(id),
+        "else the other hosts of a guest look for it, and are busy at the recheck"
+    );
+    bench.release_disk();
     assert_eq!(bench.acts[1..], [(id, WorkloadAction::Restart { from: 1 })]);
     bench.report(WorkloadReport::NotAdded("taken".to_owned()));
     bench.live(300, &[b, c]);

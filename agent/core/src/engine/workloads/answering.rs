@@ -200,11 +200,16 @@ impl Engine {
     /// restart in place.
     pub(super) fn withdraw_restart(&mut self, id: WorkloadId) -> bool {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let restarts = self.workloads.services.get(&id).is_some_and(|service| service.restarts.is_some());
+        let restarts = self.restarts_in_place(id);
         if restarts && cluster.workload(id).is_some_and(|workload| self.is_unable(workload)) {
             self.stay_hung(id);
         }
         restarts
+    }
+
+    /// Whether a restart in place is intended or under way, because a part hangs or was added.
+    pub(super) fn restarts_in_place(&self, id: WorkloadId) -> bool {
+        self.workloads.services.get(&id).is_some_and(|service| service.restarts.is_some())
     }
 
     fn stay_hung(&mut self, id: WorkloadId) {
@@ -246,7 +251,7 @@ impl Engine {
     /// A start has failed. If it was one in place, another host is next.
     pub(super) fn take_failed_restart(&mut self, id: WorkloadId, why: &str) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let restarts = self.workloads.services.get(&id).is_some_and(|service| service.restarts.is_some());
+        let restarts = self.restarts_in_place(id);
         self.forget_service(id);
         let workload = cluster.workload(id).filter(|_| restarts);
         if workload.is_some_and(|workload| self.destinations(workload).next().is_some()) {

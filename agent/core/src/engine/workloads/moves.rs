@@ -140,12 +140,13 @@ impl Engine {
     /// The placements for the heartbeat. Every host names the workloads with which it is busy and that do not run yet (see
     /// [`palisade_proto::Heartbeat::runs`]). A coordinator adds its orders, and every other host the targets of its moves.
     pub(in crate::engine) fn told_places(&self) -> heapless::Vec<Placement, MAX_PLACES> {
-        let idle = self
-            .workloads
-            .here
-            .iter()
-            .filter(|(_, here)| **here != LocalWorkload::Running)
-            .map(|(id, _)| (*id, self.me));
+        // Otherwise the other hosts of a guest would look for it, be busy meanwhile, and so keep its restart from being cleared.
+        let runs = |id: WorkloadId, here: &LocalWorkload| {
+            *here == LocalWorkload::Running
+                || (matches!(here, LocalWorkload::Broken(_)) && self.restarts_in_place(id))
+        };
+        let here = self.workloads.here.iter();
+        let idle = here.filter(|(id, here)| !runs(**id, here)).map(|(id, _)| (*id, self.me));
         let orders = self
             .workloads
             .place
