@@ -52,6 +52,7 @@ scenes! {
     harmless_two "harmless-two" 2 5_000
     harmless_three "harmless-three" 2 10_000
     copies_two "copies-two" 2 5_000
+    migration "migration" 1 1_000
     copies_three "copies-three" 1 200
 }
 

@@ -16,12 +16,12 @@ const MOST_WRITES: usize = 3;
 /// One host's copy. It outlives a boot.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Copy {
-    writes: Vec<u8>,
-    state: CopyState,
+    pub(super) writes: Vec<u8>,
+    pub(super) state: CopyState,
     register: SyncSet,
-    waits_for: Vec<HostId>,
+    pub(super) waits_for: Vec<HostId>,
     /// The primary that it was told to follow.
-    follows: Option<HostId>,
+    pub(super) follows: Option<HostId>,
     asks_to_reinitialise: bool,
     /// The host, the position, and the number of the order.
     catching_up: Option<(HostId, usize, u64)>,
@@ -58,6 +58,9 @@ impl World {
     /// A new agent reads what is on its disk.
     pub(super) fn look_at_copy(&mut self, host: usize) {
         self.tell_copies_again();
+        if self.body.machines[host].is_open {
+            self.with_engine(host, |engine, now| engine.handle_copy(DATA, CopyReport::Opened, now));
+        }
         if let Some(copy) = self.body.copies.get_mut(host) {
             copy.asks_to_reinitialise = false;
             let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
@@ -75,6 +78,7 @@ impl World {
             }
             CopyOrder::WaitFor { hosts, order } => {
                 copy.waits_for = hosts;
+                self.body.machines[host].is_open = false;
                 CopyReport::Waits(order)
             }
             CopyOrder::CatchUp { host, order } => {
@@ -92,11 +96,8 @@ impl World {
                 copy.writes.clear();
                 CopyReport::Found { state: copy.state, register: copy.register.clone() }
             }
-            CopyOrder::Reinitialise { .. }
-            | CopyOrder::Rebuild
-            | CopyOrder::End
-            | CopyOrder::Task(_)
-            | CopyOrder::Open => {
+            CopyOrder::Open => return self.open_copy(host),
+            CopyOrder::Reinitialise { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => {
                 return;
             }
         };
@@ -141,13 +142,15 @@ impl World {
         self.drain_queue();
     }
 
+    pub(super) fn is_linked(&self, one: usize, other: usize) -> bool {
+        let is_open = |from: usize, to: usize| self.body.ways[from][to] == Way::Open;
+        self.body.groups[one] == self.body.groups[other] && is_open(one, other) && is_open(other, one)
+    }
+
     fn send_writes(&mut self, primary: usize, standby: usize) {
         let id = |host: usize| HostId::new(host as u8).expect("few hosts");
         let (body, machine) = (&self.body, &self.body.machines[standby]);
-        let is_open = |from: usize, to: usize| body.ways[from][to] == Way::Open;
-        let is_linked = body.groups[primary] == body.groups[standby]
-            && is_open(primary, standby)
-            && is_open(standby, primary);
+        let is_linked = self.is_linked(primary, standby);
         let is_reached = is_linked && machine.up && !machine.frozen && !machine.runs.contains(&DATA);
         let from = body.copies[primary].writes.clone();
         let copy = &mut self.body.copies[standby];
@@ -193,6 +196,9 @@ impl World {
     /// What is not as it should be with the copies once everything is mended.
     pub(super) fn copies_lack(&self) -> Option<String> {
         let all = self.body.copies.len();
+        if let Some(host) = (0..all).find(|host| self.body.machines[*host].is_open) {
+            return Some(format!("the copy of {} is open", NAMES[host]));
+        }
         let primary = (0..all).find(|host| self.body.machines[*host].runs.contains(&DATA))?;
         let register = self.engines[primary].as_ref().and_then(|engine| engine.copies_in_force(DATA));
         let complete = register.map_or(0, |register| register.complete.len());

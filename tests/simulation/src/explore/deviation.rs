@@ -63,6 +63,8 @@ pub enum Deviation {
     LateReading(usize, u64),
     /// The host's BMC neither does nor answers anything for so many steps.
     NoBmc(usize, u64),
+    /// An operator moves the guest away from this host.
+    Move(usize),
 }
 
 impl World {
@@ -100,6 +102,7 @@ impl World {
             Deviation::Freeze(host, _) => body.machines[host].up && !body.machines[host].frozen,
             Deviation::LateOff(host, _) => body.machines[host].late_off.is_none(),
             Deviation::LateReading(host, _) => body.machines[host].late_answer.is_none(),
+            Deviation::Move(host) => runs(host) && !body.machines[host].runs.is_empty(),
             Deviation::NoBmc(host, _) => !body.machines[host].no_bmc,
         }
     }
@@ -150,6 +153,7 @@ impl World {
             }
             Deviation::PowerLoss(host) => self.lose_power(host),
             Deviation::PowerOn(host) => self.give_power(host),
+            Deviation::Move(host) => self.operator_moves(host),
             Deviation::Crash(host, steps) => self.kill_agent(host, Some(steps)),
             Deviation::Restart(host, steps) => {
                 self.body.machines[host].back_after = Some(steps);
@@ -242,6 +246,7 @@ impl fmt::Display for Deviation {
             Self::LateAnswer(host, steps) => write!(f, "answer to {} late by {steps}", n(host)),
             Self::WitnessRestart(steps) => write!(f, "witness restarts, down {steps}"),
             Self::Reboot(host, steps) => write!(f, "reboot {}, off {steps}", n(host)),
+            Self::Move(host) => write!(f, "move from {}", n(host)),
             Self::PowerLoss(host) => write!(f, "power loss {}", n(host)),
             Self::PowerOn(host) => write!(f, "power on {}", n(host)),
             Self::Crash(host, steps) => write!(f, "crash {}, down {steps}", n(host)),

@@ -17,6 +17,8 @@ use super::world::World;
 
 /// Longer than any time-out of [`super::world::setup`] that a scene can reach.
 const OLD_MS: u64 = 1600;
+/// Longer than the time-outs of a live migration.
+const MIGRATION_OLD_MS: u64 = 16_000;
 /// An ask of a host counts for one lease after it was sent, one to the witness makes an incumbent for three more.
 const ASK_MS: u64 = 4 * super::world::STEP_MS;
 const WITNESS_ASK_MS: u64 = 4 * ASK_MS;
@@ -77,6 +79,7 @@ impl World {
             kind: Kind::Plain,
             life: Vec::new(),
             ask_ms: ASK_MS,
+            old_ms: OLD_MS,
             last_time: 0,
             scratch,
         };
@@ -133,6 +136,8 @@ struct Writer<'a> {
     life: Vec<u8>,
     /// Beyond this age an ask counts for nothing.
     ask_ms: u64,
+    /// Beyond this age all times are one.
+    old_ms: u64,
     /// The last time that was written, as it was.
     last_time: u64,
     scratch: &'a mut Scratch,
@@ -145,7 +150,7 @@ impl Writer<'_> {
 
     fn put_time(&mut self, at: u64) {
         self.last_time = at;
-        if at.saturating_add(OLD_MS) < self.now {
+        if at.saturating_add(self.old_ms) < self.now {
             return self.put(&[0xff]);
         }
         // No time-out that counts is as long as this: what lies further ahead never comes.
@@ -193,7 +198,12 @@ impl ser::SerializeStruct for Fields<'_, '_> {
         if self.name == "Support" {
             self.writer.ask_ms = if key == "witness_asks" { WITNESS_ASK_MS } else { ASK_MS };
         }
-        value.serialize(&mut *self.writer)
+        let is_of_migration =
+            matches!((self.name, key), ("Migration", "sent_at") | ("LocalCopy", "invited_at"));
+        self.writer.old_ms = if is_of_migration { MIGRATION_OLD_MS } else { OLD_MS };
+        value.serialize(&mut *self.writer)?;
+        self.writer.old_ms = OLD_MS;
+        Ok(())
     }
     fn end(self) -> Result<(), Never> {
         let writer = self.writer;

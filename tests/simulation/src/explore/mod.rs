@@ -18,6 +18,7 @@ use palisade_proto::mutant::Mutant;
 mod copies;
 mod deviation;
 mod fingerprint;
+mod guest;
 mod machines;
 mod scene;
 mod search;

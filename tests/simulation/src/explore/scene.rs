@@ -33,6 +33,8 @@ pub struct Scene {
     pub kinds: Vec<D>,
     /// Whether each host copies the data of a workload.
     pub copies_data: bool,
+    /// Whether that workload is a guest that migrates live.
+    pub is_guest: bool,
     /// The bound that the program explores to.
     pub deviations: u8,
     prelude: Prelude,
@@ -107,6 +109,7 @@ fn scene(
         witness: hosts == 2,
         spared: Vec::new(),
         copies_data: false,
+        is_guest: false,
         kinds: kinds.concat(),
         deviations,
         prelude,
@@ -548,7 +551,17 @@ fn copies() -> Vec<Scene> {
         copies_data: true,
         ..scene(name, words, hosts, 2, formed(), kinds(hosts))
     };
+    let two = scene("migration", "a guest with copies begins to migrate between two hosts", 2);
+    let more = [ways(2, D::Deaf), late_ways(2), each(2, |host| D::Freeze(host, BRIEF)), each(2, D::Move)];
+    let migration = Scene {
+        is_guest: true,
+        kinds: [two.kinds.clone(), more.concat()].concat(),
+        // The operator's order comes at the end, so a deviation can meet each step of the migration.
+        prelude: [formed(), vec![(Some(D::Move(0)), 1)]].concat(),
+        ..two
+    };
     vec![
+        migration,
         scene("copies-two", "two hosts and the witness copy a database", 2),
         scene("copies-three", "three hosts copy a database", 3),
     ]

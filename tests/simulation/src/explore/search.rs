@@ -61,7 +61,7 @@ struct Search<'s> {
 /// Explores a scene.
 #[must_use]
 pub fn run(scene: &Scene, bounds: Bounds) -> Outcome {
-    let cluster = setup(scene.hosts, scene.witness, scene.copies_data).cluster();
+    let cluster = setup(scene).cluster();
     let search = Search {
         scene,
         cluster,
@@ -95,7 +95,7 @@ pub fn run(scene: &Scene, bounds: Bounds) -> Outcome {
 /// One history again: the scene's, with the given deviations (step, position in the scene's list). Told line by line.
 #[must_use]
 pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<String>) {
-    let cluster = setup(scene.hosts, scene.witness, scene.copies_data).cluster();
+    let cluster = setup(scene).cluster();
     let mut world = scene.begin(&cluster, true);
     let began = world.body.steps;
     let last = path.iter().map(|(at, _)| *at).max().unwrap_or(0);

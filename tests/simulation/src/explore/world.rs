@@ -18,6 +18,8 @@ use serde::Serialize;
 
 use super::copies::{Copy, DATA};
 use super::deviation::Deviation;
+use super::guest::Migration;
+use super::scene::Scene;
 use super::truth::WitnessLease;
 use crate::sim::{NAMES, Setup};
 
@@ -73,6 +75,8 @@ pub(super) enum Later {
     WitnessWayBack(usize),
     WayBack { from: usize, to: usize },
     BmcBack(usize),
+    SeeGuest(usize),
+    MigrationEnds,
     BmcActs { by: usize, order: OrderId, host: usize, command: Command },
 }
 
@@ -99,6 +103,8 @@ pub(super) struct Machine {
     pub(super) journal_says_admitted: bool,
     pub(super) me: Option<Incarnation>,
     pub(super) runs: BTreeSet<WorkloadId>,
+    /// Its copy is open for a guest that migrates.
+    pub(super) is_open: bool,
     /// When the agent comes back from a planned end.
     pub(super) back_after: Option<u64>,
     /// Its BMC carries the next off out so many steps late.
@@ -130,6 +136,7 @@ pub(super) struct Body {
     /// Of the first workload's data, if the hosts copy it, with the writes that clients know as acknowledged.
     pub(super) copies: Vec<Copy>,
     pub(super) acknowledged: Vec<u8>,
+    pub(super) migration: Option<Migration>,
     #[serde(skip)]
     pub(super) steps: u64,
     #[serde(skip)]
@@ -154,8 +161,9 @@ pub(super) struct World {
 }
 
 /// The timings of every scene: short, and each relation that the configuration checks holds.
-pub(super) fn setup(hosts: usize, witness: bool, copies_data: bool) -> Setup {
+pub(super) fn setup(&Scene { hosts, witness, copies_data, is_guest, .. }: &Scene) -> Setup {
     Setup {
+        guests: is_guest,
         copies: if copies_data { hosts } else { 0 },
         heartbeat: STEP_MS,
         lease: 4 * STEP_MS,
@@ -193,6 +201,7 @@ impl World {
                     Vec::new()
                 },
                 acknowledged: Vec::new(),
+                migration: None,
                 steps: 0,
                 cut: vec![false; hosts],
             },
@@ -300,6 +309,8 @@ impl World {
                     self.body.answer_ways[host] = Way::Open;
                 }
                 Later::BmcBack(host) => self.body.machines[host].no_bmc = false,
+                Later::SeeGuest(host) => self.see_guest(host),
+                Later::MigrationEnds => self.end_migration(),
                 Later::WayBack { from, to } => self.body.ways[from][to] = Way::Open,
                 Later::BmcActs { by, order, host, command } => self.bmc_acts(by, order, host, command, false),
             }
