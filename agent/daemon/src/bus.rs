@@ -409,14 +409,62 @@ impl Systemd {
             let any: Vec<i32> = (0..=255).collect();
             properties.push(("SuccessExitStatus", Variant::from((any, Vec::<i32>::new()))));
         }
+        self.start_transient(unit.name, properties).await
+    }
+
+    /// Starts a program that has `stream` as its standard input and output. Unlike a child of the agent, it may open disks. Of root's powers
+    /// it has only those over files.
+    pub(crate) async fn run_beside(
+        &self,
+        name: &str,
+        start: &[String],
+        stream: BorrowedFd<'_>,
+    ) -> Result<JobResult, BusError> {
+        // CAP_CHOWN, CAP_DAC_OVERRIDE and CAP_FOWNER.
+        const OVER_FILES: u64 = 0b1011;
+        let properties = vec![
+            ("Type", Variant::from("exec")),
+            // The agent needs it while the host shuts down.
+            ("DefaultDependencies", Variant::from(false)),
+            ("CollectMode", Variant::from("inactive-or-failed")),
+            ("ExecStart", exec(start)),
+            ("Environment", Variant::from(vec!["LANG=C"])),
+            ("StandardInputFileDescriptor", Variant::from(Fd::from(stream))),
+            ("StandardOutputFileDescriptor", Variant::from(Fd::from(stream))),
+            ("StandardError", Variant::from("journal")),
+            ("TimeoutStopUSec", Variant::from(1_000_000_u64)),
+            ("CPUWeight", Variant::from(10_000_u64)),
+            ("MemoryMax", Variant::from(1_u64 << 30)),
+            ("OOMPolicy", Variant::from("continue")),
+            ("LimitNOFILESoft", Variant::from(4096_u64)),
+            ("UMask", Variant::from(0o077_u32)),
+            ("CapabilityBoundingSet", Variant::from(OVER_FILES)),
+            ("NoNewPrivileges", Variant::from(true)),
+            ("ProtectSystem", Variant::from("full")),
+            ("ProtectControlGroups", Variant::from(true)),
+            ("ProtectKernelModules", Variant::from(true)),
+            ("RestrictSUIDSGID", Variant::from(true)),
+        ];
+        self.start_transient(name, properties).await
+    }
+
+    async fn start_transient(
+        &self,
+        name: &str,
+        properties: Vec<(&str, Variant<'_>)>,
+    ) -> Result<JobResult, BusError> {
         let no_others: &[(&str, Vec<(&str, Variant<'_>)>)] = &[];
-        let body = (unit.name, "replace", properties, no_others);
-        match self.job("StartTransientUnit", unit.name, &body).await {
+        let body = (name, "replace", properties, no_others);
+        match self.job("StartTransientUnit", name, &body).await {
             // An earlier one of this name stays after its program has ended, failed or been cut short.
             Err(error) if error.is_unit_exists() => {
-                self.stop(unit.name).await?;
-                self.reset_failed(unit.name).await?;
-                self.job("StartTransientUnit", unit.name, &body).await
+                match self.stop(name).await {
+                    // It has just ended by itself.
+                    Err(error) if error.is_no_such_unit() => {}
+                    stopped => drop(stopped?),
+                }
+                self.reset_failed(name).await?;
+                self.job("StartTransientUnit", name, &body).await
             }
             other => other,
         }

@@ -237,7 +237,7 @@ impl Executor {
             self.entries.insert(workload.id, entry);
         }
         self.host.copies.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
-        let guests = self.host.keeper.configure(&cluster, self.me, &self.from_keeper.0);
+        let guests = self.host.keeper.configure(&cluster, self.me, &self.host, &self.from_keeper.0);
         self.unread.extend(self.guests.reload(&cluster, guests));
         self.checks.reload(&cluster);
         self.autostart.reload(&cluster);

@@ -175,11 +175,11 @@ impl Unkillable {
     }
 }
 
-/// Starts a command of Palisade that the agent talks to over its standard input and output. It ends when its handle is dropped.
-pub(super) fn companion(program: &str, command: &str) -> io::Result<Child> {
+/// Starts a command of Palisade that has `stream` as its standard input and output. It ends when its handle is dropped.
+pub(super) fn companion(program: &str, command: &str, stream: std::os::fd::OwnedFd) -> io::Result<Child> {
     let mut companion = Command::new(program);
     companion.arg(command).env_clear().env("PATH", PATH).env("LANG", "C").current_dir("/");
-    companion.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    companion.stdin(stream.try_clone()?).stdout(stream).kill_on_drop(true);
     // SAFETY: as in `spawn`.
     unsafe { companion.pre_exec(|| leave_the_agent(None)) };
     companion.spawn()

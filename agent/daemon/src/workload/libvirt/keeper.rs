@@ -1,8 +1,9 @@
 //! The connection to `palisade keep-guests`. That program reads and writes the shared storage for guests, so it may hang without harm to the
-//! agent. It runs as a child of the agent for as long as this host may run a guest.
+//! agent. It runs for as long as this host may run a guest, and ends with the agent.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use palisade_client::guests::{FromKeeper, Guest, Start, Step, ToKeeper, guests_of};
@@ -10,10 +11,16 @@ use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReading;
 use palisade_proto::{HostId, MAX_WORKLOADS};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::super::process;
+use crate::workload::copies::program;
+use crate::workload::driver::{Host, ProcessPlace, done};
+use crate::workload::process;
 
+const UNIT: &str = "palisade-guests.service";
+const START: Duration = Duration::from_secs(20);
 /// SAFE-12: the longest line of the program. A definition has at most 1 MiB.
 const LINE_MAX: u64 = 2 << 20;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -51,6 +58,7 @@ impl Keeper {
         &self,
         cluster: &Cluster,
         me: HostId,
+        host: &Arc<Host>,
         news: &mpsc::Sender<FromKeeper>,
     ) -> Vec<Guest> {
         let guests = guests_of(cluster, me);
@@ -60,7 +68,7 @@ impl Keeper {
         ));
         let mut unanswered = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(questions) = unanswered.take_if(|_| !guests.is_empty()) {
-            tokio::spawn(keep_running(self.configured.subscribe(), questions, news.clone()));
+            tokio::spawn(keep_running(host.clone(), self.configured.subscribe(), questions, news.clone()));
         }
         guests
     }
@@ -74,7 +82,8 @@ impl Keeper {
         match tokio::time::timeout(within, asked).await {
             Ok(Some(answer)) => answer,
             Ok(None) => {
-                Err("`palisade keep-guests` has ended. `journalctl -u palisade` may show why".to_owned())
+                Err("`palisade keep-guests` has ended. `journalctl -u palisade-guests` may show why"
+                    .to_owned())
             }
             Err(_) => Err(format!(
                 "the saved state of {domain} was not read or written within {} ms. Check its storage, and libvirt",
@@ -85,12 +94,13 @@ impl Keeper {
 }
 
 async fn keep_running(
+    host: Arc<Host>,
     mut configured: watch::Receiver<Configured>,
     mut questions: mpsc::Receiver<Question>,
     news: mpsc::Sender<FromKeeper>,
 ) {
     while configured.wait_for(|(_, guests)| !guests.is_empty()).await.is_ok() {
-        let Err(why) = converse(&mut configured, &mut questions, &news).await else { continue };
+        let Err(why) = converse(&host, &mut configured, &mut questions, &news).await else { continue };
         tracing::warn!("`palisade keep-guests` starts again: {why}");
         let guests = configured.borrow().1.clone();
         for Guest { domain, .. } in guests {
@@ -107,15 +117,41 @@ async fn keep_running(
     }
 }
 
+/// Under systemd, the program gets a unit of its own, because the agent's unit may open no disks. A guest on DRBD has its state on one.
+async fn start(host: &Host) -> Result<(UnixStream, Option<Child>), String> {
+    let pair = || {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+    };
+    let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
+    let argv = [program(), "keep-guests".to_owned()];
+    if !matches!(host.place, ProcessPlace::Units) {
+        let child = process::companion(&argv[0], &argv[1], theirs).map_err(|error| error.to_string())?;
+        return Ok((ours, Some(child)));
+    }
+    let work = async {
+        let systemd = host.systemd().await?;
+        match systemd.run_beside(UNIT, &argv, theirs.as_fd()).await {
+            // A process that hangs on a storage keeps the name.
+            Err(error) if error.is_unit_exists() => {
+                systemd.run_beside(&format!("second-{UNIT}"), &argv, theirs.as_fd()).await
+            }
+            other => other,
+        }
+    };
+    done("start", UNIT, &host.on_bus(START, work).await?).map(|()| (ours, None))
+}
+
 /// Runs the program until it fails, or until this host has no guests.
 async fn converse(
+    host: &Host,
     configured: &mut watch::Receiver<Configured>,
     questions: &mut mpsc::Receiver<Question>,
     news: &mpsc::Sender<FromKeeper>,
 ) -> Result<(), String> {
-    let mut child = process::companion(&super::super::copies::program(), "keep-guests")
-        .map_err(|error| error.to_string())?;
-    let (mut input, output) = child.stdin.take().zip(child.stdout.take()).ok_or("it has no pipes")?;
+    let (mut stream, _child) = start(host).await?;
+    let (output, mut input) = stream.split();
     let (mut output, mut line) = (BufReader::new(output).take(LINE_MAX), Vec::new());
     let (mut waiting, mut number) = (BTreeMap::<u64, oneshot::Sender<Answer>>::new(), 0);
     configured.mark_changed();
