@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::SOCKET;
+use palisade_client::guests::Guest;
 use palisade_client::status::Status;
+use palisade_core::config::Written;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
@@ -17,7 +19,7 @@ use super::ask;
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
 use crate::files::written;
-use crate::guests::Task;
+use crate::guests::{Task, configured};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::socket;
 use plan::{Plan, Seen};
@@ -66,10 +68,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     let before = written()?;
-    if !socket::status(Path::new(SOCKET))?.quorate {
+    let status = socket::status(Path::new(SOCKET))?;
+    if !status.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
+    complete_push(&hosts, &before, &status, options)?;
     let found = hosts.all().iter().map(|host| Ok((host, Task::Survey.on::<Vec<Found>>(&hosts, host)?)));
     let found = found.collect::<Result<Vec<_>, Failure>>()?;
     let mut plan = Plan::new(before);
@@ -108,6 +112,25 @@ pub(crate) fn run(options: &Options) -> Ended {
     await_protection(&added.collect::<Vec<_>>())
 }
 
+/// An earlier run may have been interrupted after it has written cluster.toml. The agent of this host is the last one to reload.
+fn complete_push(hosts: &Hosts, file: &Written, status: &Status, options: &Options) -> Result<(), Failure> {
+    let is_unknown = |guest: &Guest| {
+        (options.all || options.names.contains(&guest.domain))
+            && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
+    };
+    let Some(guest) = configured(file.cluster()).into_iter().find(is_unknown) else { return Ok(()) };
+    print(&format!(
+        "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
+        guest.domain
+    ));
+    ask(options.yes)?;
+    push(hosts, file)
+}
+
+fn push(hosts: &Hosts, new: &Written) -> Result<(), Failure> {
+    push_with(hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest add"), &|_| Ok(()))
+}
+
 /// For each candidate, what each other host makes of it.
 fn judge<'a>(
     hosts: &'a Hosts,
@@ -134,9 +157,7 @@ fn adopt(hosts: &Hosts, plan: &Plan<'_>) -> Result<(), Failure> {
         let shared = places.iter().filter(|(seen, _)| seen.sharing().any(|other| other == host));
         Task::Learn(shared.map(|(_, place)| place.clone()).collect()).on::<()>(hosts, host)?;
     }
-    push_with(hosts, plan.new.cluster(), plan.new.text().as_bytes(), &[], Some("palisade guest add"), &|_| {
-        Ok(())
-    })
+    push(hosts, &plan.new)
 }
 
 /// Without a workload, a guest needs its autostart again.

@@ -55,6 +55,13 @@ pub(crate) fn run(options: &Options) -> Ended {
                 "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
             )));
         }
+        let id = before.cluster().workload_named(workload).map(|workload| workload.id);
+        if let Some(backup) = before.cluster().backups.iter().find(|backup| backup.workload == id) {
+            return Err(Failure::failed(format!(
+                "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+                backup.name
+            )));
+        }
         if !removed.contains(&guest) {
             let (after, differing) = changed(&new, |edit| edit.remove_workload(workload)).map_err(|why| {
                 Failure::failed(format!(

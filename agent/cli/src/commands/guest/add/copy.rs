@@ -13,9 +13,8 @@ use palisade_jobs::backup::size;
 
 use super::super::{ask, changed};
 use super::plan::{Plan, quoted};
-use super::{Added, Options, await_protection};
+use super::{Added, Options, await_protection, push};
 use crate::command::{Ended, Failure, print};
-use crate::commands::push::push_with;
 use crate::files::written;
 use crate::guests::Task;
 use crate::guests::copied::{self, take, until};
@@ -196,17 +195,15 @@ impl<'a> Copy<'a> {
 
     fn carry_out(&self, hosts: &Hosts) -> Result<Added<'a>, Failure> {
         let (Self { on, layout, .. }, name) = (self, &self.layout.name);
-        let push = |new: Written| {
-            push_with(hosts, new.cluster(), new.text().as_bytes(), &[], Some("palisade guest add"), &|_| {
-                Ok(())
-            })
-        };
         if written()?.cluster().workload_named(name).is_none() {
             print(&format!("making the volumes of {name}\n"));
             // The file comes first, so that the next run finds the same devices and port.
             copied::configure(hosts, layout)?;
             copied::make_volumes(hosts, on, layout)?;
-            push(self.with_disks(&written()?)?)?;
+        }
+        // An interrupted command may have written the file without a reload.
+        if copied::status_of(name)?.is_none() {
+            push(hosts, &self.with_disks(&written()?)?)?;
         }
         let what = format!(
             "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade copy list {name}`, and move the workload to {0} if it runs elsewhere",
@@ -233,7 +230,7 @@ impl<'a> Copy<'a> {
         let saved: Vec<StatePlace> =
             Task::Adopt(vec![crate::guests::named(new.cluster(), name)?]).on(hosts, on)?;
         Task::Learn(saved).on::<()>(hosts, copied::host(hosts, &layout.sides[1].host)?)?;
-        push(new)?;
+        push(hosts, &new)?;
         until(
             &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),
             || {
