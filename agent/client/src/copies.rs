@@ -82,6 +82,21 @@ pub fn open_mark(keeper_socket: &Path) -> PathBuf {
     keeper_socket.with_extension("open")
 }
 
+/// This file has the numbers of the devices of the DRBD resource that is kept at this socket, one on each line.
+#[must_use]
+pub fn minors_file(keeper_socket: &Path) -> PathBuf {
+    keeper_socket.with_extension("minors")
+}
+
+/// Asks the program that keeps all DRBD resources of a host for one more.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KeepResource {
+    /// Its name in DRBD's configuration.
+    pub name: String,
+    /// Where the agent then gives its orders for this resource.
+    pub socket: PathBuf,
+}
+
 /// A host with a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyHost {

@@ -1,24 +1,27 @@
 //! DRBD resources. DRBD sends each write to the other host before it acknowledges the write (protocol C). When it loses the other host, all
 //! writes wait until its handler `fence-peer` has ended, which ends only after the engine has left the other copy out.
 
+pub(crate) mod all;
 mod disk;
 mod migration;
 mod peer;
+mod primary;
 mod promotion;
 mod resource;
 mod settings;
+mod standby;
 mod state;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyDetails, CopySettings};
+use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::HostId;
-use palisade_proto::copies::{CopyState, SyncSet};
 
 use crate::copy_file::CopyFile;
-use crate::keeper::Store;
+use crate::files::write_if_changed;
+use crate::keeper::{LOOK, Store};
 use crate::link::Agent;
 use crate::pause;
 use peer::{Answer, Peer};
@@ -26,18 +29,18 @@ use promotion::Promotion;
 use resource::Resource;
 use state::{Connection, Disk, State};
 
-/// A copy that is not complete for so long lags.
-const GONE: Duration = Duration::from_millis(700);
-/// If no write ends for so long while one waits for the other host, that host hangs.
-const STALLED: Duration = Duration::from_secs(1);
 /// How often a state is reported that has not changed, because a new agent does not know it.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);
+/// How often the files of a resource are read while nothing happens to it.
+const FULL_LOOK: Duration = Duration::from_secs(1);
 /// Between two attempts to connect, or to attach a disk.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 /// Somebody may change the settings of DRBD.
 const CHECK_AGAIN: Duration = Duration::from_secs(300);
-/// How long programs may take to close the device after they were killed.
-const CLOSING: Duration = Duration::from_secs(20);
+/// How long programs may take to close the device. The agent hears the cause before its kill is over, and tries again.
+const CLOSING: Duration = Duration::from_millis(2500);
+/// How long a promotion may take to end after its handler has refused it.
+const PROMOTION_ENDS: Duration = Duration::from_secs(20);
 
 /// One resource.
 pub(crate) struct Drbd {
@@ -65,9 +68,14 @@ pub(crate) struct Drbd {
     has_missed_writes: bool,
     /// Why the disk is not in use, with the way out.
     disk_problem: Option<String>,
+    /// Why DRBD cannot listen for the other host.
+    address_problem: Option<String>,
+    /// When the state could last not be read, and why.
+    unreadable: Option<(Instant, String)>,
     other: Other,
     next_try: Instant,
-    /// A standby has tried to connect, and DRBD has given up.
+    next_full_look: Instant,
+    /// This host has tried to connect since DRBD was last connected.
     has_tried: bool,
     is_remade: bool,
     /// The last report says that this copy cannot follow the primary.
@@ -110,8 +118,11 @@ impl Drbd {
             following: None,
             has_missed_writes: false,
             disk_problem: None,
+            address_problem: None,
+            unreadable: None,
             other: Other { followed: now, moved: (0, now), reported: None },
             next_try: now,
+            next_full_look: now,
             has_tried: false,
             is_remade: false,
             asks_to_reinitialise: false,
@@ -156,149 +167,50 @@ impl Drbd {
         }
     }
 
+    /// Where the agent gives its orders.
+    fn socket(&self) -> PathBuf {
+        keeper_socket(Path::new(peer::FOLDER), "drbd", &self.resource.name)
+    }
+
+    /// Whether nothing has happened since the last full look.
+    fn is_calm(&self, state: State, now: Instant) -> bool {
+        now < self.next_full_look
+            && self.promotion.is_none()
+            && !self.allows_two
+            && self.last.is_some_and(|last| state.is_as_complete_as(last))
+    }
+
+    fn tell_minors(&self) -> Result<(), String> {
+        let minors: String = self.resource.minors()?.iter().map(|minor| format!("{minor}\n")).collect();
+        // Without the file, the agent asks a program.
+        drop(write_if_changed(&minors_file(&self.socket()), &minors, 0o600));
+        Ok(())
+    }
+
+    fn check_address(&mut self) -> Result<(), String> {
+        let checked = self.resource.can_listen();
+        self.address_problem = checked.clone().err();
+        checked
+    }
+
+    /// The state at some time from `since` on, and that time.
+    fn read(&mut self, since: Instant) -> Result<(Instant, Option<State>), String> {
+        if let Some((_, why)) = self.unreadable.as_ref().filter(|(at, _)| since < *at + TRY_AGAIN) {
+            return Err(why.clone());
+        }
+        // Without the module, `drbdadm` expects the configuration of another version.
+        let read =
+            state::read_since(&[], since).and_then(|_| state::read_since(self.resource.minors()?, since));
+        self.unreadable = read.as_ref().err().map(|why| (since, why.clone()));
+        read
+    }
+
     fn instruct_handlers(&self, may_write: bool) {
         self.peer.answer(match &self.waits_for {
             _ if !may_write => Answer::Refuse,
             Some(hosts) if hosts.is_empty() => Answer::GoOn,
             Some(_) | None => Answer::Wait,
         });
-    }
-
-    fn look_at_primary(&mut self, state: State, now: Instant, agent: &Agent) -> Result<(), String> {
-        let (host, name) = self.other_host()?;
-        let waits = self.waits_for.as_ref().is_none_or(|hosts| !hosts.is_empty());
-        if state.connection == Connection::Connected {
-            self.peer.was_connected(now);
-        }
-        if !self.resource.awaits_peer(state) || state.progress != self.other.moved.0 {
-            self.other.moved = (state.progress, now);
-        }
-        let hangs = state.connection == Connection::Connected
-            && !state.depends_on_peer()
-            && now > self.other.moved.1 + STALLED;
-        let follows = state.peer_has_all() && !hangs;
-        if follows {
-            self.other.followed = now;
-            if let Some(order) = self.asked_to_wait.take() {
-                agent.report(CopyReport::Waits(order));
-            }
-            if let Some((host, order)) = self.catching_up.take() {
-                agent.report(CopyReport::CaughtUp { host, order });
-            }
-        }
-        let lags = hangs || !follows && (self.peer.is_asking() || now > self.other.followed + GONE);
-        let is_told =
-            self.other.reported.is_some_and(|(told, at)| told == follows && now < at + REPORT_AGAIN);
-        if (follows || lags) && !is_told {
-            self.other.reported = Some((follows, now));
-            agent.report(if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) });
-        }
-        self.details.behind.clear();
-        if state.connection == Connection::Connected {
-            // Rounded, so that people are not told of each block.
-            self.details.behind.insert(host, state.behind >> 10 << 20);
-        }
-        self.details.does = match (state.is_primary, state.is_frozen) {
-            (false, _) => {
-                format!("becomes the primary when the cluster knows what the copy on {name} is worth")
-            }
-            (true, true) => {
-                format!("is the primary. Its writes wait until {name} is connected or proven lost")
-            }
-            (true, false) if state.depends_on_peer() => {
-                format!("is the primary, and reads and writes the disk of {name}")
-            }
-            (true, false) => "is the primary".to_owned(),
-        };
-        if now < self.next_try || !state.is_primary {
-            return Ok(());
-        }
-        if state.connection == Connection::StandAlone {
-            self.next_try = now + TRY_AGAIN;
-            self.resource.adm(&["connect"])?;
-        } else if state.is_frozen && !waits && !self.peer.is_asking() {
-            // The handler has ended before its time.
-            self.next_try = now + TRY_AGAIN;
-            self.resource.adm(&["resume-io"])?;
-        }
-        Ok(())
-    }
-
-    fn look_at_standby(&mut self, state: State, now: Instant, agent: &Agent) -> Result<(), String> {
-        self.details.behind.clear();
-        if state.is_complete() && state.peer_is_primary {
-            self.is_remade = false;
-            self.asks_to_reinitialise = false;
-            self.details.problem = None;
-            self.note_following()?;
-        }
-        if self.following.is_none() {
-            "waits for a primary".clone_into(&mut self.details.does);
-            return Ok(());
-        }
-        let (_, name) = self.other_host()?;
-        self.details.does = match state.connection {
-            Connection::Connected if state.disk <= Disk::Inconsistent => {
-                format!("is synchronised with {name}")
-            }
-            Connection::Connected => format!("follows {name}"),
-            Connection::StandAlone | Connection::Connecting => format!("waits for {name}"),
-        };
-        if state.connection == Connection::Connected {
-            self.has_tried = false;
-        }
-        if state.connection != Connection::StandAlone || now < self.next_try {
-            return Ok(());
-        }
-        self.next_try = now + TRY_AGAIN;
-        if self.has_tried && !self.is_rebuilt && self.has_written_for_primary()? {
-            self.details.problem = Some(format!(
-                "this disk has acknowledged writes that {name} lacks, because the disk of {name} failed just before both hosts went down. Save them if you need them, and then make this copy anew with `palisade copy rebuild`"
-            ));
-            return Ok(());
-        }
-        if self.has_tried {
-            // DRBD has found writes on this disk that the primary lacks.
-            self.asks_to_reinitialise = true;
-            agent.report(CopyReport::CannotFollow);
-            return Ok(());
-        }
-        self.has_tried = true;
-        // From now on, DRBD may change the disk, so it is no longer what an old register says. The primary has left it out.
-        let file = self.file()?;
-        self.write(&CopyFile { register: SyncSet::default(), ..file })?;
-        self.resource.adm(&["connect"]).map(drop)
-    }
-
-    /// The primary goes on without this copy, so the writes that only this copy has may be lost.
-    fn reinitialise(&mut self, keeps_old: bool) -> Result<(), String> {
-        if !std::mem::take(&mut self.asks_to_reinitialise) {
-            return Ok(());
-        }
-        let name = &self.resource.name;
-        let connect = format!("`drbdadm connect --discard-my-data {name}`");
-        if keeps_old {
-            self.details.problem = Some(format!(
-                "this disk has writes that no other host has, because their loss was accepted. Save them if you need them, and then run {connect}"
-            ));
-            return Ok(());
-        }
-        if self.is_remade && !self.is_rebuilt {
-            self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, because its data has nothing to do with that of the primary. To replace all data on this disk, run \
-                 `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
-            ));
-            return Ok(());
-        }
-        self.is_remade = true;
-        let me = self.settings()?.me;
-        self.write(&CopyFile::new(me, CopyState::Partial, SyncSet::default()))?;
-        // It may not be connected.
-        drop(self.resource.adm(&["disconnect"]));
-        if std::mem::take(&mut self.is_rebuilt) {
-            self.resource.adm(&["invalidate"])?;
-        }
-        self.resource.adm(&["connect", "--discard-my-data"]).map(drop)
     }
 
     /// Lets frozen writes fail. Otherwise not even SIGKILL ends a program that waits for one. No write is lost that was acknowledged.
@@ -350,13 +262,15 @@ impl Store for Drbd {
             self.is_listening = true;
         }
         self.settings = Some(settings);
+        self.next_full_look = Instant::now();
         self.found = None;
         self.other.reported = None;
         self.checked = None;
         if self.is_open() {
             agent.report(CopyReport::Opened);
         }
-        if let Some(state) = self.resource.state()? {
+        if let (_, Some(state)) = self.read(Instant::now())? {
+            self.tell_minors()?;
             self.known_objection()?;
             // DRBD rejects the settings while it has two primaries.
             self.allows_two = self.is_open() || (state.is_primary && state.peer_is_primary);
@@ -368,6 +282,7 @@ impl Store for Drbd {
     }
 
     fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
+        self.next_full_look = Instant::now();
         match order {
             CopyOrder::Store(register) => {
                 let file = self.file()?;
@@ -456,10 +371,13 @@ impl Store for Drbd {
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        self.waits_for = None;
+        (self.waits_for, self.has_tried) = (None, self.has_tried && !self.is_primary());
+        self.next_full_look = Instant::now();
+        // A start that has failed ends here. The administrator may correct the settings before the next one.
+        self.checked.take_if(|(_, result)| result.is_err());
         self.instruct_handlers(false);
         // SAFE-1: otherwise the resource could become primary after its stop.
-        if self.promotion.as_mut().is_some_and(|promotion| !promotion.ends_within(CLOSING)) {
+        if self.promotion.as_mut().is_some_and(|promotion| !promotion.ends_within(PROMOTION_ENDS)) {
             return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
         }
         self.promotion = None;
@@ -481,12 +399,26 @@ impl Store for Drbd {
         self.close()
     }
 
+    /// Nothing waits for what a complete standby sees.
+    fn time_to_next_look(&self) -> Duration {
+        let is_standby = self.last.is_some_and(|last| !last.is_primary && last.is_complete());
+        if is_standby && !self.allows_two { FULL_LOOK / 2 } else { LOOK }
+    }
+
     fn look(&mut self, agent: &Agent) -> Result<(), String> {
-        let now = Instant::now();
+        // The keeper has waited for at least `LOOK`, so no order of this resource is newer than such a reading.
+        let age = if self.promotion.is_some() { Duration::ZERO } else { LOOK / 2 };
+        let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
+        let (now, state) = self.read(since)?;
+        if let Some(state) = state.filter(|state| self.is_calm(*state, now)) {
+            return if state.is_primary { self.look_at_primary(state, now, agent) } else { Ok(()) };
+        }
+        self.next_full_look = now + FULL_LOOK;
         if self.resource.has_grown() && self.folder.is_some() {
             self.folder = Some(self.folder()?);
+            return Ok(());
         }
-        let state = self.resource.state()?;
+        self.tell_minors()?;
         let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
             return self.attach(state, agent);
         };
@@ -512,13 +444,25 @@ impl Store for Drbd {
 
     fn details(&self) -> CopyDetails {
         let objection = self.checked.as_ref().and_then(|(_, result)| result.clone().err());
-        let problem =
-            objection.or_else(|| self.disk_problem.clone()).or_else(|| self.details.problem.clone());
+        let unreadable = self.unreadable.as_ref().map(|(_, why)| why.clone());
+        let problems =
+            [&unreadable, &objection, &self.disk_problem, &self.address_problem, &self.details.problem];
+        let problem = problems.into_iter().find_map(Clone::clone);
         let notes = self
             .not_opened
             .iter()
             .map(|why| format!("the disk was not opened for the last live migration: {why}"));
         CopyDetails { problem, notes: notes.collect(), ..self.details.clone() }
+    }
+}
+
+/// The process goes on with the other resources.
+impl Drop for Drbd {
+    fn drop(&mut self) {
+        if self.is_listening {
+            self.peer.close(&self.resource.name);
+            drop(std::fs::remove_file(minors_file(&self.socket())));
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::link::{Agent, Event};
 use crate::pause;
 
 /// How often the data is looked at. The clients of a primary may wait until a change is seen.
-const LOOK: Duration = Duration::from_millis(100);
+pub(crate) const LOOK: Duration = Duration::from_millis(100);
 /// The same while a promotion goes on.
 const LOOK_SOON: Duration = Duration::from_millis(10);
 /// The time between two attempts to carry out an order that fails.
@@ -57,6 +57,11 @@ pub(crate) trait Store {
     /// Ends all writes. It returns when no write is possible any more.
     fn demote(&mut self) -> Result<(), String>;
 
+    /// At least [`LOOK`].
+    fn time_to_next_look(&self) -> Duration {
+        LOOK
+    }
+
     /// Looks at the data, and reports what has changed.
     fn look(&mut self, agent: &Agent) -> Result<(), String>;
 
@@ -85,8 +90,8 @@ fn end(store: &mut dyn Store) -> Result<(), String> {
     store.demote()
 }
 
-/// Keeps the copy until the agent ends it.
-pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<Event>) {
+/// Keeps the copy until the agent ends it. Each line of the log begins with `prefix`.
+pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, events: &Receiver<Event>) {
     let mut is_configured = false;
     let mut said = String::new();
     let mut told = CopyDetails::default();
@@ -96,7 +101,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
     let mut next_attempt = Instant::now();
     let mut is_to_end = false;
     loop {
-        let wait = if promotion.is_some() { LOOK_SOON } else { LOOK };
+        let wait = if promotion.is_some() { LOOK_SOON } else { store.time_to_next_look() };
         let done = match events.recv_timeout(wait) {
             Ok(Event::Connected(stream)) => {
                 agent.connect(stream);
@@ -159,7 +164,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, agent: &Agent, events: &Receiver<E
         // The same failure comes back at each look.
         let why = done.err().unwrap_or_default();
         if why != said && !why.is_empty() {
-            eprintln!("{why}");
+            eprintln!("{prefix}{why}");
         }
         said = why;
         let details = store.details();

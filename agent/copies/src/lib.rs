@@ -1,5 +1,6 @@
-//! Keeps this host's copy of a workload's data, as the agent orders it. The agent starts this program by `palisade keep-copy`, and each kind
-//! of data has a module of its own that implements `Store`. The program and the data go on when the agent ends.
+//! Keeps this host's copy of a workload's data, as the agent orders it. The agent starts this program by `palisade keep-copy` for each
+//! database, and by `palisade keep-drbd` for all DRBD resources together. Each kind of data has a module of its own that implements
+//! `Store`. The program and the data go on when the agent ends.
 
 mod copy_file;
 mod drbd;
@@ -73,12 +74,26 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
-            keeper::keep(store, &link::Agent::default(), &received);
+            keeper::keep(store, "", &link::Agent::default(), &received);
             Ok(ExitCode::SUCCESS)
         }
         Verb::Stop => store.demote().map(|()| ExitCode::SUCCESS),
         Verb::Status => Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(STOPPED) }),
     }
+}
+
+/// Keeps all DRBD resources for which the agent asks at this socket, and ends with the last one. `in_background`: leaves a process behind that
+/// does so.
+///
+/// # Errors
+/// A text for people.
+pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
+    if !in_background {
+        return drbd::all::keep(socket);
+    }
+    let mut command = Command::new(own_program()?);
+    command.arg("keep-drbd").arg(socket).stdin(Stdio::null()).current_dir("/").process_group(0);
+    command.spawn().map(drop).map_err(|error| error.to_string())
 }
 
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.

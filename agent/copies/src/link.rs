@@ -44,8 +44,8 @@ impl Agent {
     }
 }
 
-/// Accepts agents at this socket, which only root can open.
-pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<(), String> {
+/// Makes a socket that only root can open.
+pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
         return Err(format!("{}: another program already keeps this copy", path.display()));
     }
@@ -55,7 +55,18 @@ pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<(), String> {
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         Ok(listener)
     };
-    let listener = bind().map_err(|error| format!("{}: {error}", path.display()))?;
+    bind().map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Removes a socket. The thread that waits at it gets a last connection, so that it can end.
+pub(crate) fn unbind(path: &Path) {
+    drop(UnixStream::connect(path));
+    drop(fs::remove_file(path));
+}
+
+/// Accepts agents at this socket, until nobody takes the events any more.
+pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<(), String> {
+    let listener = bind(path)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Ok(reader) = stream.try_clone() else { continue };

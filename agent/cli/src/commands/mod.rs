@@ -35,6 +35,7 @@ commands! {
     Check(check),
     Remote(remote),
     KeepCopy(keep_copy),
+    KeepDrbd(keep_drbd),
     KeepGuests(keep_guests),
     DrbdFencePeer(drbd_fence_peer),
     Describe(describe),

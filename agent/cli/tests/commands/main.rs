@@ -19,5 +19,6 @@ mod completions;
 #[path = "../../../../fencing/devices/tests/peers/configured.rs"]
 mod configured;
 mod fence_direct;
+mod keep_drbd;
 mod restore;
 mod watch;

@@ -2,13 +2,12 @@
 //! which hosts writes wait, so none of its writes is acknowledged without the other host until then.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
 
-use palisade_client::copies::{keeper_socket, open_mark};
+use palisade_client::copies::open_mark;
 use palisade_core::action::CopyReport;
 
-use super::peer::FOLDER;
 use super::state::{Connection, State};
 use super::{Drbd, REPORT_AGAIN};
 use crate::files::at;
@@ -16,7 +15,7 @@ use crate::link::Agent;
 
 impl Drbd {
     fn mark(&self) -> PathBuf {
-        open_mark(&keeper_socket(Path::new(FOLDER), "drbd", &self.resource.name))
+        open_mark(&self.socket())
     }
 
     /// The mark outlives this program, and the agent reads it too.

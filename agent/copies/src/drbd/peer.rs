@@ -1,14 +1,12 @@
 //! DRBD has lost the other host. All writes wait until the handler `fence-peer` has ended, which asks the program that keeps the copy.
 
-use std::fs;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::pause;
+use crate::{link, pause};
 
 /// Emptied at each boot, and only root can open it.
 pub(super) const FOLDER: &str = "/run/palisade";
@@ -60,6 +58,7 @@ struct Handlers {
     /// Handlers that have come before this time are of no use any more.
     outdated: Option<Instant>,
     waiting: usize,
+    is_closed: bool,
 }
 
 /// The handlers that wait now.
@@ -87,20 +86,20 @@ impl Peer {
         self.0.1.notify_all();
     }
 
-    /// Answers the handlers of this resource for as long as this process exists.
+    /// Refuses the handlers that still wait, and takes no further ones.
+    pub(super) fn close(&self, resource: &str) {
+        self.handlers().is_closed = true;
+        self.answer(Answer::Refuse);
+        link::unbind(&socket(resource));
+    }
+
+    /// Answers the handlers of this resource until [`Peer::close`].
     pub(super) fn listen(&self, resource: &str) -> Result<(), String> {
-        let path = socket(resource);
-        drop(fs::remove_file(&path));
-        let bind = || -> std::io::Result<UnixListener> {
-            let listener = UnixListener::bind(&path)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-            Ok(listener)
-        };
-        let listener = bind().map_err(|error| format!("{}: {error}", path.display()))?;
+        let listener = link::bind(&socket(resource))?;
         let peer = self.clone();
         std::thread::spawn(move || {
             // DRBD starts one handler each time that it loses the other host.
-            for mut stream in listener.incoming().flatten() {
+            for mut stream in listener.incoming().flatten().take_while(|_| !peer.handlers().is_closed) {
                 let peer = peer.clone();
                 std::thread::spawn(move || {
                     let status = peer.wait();

@@ -1,6 +1,7 @@
 //! What `drbdadm` does with one resource, and tells about it.
 
 use std::cell::OnceCell;
+use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::SystemTime;
 
@@ -43,7 +44,7 @@ impl Resource {
     }
 
     /// The numbers of its devices on this host.
-    fn minors(&self) -> Result<&[u32], String> {
+    pub(super) fn minors(&self) -> Result<&[u32], String> {
         if let Some(minors) = self.minors.get() {
             return Ok(minors);
         }
@@ -77,8 +78,15 @@ impl Resource {
     pub(super) fn demote(&self) -> Result<(), String> {
         for minor in self.minors()? {
             if state::read(&[*minor])?.is_some_and(|state| state.is_primary) {
-                run(Command::new("drbdsetup").args(["secondary", &minor.to_string()]))
-                    .map_err(|why| format!("DRBD resource {}: {why}", self.name))?;
+                run(Command::new("drbdsetup").args(["secondary", &minor.to_string()])).map_err(|why| {
+                    // The code of "Device is held open by someone".
+                    match why.contains("(-12)") {
+                        true => format!(
+                            "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
+                        ),
+                        false => format!("DRBD resource {}: {why}", self.name),
+                    }
+                })?;
             }
         }
         Ok(())
@@ -117,6 +125,24 @@ impl Resource {
         Ok(())
     }
 
+    /// Whether DRBD can listen at its address. If not, it gives up the connection just as after a split brain.
+    pub(super) fn can_listen(&self) -> Result<(), String> {
+        let Some(address) = own_address(&self.adm(&["--dry-run", "connect"])?) else { return Ok(()) };
+        TcpListener::bind(address).map(drop).map_err(|error| {
+            match error.kind() == std::io::ErrorKind::AddrInUse {
+                true => {
+                    format!(
+                        "another program uses TCP port {}, which DRBD needs. `ss -tanp` names that program",
+                        address.port()
+                    )
+                }
+                false => {
+                    format!("DRBD cannot listen at {address}: {error}. Check that this host has the address")
+                }
+            }
+        })
+    }
+
     /// Names the disks of this resource by numbers that DRBD has written on them when it was set up. So another disk has another name.
     pub(super) fn disks(&self) -> Result<String, String> {
         let [devices, places] = [self.adm(&["sh-md-dev"])?, self.adm(&["sh-md-idx"])?];
@@ -152,6 +178,12 @@ impl Resource {
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
         state.is_unanswered && (!state.is_verifying || (!state.awaits_disk && writes()))
     }
+}
+
+/// The first address in a command such as `drbdsetup-84 connect shop ipv4:10.0.0.1:7789 ipv4:10.0.0.2:7789`.
+fn own_address(command: &str) -> Option<SocketAddr> {
+    // The dry run may quote the brackets of an IPv6 address for the shell.
+    command.replace('\\', "").split_whitespace().find_map(|word| word.split_once(':')?.1.parse().ok())
 }
 
 /// Whether this word is a number by which DRBD names a disk.

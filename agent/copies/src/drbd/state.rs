@@ -1,8 +1,11 @@
 //! The state of a resource, as the kernel shows it in `/proc/drbd`. Reading this file costs less than a program, and always gives the present
 //! state.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use palisade_os::program::{self, TimeLimit};
 
@@ -68,19 +71,44 @@ impl State {
         self.connection == Connection::Connected && self.peer_disk == Disk::UpToDate
     }
 
+    /// Both copies are complete, and each has the role that it had before.
+    pub(super) fn is_as_complete_as(self, before: Self) -> bool {
+        self.is_complete()
+            && before.is_complete()
+            && (self.is_primary, self.peer_is_primary) == (before.is_primary, before.peer_is_primary)
+    }
+
     /// Reads and writes would fail without the connection.
     pub(super) fn depends_on_peer(self) -> bool {
         self.disk <= Disk::Inconsistent && self.peer_has_all()
     }
 }
 
-/// `None` if the resource has not been brought up.
+/// The states of all volumes by their numbers.
+type Volumes = BTreeMap<u32, State>;
+
+/// The present state. `None` if the resource has not been brought up.
 pub(super) fn read(minors: &[u32]) -> Result<Option<State>, String> {
+    read_since(minors, Instant::now()).map(|(_, state)| state)
+}
+
+/// The state at some time from `since` on, and that time. The file has all resources of the host, so they share their readings.
+pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<State>), String> {
+    static LAST: Mutex<Option<(Instant, Volumes)>> = Mutex::new(None);
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let (at, volumes) = match &mut *last {
+        Some(reading) if reading.0 >= since => reading,
+        old => old.insert((Instant::now(), read_all()?)),
+    };
+    Ok((*at, together(volumes, minors)))
+}
+
+fn read_all() -> Result<Volumes, String> {
     let text = fs::read_to_string(PROC).map_err(|_| {
-        "the kernel module of DRBD is not loaded. Run `modprobe drbd`, and `systemctl status systemd-modules-load` if it is missing after a reboot"
+        "the kernel module of DRBD is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel"
             .to_owned()
     })?;
-    parse(&text, minors)
+    parse(&text)
 }
 
 /// Whether any resource of this host is primary.
@@ -114,14 +142,18 @@ fn is_supported(text: &str) -> Result<(), String> {
     }
 }
 
-fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
+fn parse(text: &str) -> Result<Volumes, String> {
     is_supported(text)?;
+    let numbered = |(first, second): (&str, &str)| {
+        Some((first.split_once(':')?.0.trim().parse().ok()?, volume(first, second)?))
+    };
+    Ok(text.lines().zip(text.lines().skip(1).chain([""])).filter_map(numbered).collect())
+}
+
+fn together(volumes: &Volumes, minors: &[u32]) -> Option<State> {
     let mut all: Option<State> = None;
     for minor in minors {
-        let head = format!("{minor}:");
-        let mut lines = text.lines().skip_while(|line| line.split_whitespace().next() != Some(&head));
-        let volume = lines.next().and_then(|first| volume(first, lines.next().unwrap_or_default()));
-        let Some(volume) = volume else { return Ok(None) };
+        let volume = *volumes.get(minor)?;
         all = Some(all.map_or(volume, |all| State {
             connection: all.connection.min(volume.connection),
             is_primary: all.is_primary || volume.is_primary,
@@ -136,7 +168,7 @@ fn parse(text: &str, minors: &[u32]) -> Result<Option<State>, String> {
             behind: all.behind + volume.behind,
         }));
     }
-    Ok(all)
+    all
 }
 
 /// Reads two lines, such as ` 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----` with its counters.
@@ -197,7 +229,7 @@ mod tests {
              \x202: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0 dw:0 dr:0 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
              \x2010: cs:Unconfigured\n"
         );
-        let of = |minors: &[u32]| parse(&text, minors).unwrap();
+        let of = |minors: &[u32]| together(&parse(&text).unwrap(), minors);
         let first = of(&[0]).unwrap();
         assert!(first.is_complete() && first.is_primary && !first.is_frozen && !first.is_unanswered);
         let both = of(&[0, 1]).unwrap();
@@ -209,6 +241,6 @@ mod tests {
         for minors in [&[10][..], &[0, 10], &[7], &[]] {
             assert_eq!(of(minors), None, "{minors:?}");
         }
-        assert!(parse("version: 9.1.7 (api:2/proto:110-121)\n", &[0]).unwrap_err().contains("DRBD 8.4"));
+        assert!(parse("version: 9.1.7 (api:2/proto:110-121)\n").unwrap_err().contains("DRBD 8.4"));
     }
 }

@@ -249,7 +249,7 @@ impl Command {
 
     /// SAFE-12: a workload may write output for as long as it runs. The output is on the same file system as the agent's state file, which
     /// must always have room. The workload appends, so it goes on at the new end of the file.
-    fn bound_output(&self) {
+    pub(super) fn bound_output(&self) {
         let path = self.output_file();
         // Not there before the first start.
         let Ok(found) = std::fs::metadata(&path) else { return };
@@ -289,7 +289,7 @@ impl Command {
     }
 
     /// Kills all processes that a start has left, and waits until they are gone.
-    async fn sweep(&self) -> Result<(), String> {
+    pub(super) async fn sweep(&self) -> Result<(), String> {
         let cgroup = self.cgroup();
         let emptied = match &cgroup {
             Some(cgroup) => cgroup.kill(SWEEP).await,

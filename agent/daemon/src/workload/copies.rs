@@ -3,14 +3,15 @@
 //!
 //! The part runs while its data accepts writes on this host. A standby counts as stopped.
 
+mod drbd;
 mod link;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use async_trait::async_trait;
-use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket, open_mark};
+use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_os::secret;
@@ -22,7 +23,7 @@ use super::command::{Command, LSB};
 use super::driver::{Connect, Drive, Driver, Limits, Of, StartError};
 use super::report::Report;
 use super::{Autostart, Observed};
-use link::Link;
+use link::{BEGINS, Keeper, Link};
 
 const PROGRAM: &str = "palisade";
 
@@ -33,26 +34,19 @@ struct Copied {
     limits: Limits,
     /// The file that says whether Debian starts the PostgreSQL cluster at boot.
     start_conf: Option<PathBuf>,
-    open_mark: PathBuf,
+    socket: PathBuf,
 }
 
 impl Connect for part::Postgres {
     fn driver(&self, of: Of<'_>) -> Driver {
         let start_conf = format!("/etc/postgresql/{}/{}/start.conf", self.version, self.name);
-        Driver::from(Copied::new(&of, Some(start_conf.into())))
-    }
-}
-
-impl Connect for part::Drbd {
-    fn driver(&self, of: Of<'_>) -> Driver {
-        // The program that keeps the copy refuses a resource that DRBD itself promotes at boot.
-        Driver::from(Copied::new(&of, None))
+        Copied::new(&of, Some(start_conf.into())).with_own_keeper()
     }
 }
 
 impl Connect for part::OwnCopy {
     fn driver(&self, of: Of<'_>) -> Driver {
-        Driver::from(Copied::new(&of, None))
+        Copied::new(&of, None).with_own_keeper()
     }
 }
 
@@ -68,19 +62,23 @@ impl Copied {
         let keeper = Command::new(of.host.clone(), of.tag.clone(), of.name, argv, limits, LSB, Vec::new());
         let keeper = Arc::new(keeper);
         let link = of.host.copies.link(&socket);
-        link.is_kept_by(&keeper);
-        Self { keeper, link, limits, start_conf, open_mark: open_mark(&socket) }
+        Self { keeper, link, limits, start_conf, socket }
+    }
+
+    fn with_own_keeper(self) -> Driver {
+        self.link.is_kept_by(Keeper::Own(self.keeper.clone()));
+        Driver::from(self)
     }
 }
 
 #[async_trait]
 impl Drive for Copied {
     async fn start(&self) -> Result<(), StartError> {
-        Ok(self.link.ask(CopyCommand::Promote, self.limits.start).await?)
+        Ok(self.link.ask(CopyCommand::Promote, BEGINS, self.limits.start).await.map_err(String::from)??)
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.link.ask(CopyCommand::Demote, self.limits.stop).await
+        self.link.ask(CopyCommand::Demote, BEGINS, self.limits.stop).await?
     }
 
     async fn kill(&self) -> Result<(), String> {
@@ -89,10 +87,6 @@ impl Drive for Copied {
 
     async fn status(&self) -> Observed {
         self.keeper.look(self.limits.look).await
-    }
-
-    fn is_open_for_guest(&self) -> bool {
-        self.open_mark.exists()
     }
 
     async fn autostart(&self) -> Autostart {
@@ -138,6 +132,7 @@ fn sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
 #[derive(Default)]
 pub(super) struct Copies {
     links: Mutex<BTreeMap<PathBuf, Arc<Link>>>,
+    drbd: OnceLock<Arc<drbd::SharedKeeper>>,
     /// A workload may have ended by itself.
     pub(super) ended: Arc<Notify>,
 }

@@ -9,24 +9,51 @@ use std::time::Duration;
 use palisade_client::copies::{CopyCommand, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::WorkloadId;
+use serde::Serialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
+use super::drbd::SharedKeeper;
 use crate::workload::command::Command;
 use crate::workload::driver::{Drive as _, StartError};
 use crate::workload::report::Report;
 
 /// Between two attempts to reach the program.
-const AGAIN: Duration = Duration::from_millis(100);
+pub(super) const AGAIN: Duration = Duration::from_millis(100);
 /// How long the program may take until it begins with a command. It does nothing that takes long at other times.
-const BEGINS: Duration = Duration::from_secs(10);
+pub(super) const BEGINS: Duration = Duration::from_secs(10);
 /// After a failed start of the program.
 const LATER: Duration = Duration::from_secs(5);
 /// A line of the program is never longer.
 const LINE_MAX: usize = 64 * 1024;
 
 type Done = Result<(), String>;
+
+/// The program has given no result.
+pub(super) enum NoAnswer {
+    Hangs,
+    HasEnded,
+    TookLongerThan(Duration),
+}
+
+impl From<NoAnswer> for String {
+    fn from(why: NoAnswer) -> Self {
+        match why {
+            NoAnswer::Hangs => "the program that keeps the copy hangs, maybe because of the disk".to_owned(),
+            NoAnswer::HasEnded => "the program that keeps the copy has ended".to_owned(),
+            NoAnswer::TookLongerThan(limit) => format!("this took longer than {} s", limit.as_secs()),
+        }
+    }
+}
+
+/// How the program is started.
+#[derive(Clone)]
+pub(super) enum Keeper {
+    Own(Arc<Command>),
+    /// With the name of the DRBD resource.
+    Shared(Arc<SharedKeeper>, String),
+}
 
 pub(super) struct Link {
     socket: PathBuf,
@@ -47,17 +74,23 @@ struct Asked {
 
 #[derive(Default)]
 struct State {
-    keeper: Option<Arc<Command>>,
+    keeper: Option<Keeper>,
     settings: Option<CopySettings>,
     /// The workload, and the task that keeps the connection for it.
     task: Option<(WorkloadId, AbortHandle)>,
     asked: BTreeMap<u64, Asked>,
+    /// The program may still make the data accept writes, until a command with this number or a later one has succeeded.
+    may_promote_until: Option<u64>,
     /// The last order of each kind that the program has not carried out yet, as far as the agent knows. A program that starts again gets
     /// them once more.
     open: Vec<CopyOrder>,
 }
 
 impl State {
+    fn is_awaited(&self, number: u64) -> bool {
+        self.asked.get(&number).is_some_and(|asked| !asked.done.is_closed())
+    }
+
     fn begin(&mut self, order: &CopyOrder) {
         let kind = std::mem::discriminant(order);
         // A host that waits for other copies follows none any more. SAFE-13: a standby must never be told again to wait for nobody.
@@ -69,7 +102,7 @@ impl State {
             )
         };
         self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
-        // A kill closes the copy, and starts the program again.
+        // A kill may have closed the copy before the program starts again.
         self.open.extend((*order != CopyOrder::Open).then(|| order.clone()));
     }
 
@@ -94,15 +127,17 @@ impl Link {
         // The engine gives a few orders at each change, and waits for the answers.
         let (commands, received) = mpsc::unbounded_channel();
         let received = tokio::sync::Mutex::new(received);
-        Self { socket, commands, received, state: Mutex::default(), numbers: AtomicU64::new(0), ended }
+        // An earlier agent may have given any order.
+        let state = Mutex::new(State { may_promote_until: socket.exists().then_some(0), ..State::default() });
+        Self { socket, commands, received, state, numbers: AtomicU64::new(0), ended }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn is_kept_by(&self, keeper: &Arc<Command>) {
-        self.state().keeper = Some(keeper.clone());
+    pub(super) fn is_kept_by(&self, keeper: Keeper) {
+        self.state().keeper = Some(keeper);
     }
 
     /// Begins to keep the copy, or tells the program the new settings.
@@ -146,6 +181,9 @@ impl Link {
     }
 
     pub(super) fn order(&self, order: CopyOrder) {
+        if order == CopyOrder::Open {
+            self.state().may_promote_until = Some(self.numbers.load(Ordering::Relaxed));
+        }
         // A restart must not be repeated.
         if !matches!(order, CopyOrder::Task(_)) {
             self.state().begin(&order);
@@ -158,25 +196,39 @@ impl Link {
         drop(self.commands.send(command));
     }
 
-    /// Gives a command and waits for its result.
-    pub(super) async fn ask(&self, command: fn(u64) -> CopyCommand, limit: Duration) -> Done {
+    /// Whether the program has an order that could still make the data accept writes.
+    pub(super) fn may_promote(&self) -> bool {
+        self.state().may_promote_until.is_some()
+    }
+
+    /// The program has been killed with all its children.
+    pub(super) fn has_been_killed(&self) {
+        self.state().may_promote_until = None;
+    }
+
+    /// Gives a command and waits for its result. The program has to begin within `prompt`.
+    pub(super) async fn ask(
+        &self,
+        command: fn(u64) -> CopyCommand,
+        prompt: Duration,
+        limit: Duration,
+    ) -> Result<Done, NoAnswer> {
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         let ((begun, begins), (done, ends)) = (oneshot::channel(), oneshot::channel());
         self.state().asked.insert(number, Asked { begun: Some(begun), done });
+        if matches!(command(number), CopyCommand::Promote(_)) {
+            self.state().may_promote_until = Some(number);
+        }
         self.send(command(number));
-        let has_begun = tokio::time::timeout(BEGINS, begins).await;
-        let result = match has_begun {
-            Ok(_) => tokio::time::timeout(limit, ends).await,
-            Err(_) => {
-                Ok(Ok(Err("the program that keeps the copy hangs, maybe because of the disk".to_owned())))
-            }
+        let result = match tokio::time::timeout(prompt, begins).await {
+            Ok(_) => match tokio::time::timeout(limit, ends).await {
+                Ok(ended) => ended.map_err(|_| NoAnswer::HasEnded),
+                Err(_) => Err(NoAnswer::TookLongerThan(limit)),
+            },
+            Err(_) => Err(NoAnswer::Hangs),
         };
         self.state().asked.remove(&number);
-        match result {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err("the program that keeps the copy has ended".to_owned()),
-            Err(_) => Err(format!("this took longer than {} s", limit.as_secs())),
-        }
+        result
     }
 
     /// Keeps the connection, and starts the program if it does not run.
@@ -198,9 +250,12 @@ impl Link {
                 Err(_) if tokio::time::Instant::now() < next_start => {}
                 Err(_) => {
                     let keeper = self.state().keeper.clone();
-                    if let Some(keeper) = keeper
-                        && let Err(StartError::NotBegun(why) | StartError::Failed(why)) = keeper.start().await
-                    {
+                    let started = match keeper {
+                        Some(Keeper::Own(keeper)) => keeper.start().await,
+                        Some(Keeper::Shared(keeper, name)) => keeper.keep(name, &self.socket).await,
+                        None => Ok(()),
+                    };
+                    if let Err(StartError::NotBegun(why) | StartError::Failed(why)) = started {
                         tracing::error!("cannot start the program that keeps a copy: {why}");
                         tokio::time::sleep(LATER).await;
                     }
@@ -232,6 +287,8 @@ impl Link {
         loop {
             tokio::select! {
                 command = commands.recv() => match command {
+                    // SAFE-1: a kill may have ended the start while the program was away.
+                    Some(CopyCommand::Promote(number)) if !self.state().is_awaited(number) => {}
                     Some(command) => send(stream, &command).await?,
                     None => return Ok(()),
                 },
@@ -271,6 +328,8 @@ impl Link {
                 }
             }
             CopyMessage::Done(number, result) => {
+                // A demotion also fails if a promotion does not end.
+                self.state().may_promote_until.take_if(|until| *until <= number && result.is_ok());
                 let asked = self.state().asked.remove(&number);
                 if let Some(asked) = asked {
                     // The time limit may have passed.
@@ -283,7 +342,7 @@ impl Link {
     }
 }
 
-async fn send(stream: &UnixStream, command: &CopyCommand) -> std::io::Result<()> {
+pub(super) async fn send(stream: &UnixStream, command: &impl Serialize) -> std::io::Result<()> {
     let mut line = serde_json::to_vec(command)?;
     line.push(b'\n');
     let mut rest = line.as_slice();

@@ -1,0 +1,23 @@
+//! `palisade keep-drbd`: the program that keeps all DRBD resources of this host. The agent starts it.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+
+use crate::command::{Ended, Failure};
+
+#[derive(Debug, Args)]
+#[command(hide = true)]
+pub(crate) struct Options {
+    /// Leave the program running, and return.
+    #[arg(long)]
+    background: bool,
+    /// Where the agent reaches this program.
+    socket: PathBuf,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    palisade_copies::keep_drbd(&options.socket, options.background).map_err(Failure::failed)?;
+    Ok(ExitCode::SUCCESS)
+}

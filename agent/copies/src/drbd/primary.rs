@@ -1,0 +1,88 @@
+//! The primary watches the other copy, and tells the engine whether that copy follows.
+
+use std::time::{Duration, Instant};
+
+use palisade_core::action::CopyReport;
+
+use super::state::{Connection, State};
+use super::{Drbd, REPORT_AGAIN, TRY_AGAIN};
+use crate::link::Agent;
+
+/// A copy that is not complete for so long lags.
+const GONE: Duration = Duration::from_millis(700);
+/// If no write ends for so long while one waits for the other host, that host hangs.
+const STALLED: Duration = Duration::from_secs(1);
+
+impl Drbd {
+    pub(super) fn look_at_primary(
+        &mut self,
+        state: State,
+        now: Instant,
+        agent: &Agent,
+    ) -> Result<(), String> {
+        let (host, name) = self.other_host()?;
+        let waits = self.waits_for.as_ref().is_none_or(|hosts| !hosts.is_empty());
+        if state.connection == Connection::Connected {
+            self.peer.was_connected(now);
+        }
+        if !self.resource.awaits_peer(state) || state.progress != self.other.moved.0 {
+            self.other.moved = (state.progress, now);
+        }
+        let hangs = state.connection == Connection::Connected
+            && !state.depends_on_peer()
+            && now > self.other.moved.1 + STALLED;
+        let follows = state.peer_has_all() && !hangs;
+        if follows {
+            self.other.followed = now;
+            if let Some(order) = self.asked_to_wait.take() {
+                agent.report(CopyReport::Waits(order));
+            }
+            if let Some((host, order)) = self.catching_up.take() {
+                agent.report(CopyReport::CaughtUp { host, order });
+            }
+        }
+        let lags = hangs || !follows && (self.peer.is_asking() || now > self.other.followed + GONE);
+        let is_told =
+            self.other.reported.is_some_and(|(told, at)| told == follows && now < at + REPORT_AGAIN);
+        if (follows || lags) && !is_told {
+            self.other.reported = Some((follows, now));
+            agent.report(if follows { CopyReport::Follows(host) } else { CopyReport::Lags(host) });
+        }
+        self.details.behind.clear();
+        if state.connection == Connection::Connected {
+            // Rounded, so that people are not told of each block.
+            self.details.behind.insert(host, state.behind >> 10 << 20);
+        }
+        self.details.does = match (state.is_primary, state.is_frozen) {
+            (false, _) => {
+                format!("becomes the primary when the cluster knows what the copy on {name} is worth")
+            }
+            (true, true) => {
+                format!("is the primary. Its writes wait until {name} is connected or proven lost")
+            }
+            (true, false) if state.depends_on_peer() => {
+                format!("is the primary, and reads and writes the disk of {name}")
+            }
+            (true, false) => "is the primary".to_owned(),
+        };
+        if state.connection != Connection::StandAlone {
+            (self.has_tried, self.address_problem) = (false, None);
+        }
+        if now < self.next_try || !state.is_primary {
+            return Ok(());
+        }
+        if state.connection == Connection::StandAlone {
+            self.next_try = now + TRY_AGAIN;
+            // The first attempt follows the loss of the other host, when all resources are busy.
+            if std::mem::replace(&mut self.has_tried, true) {
+                self.check_address()?;
+            }
+            self.resource.adm(&["connect"])?;
+        } else if state.is_frozen && !waits && !self.peer.is_asking() {
+            // The handler has ended before its time.
+            self.next_try = now + TRY_AGAIN;
+            self.resource.adm(&["resume-io"])?;
+        }
+        Ok(())
+    }
+}

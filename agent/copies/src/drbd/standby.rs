@@ -1,0 +1,96 @@
+//! A standby connects to its primary. If DRBD refuses that, the standby is made anew.
+
+use std::time::Instant;
+
+use palisade_core::action::CopyReport;
+use palisade_proto::copies::{CopyState, SyncSet};
+
+use super::state::{Connection, Disk, State};
+use super::{Drbd, TRY_AGAIN};
+use crate::copy_file::CopyFile;
+use crate::link::Agent;
+
+impl Drbd {
+    pub(super) fn look_at_standby(
+        &mut self,
+        state: State,
+        now: Instant,
+        agent: &Agent,
+    ) -> Result<(), String> {
+        self.details.behind.clear();
+        if state.is_complete() && state.peer_is_primary {
+            self.is_remade = false;
+            self.asks_to_reinitialise = false;
+            self.details.problem = None;
+            self.note_following()?;
+        }
+        if self.following.is_none() {
+            "waits for a primary".clone_into(&mut self.details.does);
+            return Ok(());
+        }
+        let (_, name) = self.other_host()?;
+        self.details.does = match state.connection {
+            Connection::Connected if state.disk <= Disk::Inconsistent => {
+                format!("is synchronised with {name}")
+            }
+            Connection::Connected => format!("follows {name}"),
+            Connection::StandAlone | Connection::Connecting => format!("waits for {name}"),
+        };
+        if state.connection == Connection::Connected {
+            (self.has_tried, self.address_problem) = (false, None);
+        }
+        if state.connection != Connection::StandAlone || now < self.next_try {
+            return Ok(());
+        }
+        self.next_try = now + TRY_AGAIN;
+        self.check_address().inspect_err(|_| self.has_tried &= self.is_rebuilt)?;
+        if self.has_tried && !self.is_rebuilt && self.has_written_for_primary()? {
+            self.details.problem = Some(format!(
+                "this disk has acknowledged writes that {name} lacks, because the disk of {name} failed just before both hosts went down. Save them if you need them, and then make this copy anew with `palisade copy rebuild`"
+            ));
+            return Ok(());
+        }
+        if self.has_tried {
+            // DRBD has found writes on this disk that the primary lacks.
+            self.asks_to_reinitialise = true;
+            agent.report(CopyReport::CannotFollow);
+            return Ok(());
+        }
+        self.has_tried = true;
+        // From now on, DRBD may change the disk, so it is no longer what an old register says. The primary has left it out.
+        let file = self.file()?;
+        self.write(&CopyFile { register: SyncSet::default(), ..file })?;
+        self.resource.adm(&["connect"]).map(drop)
+    }
+
+    /// The primary goes on without this copy, so the writes that only this copy has may be lost.
+    pub(super) fn reinitialise(&mut self, keeps_old: bool) -> Result<(), String> {
+        if !std::mem::take(&mut self.asks_to_reinitialise) {
+            return Ok(());
+        }
+        let name = &self.resource.name;
+        let connect = format!("`drbdadm connect --discard-my-data {name}`");
+        if keeps_old {
+            self.details.problem = Some(format!(
+                "this disk has writes that no other host has, because their loss was accepted. Save them if you need them, and then run {connect}"
+            ));
+            return Ok(());
+        }
+        if self.is_remade && !self.is_rebuilt {
+            self.details.problem = Some(format!(
+                "DRBD does not synchronise this disk, because its data has nothing to do with that of the primary. To replace all data on this disk, run \
+                 `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
+            ));
+            return Ok(());
+        }
+        self.is_remade = true;
+        let me = self.settings()?.me;
+        self.write(&CopyFile::new(me, CopyState::Partial, SyncSet::default()))?;
+        // It may not be connected.
+        drop(self.resource.adm(&["disconnect"]));
+        if std::mem::take(&mut self.is_rebuilt) {
+            self.resource.adm(&["invalidate"])?;
+        }
+        self.resource.adm(&["connect", "--discard-my-data"]).map(drop)
+    }
+}

@@ -1,0 +1,165 @@
+//! DRBD resources. A host may have a hundred, so one program keeps all of them, and a look starts no program.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use palisade_client::copies::{CopyCommand, KeepResource, minors_file, open_mark};
+use palisade_core::config::part;
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+
+use super::link::{AGAIN, BEGINS, Keeper, NoAnswer, send};
+use super::{Copied, program};
+use crate::workload::command::{Command, LSB};
+use crate::workload::driver::{Connect, Drive, Driver, Host, Limits, Of, StartError};
+use crate::workload::{Autostart, Observed, STATUS_TIMEOUT};
+
+/// The part of the kill budget in which the program has to begin with the demotion.
+const PROMPT: Duration = Duration::from_millis(1500);
+
+/// The program `palisade keep-drbd`.
+pub(super) struct SharedKeeper {
+    program: Command,
+    socket: PathBuf,
+    /// Under systemd, a start ends the program of the start before.
+    starting: Mutex<()>,
+}
+
+impl SharedKeeper {
+    fn new(host: &Arc<Host>) -> Self {
+        let socket = host.options.run_dir.join("keep-drbd.sock");
+        let start = [&program(), "keep-drbd", "--background", &socket.display().to_string()];
+        // Its end changes nothing of the resources, and the agent looks at its socket.
+        let nothing = vec!["/bin/true".to_owned()];
+        let argv = [start.map(str::to_owned).to_vec(), nothing.clone(), nothing];
+        let limits = Limits { start: BEGINS, stop: BEGINS, look: STATUS_TIMEOUT };
+        let program = Command::new(host.clone(), "drbd".to_owned(), "DRBD", argv, limits, LSB, Vec::new());
+        Self { program, socket, starting: Mutex::new(()) }
+    }
+
+    /// Asks for one more resource, and starts the program if it does not run.
+    pub(super) async fn keep(&self, name: String, socket: &Path) -> Result<(), StartError> {
+        let _only_one = self.starting.lock().await;
+        if UnixStream::connect(&self.socket).await.is_err() {
+            self.program.start().await?;
+        }
+        let resource = KeepResource { name, socket: socket.to_owned() };
+        let asked = async {
+            loop {
+                match UnixStream::connect(&self.socket).await {
+                    Ok(stream) => return send(&stream, &resource).await,
+                    Err(_) => tokio::time::sleep(AGAIN).await,
+                }
+            }
+        };
+        let asked = tokio::time::timeout(BEGINS, asked).await.unwrap_or_else(|late| Err(late.into()));
+        Ok(asked.map_err(|error| format!("{}: {error}", self.socket.display()))?)
+    }
+}
+
+struct Resource {
+    copied: Copied,
+    keeper: Arc<SharedKeeper>,
+}
+
+impl Connect for part::Drbd {
+    fn driver(&self, of: Of<'_>) -> Driver {
+        let keeper = of.host.copies.drbd.get_or_init(|| Arc::new(SharedKeeper::new(of.host))).clone();
+        let copied = Copied::new(&of, None);
+        copied.link.is_kept_by(Keeper::Shared(keeper.clone(), of.part.kind.which()));
+        Driver::from(Resource { copied, keeper })
+    }
+}
+
+impl Resource {
+    fn is_primary(&self) -> Option<bool> {
+        let minors = std::fs::read_to_string(minors_file(&self.copied.socket)).unwrap_or_default();
+        is_primary(&std::fs::read_to_string("/proc/drbd").ok()?, &minors)
+    }
+}
+
+#[async_trait]
+impl Drive for Resource {
+    async fn start(&self) -> Result<(), StartError> {
+        self.copied.start().await
+    }
+
+    async fn stop(&self) -> Result<(), String> {
+        self.copied.stop().await
+    }
+
+    /// SAFE-1: no earlier order may make the resource primary afterwards. The program takes its orders one after the other. If it does
+    /// not answer and has such an order, it is killed. The other resources go on meanwhile, and get their orders again.
+    async fn kill(&self) -> Result<(), String> {
+        match self.copied.link.ask(CopyCommand::Demote, PROMPT, self.copied.limits.stop).await {
+            Ok(demoted) => demoted,
+            Err(late @ NoAnswer::TookLongerThan(_)) => Err(late.into()),
+            Err(NoAnswer::Hangs | NoAnswer::HasEnded) => {
+                if self.copied.link.may_promote() {
+                    self.keeper.program.sweep().await?;
+                    // An earlier release has started a program for this resource alone.
+                    self.copied.keeper.sweep().await?;
+                    self.copied.link.has_been_killed();
+                }
+                if self.is_primary() == Some(false) { Ok(()) } else { self.copied.kill().await }
+            }
+        }
+    }
+
+    async fn status(&self) -> Observed {
+        self.keeper.program.bound_output();
+        match self.is_primary() {
+            Some(true) => Observed::Running,
+            Some(false) => Observed::Stopped,
+            None => self.copied.status().await,
+        }
+    }
+
+    fn is_open_for_guest(&self) -> bool {
+        open_mark(&self.copied.socket).exists()
+    }
+
+    /// The program that keeps the copy refuses a resource that DRBD itself promotes at boot.
+    async fn autostart(&self) -> Autostart {
+        Autostart::Off
+    }
+}
+
+/// Whether one of the devices with these numbers is primary, by the text of `/proc/drbd`. `None`: the text does not tell.
+fn is_primary(text: &str, minors: &str) -> Option<bool> {
+    if !text.contains(" ro:Primary/") {
+        return Some(false);
+    }
+    let role = |minor: &str| {
+        let line =
+            text.lines().find(|line| line.split_once(':').is_some_and(|(of, _)| of.trim() == minor))?;
+        line.split_once(" ro:").map(|(_, roles)| roles.starts_with("Primary/"))
+    };
+    minors.lines().map(role).collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resource_is_stopped_only_if_the_kernel_shows_that_none_of_its_devices_is_primary() {
+        let text = "version: 8.4.11 (api:1/proto:86-101)\n \
+             1: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----\n    ns:0 nr:0\n\
+             10: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0\n\
+             11: cs:Unconfigured\n";
+        for (minors, is) in [
+            ("1\n", Some(false)),
+            ("10\n", Some(true)),
+            ("1\n10\n", Some(true)),
+            ("1\n11\n", None),
+            ("1\n0\n", None),
+            ("", None),
+        ] {
+            assert_eq!(is_primary(text, minors), is, "{minors:?}");
+        }
+        assert_eq!(is_primary(&text.replace("ro:Primary/", "ro:Secondary/"), ""), Some(false));
+    }
+}
