@@ -158,7 +158,7 @@ emulating() {
     deep "machines: $long_machines" "$lab" machines --jobs 3 $long_machines
     await rounds
     usual "guests" "$lab" guests
-    deep "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-scrub drbd-guest drbd-migrations
+    deep "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-scrub drbd-guest drbd-adding drbd-migrations
 }
 
 # What computes. It lets the tests that wait for a peer or a time-out go first: a compiler beside them would disturb them.
@@ -251,6 +251,7 @@ alone() {
     deep "benchmark: baselines" cargo run --quiet --locked --release -p palisade-core --example baselines
     deep "benchmark: recordings" cargo nextest run --locked --release -p palisade-agent --run-ignored only --no-capture what_recording_a_step_costs
     deep "benchmark: why, on a large journal" sh tests/journals/why-speed.sh "$target/shipped"
+    deep "benchmark: DRBD" "$lab" guests --jobs 1 drbd-speed drbd-many
     deep "no suspicion on a busy machine" "$lab" quiet
     deep "all disasters" "$lab" disasters
     deep "drills: real losses" "$lab" drills --losses 10

@@ -203,7 +203,7 @@ fn target() -> Result<PathBuf> {
 }
 
 /// The newest package of this name.
-fn package(name: &str) -> Result<PathBuf> {
+pub(crate) fn package(name: &str) -> Result<PathBuf> {
     let dir = target()?.join("debian");
     let entries = fs::read_dir(&dir).map(|entries| entries.flatten().map(|entry| entry.path()).collect());
     let files: Vec<PathBuf> = entries.unwrap_or_default();

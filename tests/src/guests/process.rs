@@ -12,7 +12,7 @@ use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::wait;
 
 /// It ends when it has computed for so long, whatever happens to us; a guest's init has such a limit in its own time.
-const LIFE_LIMIT_S: u32 = 900;
+const LIFE_LIMIT_S: u32 = 7200;
 /// The kernel freezes a process within milliseconds.
 const FREEZE_LIMIT: Duration = Duration::from_secs(5);
 

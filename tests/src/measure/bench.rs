@@ -208,7 +208,7 @@ pub(super) fn in_turn<T>(
 }
 
 /// The middle of sorted values; of two middle ones the later, so that a budget is never met by rounding.
-pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
+pub(crate) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len() / 2).copied()
 }
 

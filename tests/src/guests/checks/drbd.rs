@@ -1,9 +1,12 @@
 //! Two hosts and a witness: a disk that DRBD keeps on both hosts, and a workload that writes to it.
 
+pub(super) mod adding;
 pub(super) mod disks;
 pub(super) mod guest;
 mod hypervisor;
+pub(super) mod many;
 mod pair;
+pub(super) mod speed;
 
 use std::time::Instant;
 
@@ -15,7 +18,7 @@ use crate::lab::trouble::{Context, Result};
 use pair::{HOSTS, Load, Pair};
 
 const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
-const KEEPER: &str = "$(ps -o pid,args | awk '/[k]eep-copy keep/ { print $1 }')";
+const KEEPER: &str = "$(ps -o pid,args | awk '/[k]eep-drbd/ { print $1 }')";
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -71,8 +74,7 @@ pub(super) fn scrub(rack: &Rack) -> Result<()> {
     pair.repair()?;
     pair.guest(0)?.run(SCRUB)?;
     // For seconds, the requests of this scrub wait for the standby, and nothing is written.
-    let slow = json!({ "device": "data", "bps": 0, "bps_rd": 1 << 20, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
-    pair.guest(1)?.qmp().order("block_set_io_throttle", &slow)?;
+    pair.limit_disk(1, 1 << 20, 0)?;
     pair.guest(0)?.run(&format!(
         "kill -STOP $(cat /run/records.pid) && {SCRUB} && kill -CONT $(cat /run/records.pid)"
     ))?;

@@ -121,13 +121,24 @@ const LONG: &[Check] = &[
     ),
     (
         "drbd-guest",
-        "a guest on local disks is protected by one command, migrates live, loses its host, grows and is handed back, and no acknowledged write is lost",
+        "a guest on local disks is protected by one command, migrates live, loses its host, is backed up and restored, grows and is handed back, and no acknowledged write is lost",
         drbd::guest::check,
     ),
     (
         "drbd-migrations",
-        "a host, an agent or the link fails while a guest on DRBD migrates: the guest runs at the end, and no acknowledged write is lost",
+        "a host, an agent or the link fails at a random moment of a migration on DRBD, 40 times: the guest runs at the end, and no acknowledged write is lost",
         drbd::guest::with_faults,
+    ),
+    (
+        "drbd-adding",
+        "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
+        drbd::adding::check,
+    ),
+    ("drbd-many", "benchmark: memory and takeovers with 64 DRBD resources, against one", drbd::many::measure),
+    (
+        "drbd-speed",
+        "benchmark: writes and the pause of a live migration, against DRBD and `virsh migrate` by hand",
+        drbd::speed::measure,
     ),
 ];
 

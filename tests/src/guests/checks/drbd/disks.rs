@@ -3,12 +3,13 @@
 use super::KEEPER;
 use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
 use crate::guests::Rack;
+use crate::guests::checks::expect;
 use crate::lab::trouble::{Context, Result};
 
 /// DRBD logs this for each request that it answers with an error.
 const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
 
-fn says(words: &str) -> String {
+pub(super) fn says(words: &str) -> String {
     format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{words}'")
 }
 
@@ -24,6 +25,7 @@ pub(super) fn fail_under_primary(pair: &mut Pair<'_>, primary: usize) -> Result<
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Records)?;
     replace_standby(&mut pair).during("the standby's disk is replaced")?;
+    lose_primary_in_resynchronisation(&mut pair).during("the primary is lost in a resynchronisation")?;
     stay_without_disk(&mut pair).during("the primary stays without its disk")?;
     lose_power_at_once(&mut pair).during("the power fails just after the disk")
 }
@@ -41,6 +43,27 @@ fn replace_standby(pair: &mut Pair<'_>) -> Result<()> {
     pair.bring_back(standby)?;
     pair.wait(standby, &says("run `drbdadm create-md shop`"))?;
     pair.wait(standby, "PATH=/sbin:$PATH drbdadm create-md shop")?;
+    pair.repair()?;
+    pair.has_all().map(drop)
+}
+
+/// The only complete copy is away, so the workload waits for it.
+fn lose_primary_in_resynchronisation(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = pair.repair()?;
+    let [name, standby] = [primary, 1 - primary].map(|id| HOSTS.get(id).copied().unwrap_or_default());
+    pair.limit_disk(1 - primary, 0, 100 << 10)?;
+    pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason test --yes"))?;
+    pair.wait(1 - primary, "grep -q cs:SyncTarget /proc/drbd")?;
+    pair.switch_off(primary)?;
+    pair.limit_disk(1 - primary, 0, 0)?;
+    pair.wait(
+        1 - primary,
+        &format!(
+            "palisade why {name} | grep -q 'confirmed off' && {}",
+            says(&format!("no complete copy of the data of shop, and waits for {name}"))
+        ),
+    )?;
+    expect(pair.primaries().is_empty(), || "half a copy has become the primary".to_owned())?;
     pair.repair()?;
     pair.has_all().map(drop)
 }
@@ -82,10 +105,9 @@ fn lose_power_at_once(pair: &mut Pair<'_>) -> Result<()> {
 }
 
 /// Both hosts at once, and both return.
-fn lose_power(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
+pub(super) fn lose_power(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
     pair.guest(1 - primary)?.freeze()?;
     pair.switch_off(primary)?;
     pair.switch_off(1 - primary)?;
-    pair.bring_back(primary)?;
-    pair.bring_back(1 - primary)
+    pair.bring_both_back()
 }

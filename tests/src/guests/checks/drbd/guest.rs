@@ -1,15 +1,20 @@
 //! A real guest on local disks is protected with `palisade guest add --copy`, and then lives on DRBD.
 
+use std::time::{Duration, Instant};
+
+use super::disks::lose_power;
 use super::hypervisor::LIMIT;
-use super::pair::{HOSTS, Load, Pair};
+use super::pair::{HOSTS, Load, Pair, are_all_in};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
+use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::wait;
 
-const RUNS: &str = "virsh -q domstate shop | grep -q running";
-const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
-/// The receiver has opened its copy, and its QEMU waits for the guest.
-const IS_ARRIVING: &str = "grep -q ro:Primary/Primary /proc/drbd && test -e /os/run/libvirt/qemu/shop.pid";
+pub(super) const RUNS: &str = "virsh -q domstate shop | grep -q running";
+pub(super) const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
+const BACKUP: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
+const ROUNDS: usize = 40;
 
 /// What happens during a live migration.
 #[derive(Clone, Copy, Debug)]
@@ -26,21 +31,29 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     protect(&mut pair).during("the guest is protected")?;
     migrate(&mut pair, 10).during("the guest migrates")?;
     lose_host(&mut pair).during("its host is lost")?;
+    back_up_and_restore(&mut pair).during("it is backed up and restored")?;
     change_disks(&mut pair).during("its disks change")?;
     hand_back(&mut pair).during("the guest is handed back")
 }
 
+/// Each fault comes at random moments between the order and the end of a migration.
 pub(in crate::guests::checks) fn with_faults(rack: &Rack) -> Result<()> {
     use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = Pair::start(rack, Load::Guest)?;
     protect(&mut pair).during("the guest is protected")?;
-    [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart]
-        .into_iter()
-        .try_for_each(|fault| interrupt(&mut pair, fault).during(format!("{fault:?}")))
+    let (takes, mut random) = (migrate(&mut pair, 2).during("the guest migrates")?, Random::new(1));
+    let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
+    for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
+        let percent = random.below(100) as u32;
+        let round = format!("round {number}: {fault:?} at {percent} % of a migration");
+        println!("{round}");
+        interrupt(&mut pair, fault, takes * percent / 100).during(round)?;
+    }
+    settle(&mut pair).map(drop)
 }
 
 /// Runs a command that may take minutes.
-fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
+pub(super) fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
     let done = pair.guest(host)?.call_within(LIMIT, command)?;
     if done.code == Some(0) {
         return Ok(done.text);
@@ -48,12 +61,12 @@ fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
     Err(pair.with_story(&Trouble::new(format!("`{command}` has failed: {}", done.text))))
 }
 
-fn move_to(host: usize) -> Result<String> {
+pub(super) fn move_to(host: usize) -> Result<String> {
     Ok(format!("palisade workload move shop --to {} --reason test", HOSTS.get(host).during("a name")?))
 }
 
 /// Waits until the other host could take over. Returns the host of the guest.
-fn settle(pair: &mut Pair<'_>) -> Result<usize> {
+pub(super) fn settle(pair: &mut Pair<'_>) -> Result<usize> {
     let primary = pair.repair()?;
     let name = HOSTS.get(primary).during("a name")?;
     pair.wait(primary, &format!("{RUNS} && palisade status --before-reboot {name}"))?;
@@ -62,7 +75,7 @@ fn settle(pair: &mut Pair<'_>) -> Result<usize> {
     Ok(primary)
 }
 
-fn protect(pair: &mut Pair<'_>) -> Result<()> {
+pub(super) fn protect(pair: &mut Pair<'_>) -> Result<()> {
     run(pair, 0, "define")?;
     pair.goes_on()?;
     let before = run(pair, 0, PROCESS)?;
@@ -70,15 +83,42 @@ fn protect(pair: &mut Pair<'_>) -> Result<()> {
     expect(run(pair, 0, PROCESS)? == before, || "the guest was restarted".to_owned())
 }
 
-fn migrate(pair: &mut Pair<'_>, times: usize) -> Result<()> {
+/// Returns how long the last one took.
+fn migrate(pair: &mut Pair<'_>, times: usize) -> Result<Duration> {
+    let mut took = Duration::ZERO;
     for _ in 0..times {
         let sender = settle(pair)?;
+        let begun = Instant::now();
         run(pair, sender, &move_to(1 - sender)?)?;
+        took = begun.elapsed();
         pair.wait(1 - sender, RUNS)?;
     }
     pair.goes_on()?;
+    for id in 0..HOSTS.len() {
+        pair.wait(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
+    }
     let boots = run(pair, 0, "records read | cut -d' ' -f2 | sort -u | wc -l")?;
-    expect(boots.trim() == "1", || format!("the guest has booted {} times", boots.trim()))
+    expect(boots.trim() == "1", || format!("the guest has booted {} times", boots.trim())).map(|()| took)
+}
+
+/// The restored disk has all that was acknowledged before the backup, and the second guest goes on writing to it.
+fn back_up_and_restore(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = settle(pair)?;
+    let configure = format!(
+        "cd /os/etc/palisade && umask 077 && echo secret >shop.pass && printf '\\n{BACKUP}\\n' >>cluster.toml && palisade push"
+    );
+    run(pair, primary, &configure)?;
+    let before = pair.acknowledged();
+    run(pair, primary, "palisade backup run shop --init && palisade backup prove shop")?;
+    let (restore, read) =
+        ("palisade restore shop --as /srv/copy --yes", "records read /os/srv/copy/dev/drbd101");
+    run(pair, primary, restore)?;
+    let restored = run(pair, primary, read)?;
+    are_all_in(&before, &restored)?;
+    let second = "$(virsh list --all --name | grep restored)";
+    run(pair, primary, &format!("virsh start {second}"))?;
+    pair.wait(primary, &format!("[ $({read} | wc -l) -gt {} ]", restored.lines().count()))?;
+    run(pair, primary, &format!("virsh destroy {second}")).map(drop)
 }
 
 fn lose_host(pair: &mut Pair<'_>) -> Result<()> {
@@ -94,42 +134,52 @@ fn change_disks(pair: &mut Pair<'_>) -> Result<()> {
     run(pair, primary, "palisade guest grow shop vda 16M --yes && palisade guest add-disk shop 4M --yes")?;
     settle(pair)?;
     run(pair, primary, &move_to(1 - primary)?)?;
-    let sizes =
-        run(pair, 1 - primary, "virsh -q 'domblkinfo shop vda; domblkinfo shop vdb' | grep Capacity")?;
+    lose_power(pair, 1 - primary)?;
+    let primary = settle(pair)?;
+    let sizes = run(pair, primary, "virsh -q 'domblkinfo shop vda; domblkinfo shop vdb' | grep Capacity")?;
     expect(sizes.contains("16777216") && sizes.contains("4194304"), || format!("the guest sees {sizes}"))
 }
 
 fn hand_back(pair: &mut Pair<'_>) -> Result<()> {
     let primary = settle(pair)?;
-    run(pair, primary, "palisade guest remove shop --yes")?;
+    let remove = "palisade guest remove shop --yes";
+    run(pair, primary, &format!("{remove} 2>&1 | grep -q 'backup shop saves guest shop'"))?;
+    run(
+        pair,
+        primary,
+        &format!("sed -i '/^.*backup]]/,/^restic/d' /os/etc/palisade/cluster.toml && {remove}"),
+    )?;
     pair.goes_on()?;
     let image = "/var/lib/libvirt/images/shop-vda.qcow2";
     let read = format!(
         "! grep -q cs: /proc/drbd && in-debian qemu-img convert -U -O raw {image} /root/raw && records read /os/root/raw"
     );
     let records = run(pair, primary, &read)?;
-    pair.are_all_in(&records).map(drop)
+    are_all_in(&pair.acknowledged(), &records)
 }
 
-fn interrupt(pair: &mut Pair<'_>, fault: Fault) -> Result<()> {
+fn interrupt(pair: &mut Pair<'_>, fault: Fault, after: Duration) -> Result<()> {
     let sender = settle(pair)?;
     let receiver = 1 - sender;
-    pair.guest(sender)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_to(receiver)?))?;
-    pair.wait(receiver, IS_ARRIVING)?;
+    pair.guest(sender)?.run(&format!(
+        "rm -f /tmp/moved; (({}; touch /tmp/moved) >/tmp/move.log 2>&1 &)",
+        move_to(receiver)?
+    ))?;
+    wait::pause(after);
     match fault {
         Fault::SenderDies => pair.switch_off(sender)?,
         Fault::ReceiverDies => pair.switch_off(receiver)?,
-        Fault::SendersAgentIsKilled => kill_agent(pair, sender)?,
-        Fault::ReceiversAgentIsKilled => kill_agent(pair, receiver)?,
+        Fault::SendersAgentIsKilled => kill_agent(pair, sender, sender)?,
+        Fault::ReceiversAgentIsKilled => kill_agent(pair, receiver, sender)?,
         Fault::HostsPart => drop(pair.guest(sender)?.run("ip link set eth0 down")?),
     }
-    pair.goes_on()?;
-    println!("{fault:?}: writes go on");
-    settle(pair).map(drop)
+    pair.goes_on()
 }
 
-/// Returns when the migration is over. The other host is asked, because a host whose agent returns late is fenced.
-fn kill_agent(pair: &mut Pair<'_>, host: usize) -> Result<()> {
-    pair.restart_agent(host)?;
+/// systemd starts it again. Returns when the migration is over.
+fn kill_agent(pair: &mut Pair<'_>, host: usize, sender: usize) -> Result<()> {
+    pair.guest(host)?.run("kill -KILL $(pidof palisade-agent)")?;
+    // A host whose agent returns late is fenced, so the wait may fail.
+    drop(pair.guest(sender)?.wait_for(LIMIT, "test -e /tmp/moved"));
     pair.wait(1 - host, "! grep -q ro:Primary/Primary /proc/drbd")
 }

@@ -1,12 +1,12 @@
-//! The hosts of a pair as hypervisors: Debian with libvirt, LVM and DRBD on a disk that outlives each boot.
+//! The hosts of a pair as hypervisors: Debian with systemd, libvirt, LVM, DRBD and the package of the agent, on a disk that outlives each boot.
 
 use std::fs::File;
 use std::time::Duration;
 
 use crate::guests::checks::expect;
 use crate::guests::{Guest, Hardware, Rack, scripts};
+use crate::lab::shell;
 use crate::lab::trouble::{Context, Result};
-use crate::lab::{Binaries, shell};
 use crate::machines;
 
 const PACKAGES: [&str; 14] = [
@@ -26,9 +26,13 @@ const PACKAGES: [&str; 14] = [
     "libnbd-bin",
 ];
 /// Of the disk with the volume group.
-const BYTES: u64 = 128 << 20;
+const BYTES: u64 = 4 << 30;
 /// libvirt starts an emulator on an emulated processor.
 pub(super) const LIMIT: Duration = Duration::from_secs(400);
+
+/// On an emulated processor, systemd takes seconds to restart an agent.
+pub(super) const TIMING: &str =
+    "[timing]\nsuspect = \"9s\"\nrestart_hold = \"20s\"\ngrace = \"20s\"\njoin_timeout = \"30s\"\n";
 
 /// Makes the disks of these hosts, their key for ssh, and the guest.
 pub(super) fn prepare(rack: &Rack, hosts: &[&str]) -> Result<()> {
@@ -65,10 +69,9 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str]) -> Result<()> {
 
 pub(super) fn equip(rack: &Rack, hardware: &mut Hardware) -> Result<()> {
     hardware.memory_mib = 2048;
-    let (files, programs) = (&mut hardware.files, Binaries::beside()?);
-    for program in ["palisade", "palisade-agent", "palisade-jobs"] {
-        files.copy(&programs.palisade.with_file_name(program), &format!("/opt/programs/{program}"))?;
-    }
+    hardware.kernel.push_str(" net.ifnames=0");
+    let files = &mut hardware.files;
+    files.copy(&machines::package("palisade")?, "/opt/palisade.deb")?;
     for script in ["host", "define", "records"] {
         files.copy(&scripts().join("hypervisor").join(script), &format!("/opt/{script}"))?;
     }
@@ -85,8 +88,15 @@ pub(super) fn boot(guest: &mut Guest) -> Result<()> {
     guest.run("(host >/tmp/host.log 2>&1; echo $? >/tmp/host.status) &").map(drop)
 }
 
-pub(super) fn await_boot(guest: &mut Guest) -> Result<()> {
+/// Returns when systemd begins.
+pub(super) fn await_systemd(guest: &mut Guest) -> Result<()> {
     guest.wait_for(LIMIT, "test -s /tmp/host.status")?;
     let booted = guest.call("cat /tmp/host.log; exit $(cat /tmp/host.status)")?;
     expect(booted.code == Some(0), || booted.text)
+}
+
+/// Returns when systemd has started the agent.
+pub(super) fn await_boot(guest: &mut Guest) -> Result<()> {
+    await_systemd(guest)?;
+    guest.wait_for(LIMIT, "test -S /os/run/palisade/agent.sock || ! sleep 1")
 }

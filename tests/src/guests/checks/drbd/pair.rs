@@ -1,6 +1,6 @@
 //! Two virtual machines with a DRBD resource, their BMCs and a witness, and the writes that were acknowledged on them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -45,10 +45,10 @@ workload = "shop"
 command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list = ["/bin/false"], restore = ["/bin/false"] }
 scrub = { every = "7d" }
 "#;
-pub(super) const IS_PRIMARY: &str = "grep -q ro:Primary/ /proc/drbd";
+pub(super) const IS_PRIMARY: &str = "grep -qE '^ *(0|101): .* ro:Primary/' /proc/drbd";
 /// The standby itself has to know it, or it could not take over.
 const KNOWS_BOTH_COMPLETE: &str =
-    "[ $(palisade copy list --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
+    "[ $(palisade copy list shop --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
 /// So many writes show that the workload goes on. One or two may have been under way at a fault.
 const GOES_ON: usize = 5;
 
@@ -68,8 +68,12 @@ pub(super) struct Pair<'a> {
     bmcs: Vec<Bmc>,
     guests: [Option<Guest>; 2],
     started: usize,
-    /// What the writers were told, on all hosts and in all of their lives.
-    acknowledged: BTreeSet<String>,
+    /// How many resources there are with [`Load::Records`].
+    pub(super) resources: usize,
+    /// What the writers were told, on all hosts and in all of their lives, each with its host.
+    acknowledged: BTreeMap<String, usize>,
+    /// A guest that runs on both hosts after a migration writes the same records there.
+    acknowledged_twice: Option<String>,
     _services: [Process; 2],
 }
 
@@ -82,12 +86,22 @@ impl<'a> Pair<'a> {
         let bmcs = bmcs.map(|(id, name)| Bmc::start(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let services = [broker(rack)?, witness(rack, &keys)?];
-        let (guests, acknowledged) = ([None, None], BTreeSet::new());
-        let mut pair = Self { rack, load, keys, bmcs, guests, started: 0, acknowledged, _services: services };
+        let (guests, acknowledged, acknowledged_twice) = ([None, None], BTreeMap::new(), None);
+        let mut pair = Self {
+            rack,
+            load,
+            keys,
+            bmcs,
+            guests,
+            started: 0,
+            resources: 1,
+            acknowledged,
+            acknowledged_twice,
+            _services: services,
+        };
         if load == Load::Guest {
             hypervisor::prepare(rack, &HOSTS)?;
-            (0..HOSTS.len()).try_for_each(|id| pair.switch_on(id))?;
-            return (0..HOSTS.len()).try_for_each(|id| pair.start_agent(id)).map(|()| pair);
+            return pair.bring_both_back().map(|()| pair);
         }
         for (id, name) in HOSTS.iter().enumerate() {
             pair.replace_disk(id)?;
@@ -109,7 +123,7 @@ impl<'a> Pair<'a> {
 
     pub(super) fn start_agent(&mut self, id: usize) -> Result<()> {
         if self.load == Load::Guest {
-            hypervisor::await_boot(self.guest(id)?)?;
+            return hypervisor::await_boot(self.guest(id)?);
         }
         let start =
             "PATH=/opt:/sbin:/bin setsid palisade agent >>/tmp/agent.log 2>&1 & echo $! >/tmp/agent.pid";
@@ -132,6 +146,7 @@ impl<'a> Pair<'a> {
     /// Adds what the hosts say, for the person who reads about a failure.
     pub(super) fn with_story(&mut self, trouble: &Trouble) -> Trouble {
         let ask = "palisade status; cat /proc/drbd; cat /var/lib/palisade/copies/*/*; tail -n 30 /tmp/agent.log; \
+            journalctl -q -n 60 -u 'palisade*'; \
             for file in /run/palisade/*; do test -f $file && tail -n 5 $file; done; dmesg | grep -i drbd | tail -n 30";
         let mut story = trouble.to_string();
         for (id, name) in HOSTS.iter().enumerate() {
@@ -157,6 +172,12 @@ impl<'a> Pair<'a> {
         self.guest(id)?.qmp().order("human-monitor-command", &order).map(drop)
     }
 
+    /// The disk below DRBD reads and writes only so many bytes in a second. 0: any number.
+    pub(super) fn limit_disk(&mut self, id: usize, reads: u64, writes: u64) -> Result<()> {
+        let limits = json!({ "device": "data", "bps": 0, "bps_rd": reads, "bps_wr": writes, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
+        self.guest(id)?.qmp().order("block_set_io_throttle", &limits).map(drop)
+    }
+
     /// Gives a host that is off an empty disk.
     pub(super) fn replace_disk(&self, id: usize) -> Result<()> {
         let disk = self.rack.dir().join(format!("data-{}", HOSTS.get(id).during("a name")?));
@@ -173,6 +194,15 @@ impl<'a> Pair<'a> {
         }
         self.switch_on(id)?;
         self.start_agent(id)
+    }
+
+    /// Both are off, and boot side by side.
+    pub(super) fn bring_both_back(&mut self) -> Result<()> {
+        (0..HOSTS.len()).try_for_each(|id| self.switch_on(id))?;
+        if self.load == Load::Guest {
+            (0..HOSTS.len()).try_for_each(|id| hypervisor::await_systemd(self.guest(id)?))?;
+        }
+        (0..HOSTS.len()).try_for_each(|id| self.start_agent(id))
     }
 
     /// Brings both hosts back until both copies have every write. Returns the primary.
@@ -198,7 +228,8 @@ impl<'a> Pair<'a> {
                 [primary] => ask(self, *primary),
                 _ => Err(Trouble::new(format!("{} hosts are primary", primaries.len()))),
             });
-            answer.is_ok() || primaries.len() > 1
+            // Only a guest may have two, while it migrates.
+            answer.is_ok() || (primaries.len() > 1 && self.load == Load::Records)
         });
         answer.map_err(|trouble| self.with_story(&trouble))
     }
@@ -226,26 +257,30 @@ impl<'a> Pair<'a> {
 
     /// Returns how many writes were acknowledged so far.
     fn read_consoles(&mut self) -> usize {
-        for console in self.guests.iter().flatten().map(Guest::console) {
+        for id in 0..HOSTS.len() {
+            let console = self.guest(id).map(|guest| guest.console()).unwrap_or_default();
             let records = console.lines().filter_map(|line| line.trim_end().strip_prefix("acknowledged "));
             // The last line may be cut off.
-            self.acknowledged.extend(records.filter(|record| record.len() == 15).map(str::to_owned));
+            for record in records.filter(|record| record.len() == 15) {
+                if self.acknowledged.insert(record.to_owned(), id).is_some_and(|before| before != id) {
+                    self.acknowledged_twice = Some(record.to_owned());
+                }
+            }
         }
         self.acknowledged.len()
     }
 
-    /// Two primaries would write different records with one number, so one of them would be missing. Returns the number of records.
-    pub(super) fn has_all(&mut self) -> Result<usize> {
-        let records = self.ask_primary(&format!("records read && {IS_PRIMARY}"))?;
-        self.are_all_in(&records)
+    pub(super) fn acknowledged(&self) -> Vec<String> {
+        self.acknowledged.keys().cloned().collect()
     }
 
-    pub(super) fn are_all_in(&self, records: &str) -> Result<usize> {
-        let records: BTreeSet<&str> = records.lines().collect();
-        let lost: Vec<&String> =
-            self.acknowledged.iter().filter(|record| !records.contains(record.as_str())).collect();
-        expect(lost.is_empty(), || format!("acknowledged, and lost: {lost:?}"))
-            .map(|()| self.acknowledged.len())
+    /// Two primaries would write different records with one number, so one of them would be missing. Returns the number of records.
+    pub(super) fn has_all(&mut self) -> Result<usize> {
+        if let Some(record) = self.acknowledged_twice.take() {
+            return Err(self.with_story(&Trouble::new(format!("both hosts have acknowledged {record}"))));
+        }
+        let records = self.ask_primary(&format!("records read && {IS_PRIMARY}"))?;
+        are_all_in(&self.acknowledged(), &records).map(|()| self.acknowledged.len())
     }
 
     fn switch_on(&mut self, id: usize) -> Result<()> {
@@ -275,12 +310,12 @@ impl<'a> Pair<'a> {
         let mut guest = Guest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
         guest.connect(name, &address(id))?;
         guest.run(
-            "for driver in virtio_blk crc32c_generic ext4 drbd; do modprobe $driver || exit 1; done; \
+            "for driver in virtio_blk crc32c_generic ext4; do modprobe $driver || exit 1; done; \
              ip addr add 10.0.2.15/24 dev eth1 && ip link set eth1 up",
         )?;
         match self.load {
             Load::Records => drop(guest.run(
-                "mkdir -p /var/lib/palisade /var/lib/drbd /var/run/drbd /var/lock && mount /dev/vdb /var/lib/palisade && \
+                "modprobe drbd && mkdir -p /var/lib/palisade /var/lib/drbd /var/run/drbd /var/lock && mount /dev/vdb /var/lib/palisade && \
                  mount -t cgroup2 cgroup /sys/fs/cgroup",
             )?),
             Load::Guest => hypervisor::boot(&mut guest)?,
@@ -288,7 +323,15 @@ impl<'a> Pair<'a> {
         if let Some(place) = self.guests.get_mut(id) {
             *place = Some(guest);
         }
-        Ok(())
+        if self.resources > 1 { self.configure(id) } else { Ok(()) }
+    }
+
+    /// Gives a host the disks and the configuration of all resources.
+    pub(super) fn configure(&mut self, id: usize) -> Result<()> {
+        let command = format!("resources {}", self.resources);
+        self.guest(id)?
+            .call_within(LIMIT, &command)
+            .and_then(|done| expect(done.code == Some(0), || done.text))
     }
 
     fn file(&self) -> Result<String> {
@@ -311,7 +354,7 @@ impl<'a> Pair<'a> {
             );
         }
         if self.load == Load::Guest {
-            return Ok(file);
+            return Ok(file + hypervisor::TIMING);
         }
         file.push_str(
             "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\", \"b\"]\nparts = [\n  { drbd = \"shop\" },\n  \
@@ -319,6 +362,13 @@ impl<'a> Pair<'a> {
         );
         Ok(file + BACKUP)
     }
+}
+
+pub(super) fn are_all_in(acknowledged: &[String], records: &str) -> Result<()> {
+    let records: BTreeSet<&str> = records.lines().collect();
+    let lost: Vec<&String> =
+        acknowledged.iter().filter(|record| !records.contains(record.as_str())).collect();
+    expect(lost.is_empty(), || format!("acknowledged, and lost: {lost:?}"))
 }
 
 /// The programs and the resource for [`Load::Records`].
@@ -335,7 +385,9 @@ fn equip(hardware: &mut Hardware) -> Result<()> {
     {
         files.program(&tools.join(tool), &format!("/{tool}"))?;
     }
-    files.copy(&scripts().join("records"), "/opt/records")?;
+    for script in ["records", "resources"] {
+        files.copy(&scripts().join(script), &format!("/opt/{script}"))?;
+    }
     files.write("/etc/drbd.conf", format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(), 0o644)?;
     Ok(())
 }

@@ -1,0 +1,102 @@
+//! A guest that Palisade protects, beside one on a DRBD resource that is set up and migrated by hand. The two take turns.
+
+use std::time::Duration;
+
+use super::guest::{move_to, protect, run};
+use super::pair::{HOSTS, Load, Pair};
+use crate::guests::Rack;
+use crate::lab::trouble::{Context, Result};
+use crate::measure::bench::median;
+
+/// With as many volumes as the guest's resource, because DRBD flushes all of them together.
+const BY_HAND: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
+    volume 0 { device minor 1; disk /dev/data/hand0; meta-disk internal; } volume 1 { device minor 2; disk /dev/data/hand1; meta-disk internal; } \
+    volume 2 { device minor 3; disk /dev/data/hand2; meta-disk internal; } on a { address 10.77.1.1:7789; } on b { address 10.77.1.2:7789; } }";
+const WRITE_TURNS: usize = 61;
+const MIGRATION_TURNS: usize = 12;
+
+pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
+    let mut pair = Pair::start(rack, Load::Guest)?;
+    protect(&mut pair).during("the guest is protected")?;
+    set_up_by_hand(&mut pair).during("DRBD is set up by hand")?;
+    // The guest does not write to its second disk.
+    run(&mut pair, 0, "palisade guest add-disk shop 16M --yes && virsh -q suspend shop")?;
+    writes(&mut pair, "bs=4k count=100")?;
+    writes(&mut pair, "bs=1M count=8")?;
+    migrations(&mut pair)
+}
+
+fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
+    let make =
+        "for name in hand0 hand1 hand2; do in-debian lvcreate --quiet --size 20M --name $name data; done";
+    for id in 0..HOSTS.len() {
+        run(
+            pair,
+            id,
+            &format!(
+                "echo '{BY_HAND}' >/os/etc/drbd.d/hand.res && {make} && drbdadm create-md hand && drbdadm up hand"
+            ),
+        )?;
+    }
+    pair.wait(0, "[ $(grep -c ' [123]: cs:Connected' /proc/drbd) = 3 ]")?;
+    run(pair, 0, "drbdadm new-current-uuid --clear-bitmap hand/0 hand/1 hand/2 && drbdadm primary hand")?;
+    let guest = "sed -e s/shop/hand/ -e s/ttyS0/null/ -e 's/disk type=.file./disk type=\"block\"/; s/qcow2\" cache/raw\" cache/' \
+        -e 's,file=\"/var[^\"]*\",dev=\"/dev/drbd1\",' /os/root/shop.xml >/os/root/hand.xml";
+    run(
+        pair,
+        0,
+        &format!("dd if=/opt/sector of=/dev/drbd1 conv=fsync && {guest} && virsh -q define /root/hand.xml"),
+    )
+    .map(drop)
+}
+
+/// The median of Palisade in percent of the other one.
+fn compare([mut ours, mut by_hand]: [Vec<Duration>; 2]) -> Result<f64> {
+    ours.sort();
+    by_hand.sort();
+    let (ours, by_hand) = median(&ours).zip(median(&by_hand)).during("a median")?;
+    Ok(100.0 * ours.as_secs_f64() / by_hand.as_secs_f64())
+}
+
+fn writes(pair: &mut Pair<'_>, blocks: &str) -> Result<()> {
+    let turns = format!(
+        "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 2; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
+    );
+    let said = run(pair, 0, &turns)?;
+    let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
+    let times: Vec<Duration> = said.lines().filter_map(seconds).map(Duration::from_secs_f64).collect();
+    let percent = compare([0, 1].map(|first| times.iter().skip(first).step_by(2).copied().collect()))?;
+    println!("writes with {blocks} take {percent:.1} % of their time on DRBD by hand");
+    Ok(())
+}
+
+fn migrations(pair: &mut Pair<'_>) -> Result<()> {
+    run(pair, 0, "virsh -q 'resume shop; start hand'")?;
+    pair.wait(0, "! palisade guest list | grep -q paused")?;
+    let (mut ours, mut by_hand) = (Vec::new(), Vec::new());
+    for (from, to) in [(0, 1), (1, 0)].into_iter().cycle().take(MIGRATION_TURNS) {
+        run(pair, from, &move_to(to)?)?;
+        ours.push(downtime(pair, to, "shop")?);
+        run(pair, to, "drbdadm primary hand")?;
+        let place = format!("qemu+ssh://{}/system", HOSTS.get(to).during("a name")?);
+        run(
+            pair,
+            from,
+            &format!("virsh -q migrate --live --p2p --persistent hand {place} && drbdadm secondary hand"),
+        )?;
+        by_hand.push(downtime(pair, to, "hand")?);
+    }
+    println!("pauses: {ours:?}, and by hand {by_hand:?}");
+    println!(
+        "a migration's pause takes {:.0} % of its time with `virsh migrate` by hand",
+        compare([ours, by_hand])?
+    );
+    Ok(())
+}
+
+/// From the stop of the guest on one host to its start on this one, as libvirt has measured it.
+fn downtime(pair: &mut Pair<'_>, host: usize, guest: &str) -> Result<Duration> {
+    let job = run(pair, host, &format!("virsh -q domjobinfo {guest} --completed --rawstats"))?;
+    let ms = job.lines().find_map(|line| line.strip_prefix("downtime:")?.trim().parse().ok());
+    ms.map(Duration::from_millis).during(format!("the downtime in {job}"))
+}
