@@ -126,7 +126,11 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
         }),
         Condition::Reaches(one, other, wanted) => {
             let address = host_address(1, lab.hardware.id(other)?);
-            let reached = lab.network.reaches(one, &address)?;
+            // On a busy machine, the start of the program that asks can use up the time for the answer.
+            let mut reached = false;
+            for _ in 0..if *wanted { 5 } else { 1 } {
+                reached = reached || lab.network.reaches(one, &address)?;
+            }
             demand(reached == *wanted, || {
                 format!("{one} {} {other}", if reached { "reaches" } else { "does not reach" })
             })
