@@ -412,7 +412,7 @@ impl Systemd {
         self.start_transient(unit.name, properties).await
     }
 
-    /// Starts a program that has `stream` as its standard input and output. Unlike a child of the agent, it may open disks. Of root's powers
+    /// Starts a program that has `stream` as its standard input and output. Unlike a child of the agent, it may open any disk. Of root's powers
     /// it has only those over files.
     pub(crate) async fn run_beside(
         &self,

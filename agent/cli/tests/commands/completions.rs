@@ -26,7 +26,7 @@ fn bash_completes_commands_and_options() {
     terminal.tmux(&["send-keys", "-l", "--", "--without"]);
     terminal.tmux(&["send-keys", "Tab"]);
     terminal.shows("palisade fence --without-quorum");
-    // Unlike Ctrl-C, this key is no signal, so the keys after it cannot overtake it.
+    // Ctrl-U clears the line. Ctrl-C would send a signal, which the next keys could overtake.
     terminal.tmux(&["send-keys", "C-u"]);
     terminal.tmux(&["send-keys", "-l", "palisade audit ver"]);
     terminal.tmux(&["send-keys", "Tab"]);

@@ -57,7 +57,7 @@ impl Drbd {
             return Ok(());
         }
         self.has_tried = true;
-        // From now on, DRBD may change the disk, so it is no longer what an old register says. The primary has left it out.
+        // The primary has left this copy out. From now on DRBD may change the disk, so its old register is removed.
         let file = self.file()?;
         self.write(&CopyFile { register: SyncSet::default(), ..file })?;
         self.resource.adm(&["connect"]).map(drop)

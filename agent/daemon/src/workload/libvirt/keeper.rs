@@ -117,7 +117,7 @@ async fn keep_running(
     }
 }
 
-/// Under systemd, the program gets a unit of its own, because the agent's unit may open no disks. A guest on DRBD has its state on one.
+/// Under systemd, the program gets a unit of its own, because the agent's unit cannot open the volume of DRBD with a guest's state.
 async fn start(host: &Host) -> Result<(UnixStream, Option<Child>), String> {
     let pair = || {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
