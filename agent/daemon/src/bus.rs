@@ -413,7 +413,7 @@ impl Systemd {
     }
 
     /// Starts a program that has `stream` as its standard input and output. Unlike a child of the agent, it may open any disk. Of root's powers
-    /// it has only those over files.
+    /// it has only those over files. It may write to the paths that a drop-in has opened for the agent.
     pub(crate) async fn run_beside(
         &self,
         name: &str,
@@ -422,6 +422,8 @@ impl Systemd {
     ) -> Result<JobResult, BusError> {
         // CAP_CHOWN, CAP_DAC_OVERRIDE and CAP_FOWNER.
         const OVER_FILES: u64 = 0b1011;
+        let own = self.unit_of_process(std::process::id()).await?;
+        let opened: Vec<String> = self.property(name, &own, SERVICE_INTERFACE, "ReadWritePaths").await?;
         let properties = vec![
             ("Type", Variant::from("exec")),
             // The agent needs it while the host shuts down.
@@ -441,9 +443,16 @@ impl Systemd {
             ("CapabilityBoundingSet", Variant::from(OVER_FILES)),
             ("NoNewPrivileges", Variant::from(true)),
             ("ProtectSystem", Variant::from("full")),
+            ("ReadWritePaths", Variant::from(opened)),
             ("ProtectControlGroups", Variant::from(true)),
             ("ProtectKernelModules", Variant::from(true)),
+            ("LockPersonality", Variant::from(true)),
+            // The kinds of namespaces that it may make.
+            ("RestrictNamespaces", Variant::from(0_u64)),
             ("RestrictSUIDSGID", Variant::from(true)),
+            ("SystemCallArchitectures", Variant::from(vec!["native"])),
+            ("SystemCallFilter", Variant::from((true, vec!["@system-service"]))),
+            ("SystemCallErrorNumber", Variant::from(nix::errno::Errno::EPERM as i32)),
         ];
         self.start_transient(name, properties).await
     }

@@ -1,10 +1,11 @@
 //! `palisade guest`: virtual machines.
 
 use clap::Args;
+use palisade_agent::run::in_force;
 use palisade_core::config::{Edit, Written};
 
 use crate::command::{Ended, Failure};
-use crate::files::CONFIG;
+use crate::files::{CONFIG, written};
 use crate::terminal;
 
 commands! {
@@ -25,6 +26,14 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     options.command.run()
+}
+
+/// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
+fn file_to_push(yes: bool) -> Result<Written, Failure> {
+    let file = written()?;
+    let losses = in_force().map(|used| used.cluster().losses(file.cluster())).unwrap_or_default();
+    let told = |loss| format!("this also pushes an earlier edit of cluster.toml, by which {loss}");
+    terminal::accept(&losses.iter().map(told).collect::<Vec<_>>(), yes).map(|()| file)
 }
 
 /// A configuration after one change, and the lines that differ.

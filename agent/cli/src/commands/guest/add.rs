@@ -15,10 +15,9 @@ use palisade_core::config::Written;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
-use super::ask;
+use super::{ask, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
-use crate::files::written;
 use crate::guests::{Task, configured};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::socket;
@@ -67,7 +66,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "--state {folder}: write the whole path, which begins with a slash"
         )));
     }
-    let before = written()?;
+    let before = file_to_push(options.yes)?;
     let status = socket::status(Path::new(SOCKET))?;
     if !status.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));

@@ -10,10 +10,9 @@ use palisade_client::guests::is_volume;
 use palisade_core::config::Workload;
 use palisade_guests::adoption::Found;
 
-use super::{ask, changed};
+use super::{ask, changed, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
-use crate::files::written;
 use crate::guests::{self, Task};
 use crate::hosts::{Hosts, of_cluster};
 
@@ -37,7 +36,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (before, mut removed, mut lines) = (written()?, Vec::new(), String::new());
+    let (before, mut removed, mut lines) = (file_to_push(options.yes)?, Vec::new(), String::new());
     let mut new = before.clone();
     for name in &options.names {
         let guest = guests::named(before.cluster(), name)?;

@@ -356,3 +356,30 @@ pub(super) async fn send(stream: &UnixStream, command: &impl Serialize) -> std::
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_returns_never_gets_the_promotion_of_a_start_that_has_failed() {
+        let link = Link::new(PathBuf::new(), Arc::default());
+        for command in [CopyCommand::Promote, CopyCommand::Demote] {
+            assert!(matches!(link.ask(command, Duration::ZERO, BEGINS).await, Err(NoAnswer::Hangs)));
+        }
+        assert!(link.may_promote());
+        let ((ours, theirs), (reports, _unread)) = (UnixStream::pair().unwrap(), mpsc::channel(1));
+        let (mut commands, mut lines) = (link.received.lock().await, BufReader::new(theirs).lines());
+        let id = WorkloadId(1);
+        tokio::select! {
+            first = lines.next_line() => assert_eq!(first.unwrap().unwrap(), r#"{"Demote":1}"#),
+            ended = link.speak(id, &ours, &mut commands, &reports) => panic!("{ended:?}"),
+        }
+        for (result, may_promote) in [(Err("the device is open".to_owned()), true), (Ok(()), false)] {
+            link.hear(id, CopyMessage::Done(1, result), &reports).await;
+            assert_eq!(link.may_promote(), may_promote);
+        }
+    }
+}

@@ -97,8 +97,13 @@ fn migrate(pair: &mut Pair<'_>, times: usize) -> Result<Duration> {
     for id in 0..HOSTS.len() {
         pair.wait(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
     }
-    let boots = run(pair, 0, "records read | cut -d' ' -f2 | sort -u | wc -l")?;
-    expect(boots.trim() == "1", || format!("the guest has booted {} times", boots.trim())).map(|()| took)
+    let boots = boots(pair)?;
+    expect(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
+}
+
+/// How often the guest has booted, by its records.
+pub(super) fn boots(pair: &mut Pair<'_>) -> Result<String> {
+    Ok(pair.ask_primary("records read | cut -d' ' -f2 | sort -u | wc -l")?.trim().to_owned())
 }
 
 /// The restored disk has all that was acknowledged before the backup, and the second guest goes on writing to it.
