@@ -23,7 +23,7 @@ case $kernel in
             target_core_mod target_core_iblock target_core_file iscsi_target_mod crc32c_generic brd loop ext4
             watchdog i6300esb softdog pretimeout_panic pretimeout_noop
             nvme-tcp nvmet nvmet-tcp
-            dm-mod dm-thin-pool scsi_debug nfsd nfsv4 drbd
+            dm-mod dm-thin-pool nfsd nfsv4 drbd
             ipmi_msghandler ipmi_si ipmi_devintf"
         ;;
     backport) modules="virtio_pci virtio_net brd nvmet nvmet-tcp" ;;

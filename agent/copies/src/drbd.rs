@@ -420,7 +420,7 @@ impl Store for Drbd {
         }
         self.tell_minors()?;
         let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
-            return self.attach(state, agent);
+            return self.attach(agent);
         };
         // SAFE-13: the engine hears of a failed disk before it hears that the other copy lags.
         let noted = self.look_at_disk(state, agent);

@@ -47,6 +47,10 @@ impl Custody {
         &self.guest.domain
     }
 
+    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+        (&self.me, &self.guest) == (&other.me, &other.guest)
+    }
+
     /// Whether its definition in libvirt counts, and not a file.
     pub(crate) fn travels(&self) -> bool {
         self.guest.xml.is_none()

@@ -434,6 +434,20 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_whose_copy_would_not_replace_it_is_named() {
+        for (disk, why) in [
+            ("<disk device='disk'>", None),
+            ("<disk device='lun'>", Some("is a SCSI device that is passed through")),
+            ("<disk><shareable/>", Some("is shared with other guests")),
+            ("<disk><encryption format='luks'/>", Some("is encrypted by QEMU, and its copy would not be")),
+            ("<disk><transient/>", Some("loses its changes at each start")),
+        ] {
+            let guest = Definition::parse(&FILE.replace("<disk device='disk'>", disk)).unwrap();
+            assert_eq!((guest.disks[0].is_written, guest.disks[0].is_special), (true, why), "{disk}");
+        }
+    }
+
+    #[test]
     fn only_what_an_administrator_has_changed_is_a_difference() {
         for (old, new, difference) in [
             ("<memory unit='G'>1<", "<vcpu>1</vcpu><memory unit='KiB'>1048576<", None),

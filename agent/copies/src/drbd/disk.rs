@@ -63,19 +63,20 @@ impl Drbd {
     }
 
     /// Attaches the disk after a boot, and again after it has failed.
-    pub(super) fn attach(&mut self, state: Option<State>, agent: &Agent) -> Result<(), String> {
+    pub(super) fn attach(&mut self, agent: &Agent) -> Result<(), String> {
         self.has_missed_writes |=
             self.last.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
         "waits for its disk".clone_into(&mut self.details.does);
-        let attached = if Instant::now() < self.next_try { Ok(()) } else { self.try_to_attach(state) };
+        let attached = if Instant::now() < self.next_try { Ok(()) } else { self.try_to_attach() };
         attached.and(self.report_disk(Disk::Absent, agent))
     }
 
-    fn try_to_attach(&mut self, state: Option<State>) -> Result<(), String> {
+    fn try_to_attach(&mut self) -> Result<(), String> {
         self.next_try = Instant::now() + TRY_AGAIN;
         self.known_objection()?;
-        if state.is_some() {
-            // DRBD attaches no disk again to a resource whose writes have failed before.
+        if self.resource.has_only_secondaries()? {
+            // DRBD attaches no disk again to a resource whose writes have failed before. And `drbdadm attach` ends at the first volume that
+            // an earlier attempt has attached, such as while LVM activated one volume after the other.
             self.resource.adm(&["down"])?;
         }
         let attached = self.resource.attach();

@@ -68,6 +68,13 @@ impl Resource {
         state::has_primary() && self.state().map_or(true, |state| state.is_some_and(|state| state.is_primary))
     }
 
+    /// Whether at least one volume is up, and none is primary.
+    pub(super) fn has_only_secondaries(&self) -> Result<bool, String> {
+        let each = self.minors()?.iter().map(|minor| state::read(&[*minor]));
+        let up: Vec<State> = each.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        Ok(!up.is_empty() && up.iter().all(|volume| !volume.is_primary))
+    }
+
     /// Runs `drbdadm` with these words and the name of the resource.
     pub(super) fn adm(&self, words: &[&str]) -> Result<String, String> {
         run(Command::new("drbdadm").args(words).arg(&self.name))

@@ -110,7 +110,9 @@ impl Kept {
                     // Two writes within one tick of the kernel's clock leave the same time on a file.
                     Message::Wake => self.saved_files.clear(),
                     Message::Configure(custody) => {
-                        (self.custody, self.saved, self.read_at) = (*custody, None, Instant::now())
+                        // A save asks libvirt several times, and each reload comes here for all guests at once.
+                        self.saved.take_if(|_| !self.custody.has_settings_of(&custody));
+                        (self.custody, self.read_at) = (*custody, Instant::now());
                     }
                     Message::Ask(number, step, deadline) => {
                         tell(&FromKeeper::Answer(number, self.take_step(step, deadline)))

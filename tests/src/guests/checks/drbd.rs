@@ -7,7 +7,6 @@ mod hypervisor;
 pub(super) mod many;
 mod pair;
 pub(super) mod speed;
-pub(super) mod ten;
 
 use std::time::Instant;
 

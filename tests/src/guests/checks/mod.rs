@@ -134,11 +134,6 @@ const LONG: &[Check] = &[
         "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
         drbd::adding::check,
     ),
-    (
-        "drbd-ten",
-        "ten guests on two hosts are protected by one command, and outlive a lost host, a drain and a full thin pool",
-        drbd::ten::check,
-    ),
     ("drbd-many", "benchmark: memory and takeovers with 64 DRBD resources, against one", drbd::many::measure),
     (
         "drbd-speed",

@@ -1,5 +1,6 @@
 //! What can go wrong with `palisade guest add --copy`, and with a host of such a guest.
 
+use super::KEEPER;
 use super::disks::says;
 use super::guest::{PROCESS, RUNS, move_to, run, settle};
 use super::hypervisor::LIMIT;
@@ -29,7 +30,8 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     lose_module(&mut pair).during("the standby boots without the module")?;
     take_port(&mut pair).during("another program takes the port")?;
     hold_device(&mut pair).during("another program has the device open")?;
-    fail_disk(&mut pair).during("the disk below the guest fails")
+    delay_volume(&mut pair).during("a volume appears later than the others")?;
+    fill_thin_pool(&mut pair).during("the thin pool below the guest becomes full")
 }
 
 fn is_refused(pair: &mut Pair<'_>, words: &str) -> Result<()> {
@@ -98,10 +100,32 @@ fn hold_device(pair: &mut Pair<'_>) -> Result<()> {
     expect(run(pair, 1, PROCESS)? == before, || "the guest was restarted".to_owned())
 }
 
-fn fail_disk(pair: &mut Pair<'_>) -> Result<()> {
-    pair.fail_disk(1)?;
-    pair.wait(0, RUNS)?;
-    pair.wait(1, &says("/dev/data/shop-vda cannot be used"))?;
+/// As at a boot, where LVM activates one volume after the other.
+fn delay_volume(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - settle(pair)?;
+    let activate = |yes_or_no| format!("in-debian lvchange --activate {yes_or_no} data/shop-vda-meta");
+    let away =
+        format!("kill -STOP {KEEPER} && drbdadm down shop && {} && kill -CONT {KEEPER}", activate("n"));
+    run(pair, standby, &away)?;
+    pair.wait(standby, &says("open(/dev/data/shop-vda-meta) failed"))?;
+    run(pair, standby, &activate("y"))?;
+    settle(pair).map(drop)
+}
+
+/// An administrator makes the guest's volume a thin one. A full pool holds writes for a minute, and then fails them.
+fn fill_thin_pool(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = settle(pair)?;
+    let lvm = "--quiet --yes --config 'global/thin_check_executable=\"\" activation/monitoring=0'";
+    let fill = format!(
+        "modprobe dm-thin-pool && in-debian lvcreate {lvm} --size 4M --virtualsize 4M --thin data/pool --name filler && \
+         in-debian dd if=/dev/zero of=/dev/data/filler bs=4M count=1 oflag=direct && \
+         in-debian lvconvert {lvm} --type thin --thinpool data/pool data/shop-vda"
+    );
+    run(pair, primary, &fill)?;
+    pair.guest(1 - primary)?.wait_for(LIMIT, RUNS).map_err(|trouble| pair.with_story(&trouble))?;
     pair.goes_on()?;
-    pair.has_all().map(drop)
+    pair.has_all()?;
+    run(pair, primary, "journalctl -q -u palisade | grep 'ALARM.*/dev/data/shop-vda.* has failed'")?;
+    run(pair, primary, &format!("in-debian lvextend {lvm} --size +32M data/pool"))?;
+    settle(pair).map(drop)
 }

@@ -30,6 +30,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Guest)?;
     protect(&mut pair).during("the guest is protected")?;
     migrate(&mut pair, 10).during("the guest migrates")?;
+    drain(&mut pair).during("its host is drained")?;
     lose_host(&mut pair).during("its host is lost")?;
     back_up_and_restore(&mut pair).during("it is backed up and restored")?;
     change_disks(&mut pair).during("its disks change")?;
@@ -79,7 +80,7 @@ pub(super) fn protect(pair: &mut Pair<'_>) -> Result<()> {
     run(pair, 0, "define")?;
     pair.goes_on()?;
     let before = run(pair, 0, PROCESS)?;
-    run(pair, 0, "palisade guest add shop --copy --yes")?;
+    run(pair, 0, "palisade guest add --all --copy --yes")?;
     expect(run(pair, 0, PROCESS)? == before, || "the guest was restarted".to_owned())
 }
 
@@ -101,8 +102,18 @@ fn migrate(pair: &mut Pair<'_>, times: usize) -> Result<Duration> {
     expect(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
 }
 
+fn drain(pair: &mut Pair<'_>) -> Result<()> {
+    let (sender, before) = (settle(pair)?, boots(pair)?);
+    let name = HOSTS.get(sender).during("a name")?;
+    run(pair, sender, &format!("palisade host drain {name} --reason test"))?;
+    pair.wait(1 - sender, RUNS)?;
+    run(pair, sender, &format!("palisade host undrain {name} --reason test"))?;
+    settle(pair)?;
+    expect(boots(pair)? == before, || "the guest was restarted".to_owned())
+}
+
 /// How often the guest has booted, by its records.
-pub(super) fn boots(pair: &mut Pair<'_>) -> Result<String> {
+fn boots(pair: &mut Pair<'_>) -> Result<String> {
     Ok(pair.ask_primary("records read | cut -d' ' -f2 | sort -u | wc -l")?.trim().to_owned())
 }
 

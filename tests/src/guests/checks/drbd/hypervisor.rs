@@ -72,7 +72,7 @@ pub(super) fn equip(rack: &Rack, hardware: &mut Hardware) -> Result<()> {
     hardware.kernel.push_str(" net.ifnames=0");
     let files = &mut hardware.files;
     files.copy(&machines::package("palisade")?, "/opt/palisade.deb")?;
-    for script in ["host", "define", "define-idle", "records"] {
+    for script in ["host", "define", "records"] {
         files.copy(&scripts().join("hypervisor").join(script), &format!("/opt/{script}"))?;
     }
     for made in ["id", "id.pub", "sector"] {
