@@ -251,6 +251,7 @@ alone() {
     deep "benchmark: baselines" cargo run --quiet --locked --release -p palisade-core --example baselines
     deep "benchmark: recordings" cargo nextest run --locked --release -p palisade-agent --run-ignored only --no-capture what_recording_a_step_costs
     deep "benchmark: why, on a large journal" sh tests/journals/why-speed.sh "$target/shipped"
+    deep "benchmark: the pause of a migration" sh -c "$lab play $PWD/tests/guests/pause && cat .lab/migration-pause"
     deep "benchmark: DRBD" "$lab" guests --jobs 1 drbd-speed drbd-many
     deep "no suspicion on a busy machine" "$lab" quiet
     deep "all disasters" "$lab" disasters

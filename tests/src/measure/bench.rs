@@ -208,8 +208,22 @@ pub(super) fn in_turn<T>(
 }
 
 /// The middle of sorted values; of two middle ones the later, so that a budget is never met by rounding.
-pub(crate) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
+pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len() / 2).copied()
+}
+
+pub(super) fn mean(values: impl ExactSizeIterator<Item = f64>) -> f64 {
+    let count = values.len() as f64;
+    values.sum::<f64>() / count
+}
+
+/// The geometric mean of the ratios of pairs, with its confidence interval.
+pub(crate) fn geometric_mean(ratios: &[f64]) -> String {
+    let middle = mean(ratios.iter().map(|ratio| ratio.ln()));
+    let variance = mean(ratios.iter().map(|ratio| (ratio.ln() - middle).powi(2)));
+    let doubt = 1.96 * (variance / ratios.len() as f64).sqrt();
+    let [ratio, least, most] = [middle, middle - doubt, middle + doubt].map(f64::exp);
+    format!("{ratio:.3}, with 95 % confidence {least:.3} to {most:.3}")
 }
 
 #[cfg(test)]

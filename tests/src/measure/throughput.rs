@@ -1,6 +1,6 @@
 //! The transactions of `pgbench` with two copies that Palisade keeps, beside the same replication that is set up by hand.
 
-use super::bench::in_turn;
+use super::bench::{geometric_mean, in_turn, mean};
 use super::databases::{SET_UP, WELL, begin, folder};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result};
@@ -21,7 +21,7 @@ const IS_SYNCHRONOUS: &str =
 /// # Errors
 /// A database did not come up, or its writes did not wait for the standby.
 pub fn run(turns: usize) -> Result<()> {
-    let mut logarithms = Vec::new();
+    let mut ratios = Vec::new();
     println!("{:>12} {:>12} {:>8}", "Palisade", "by hand", "ratio");
     for turn in 0..turns {
         // Without the lab's own clients, which the other side does not have.
@@ -31,19 +31,10 @@ pub fn run(turns: usize) -> Result<()> {
         [kept, by_hand].iter().try_for_each(|lab| lab.shell("a", IS_SYNCHRONOUS))?;
         let (kept, by_hand) = (mean(pairs.iter().map(|pair| pair.0)), mean(pairs.iter().map(|pair| pair.1)));
         println!("{kept:>12.0} {by_hand:>12.0} {:>8.3}", kept / by_hand);
-        logarithms.extend(pairs.iter().map(|(kept, by_hand)| (kept / by_hand).ln()));
+        ratios.extend(pairs.iter().map(|(kept, by_hand)| kept / by_hand));
     }
-    let middle = mean(logarithms.iter().copied());
-    let variance = mean(logarithms.iter().map(|one| (one - middle).powi(2)));
-    let doubt = 1.96 * (variance / logarithms.len() as f64).sqrt();
-    let [ratio, least, most] = [middle, middle - doubt, middle + doubt].map(f64::exp);
-    println!("geometric mean of all ratios: {ratio:.3}, with 95 % confidence {least:.3} to {most:.3}");
+    println!("geometric mean of all ratios: {}", geometric_mean(&ratios));
     Ok(())
-}
-
-fn mean(values: impl ExactSizeIterator<Item = f64>) -> f64 {
-    let count = values.len() as f64;
-    values.sum::<f64>() / count
 }
 
 /// The same hosts without their agents.

@@ -14,6 +14,9 @@ use super::{SAVE, STATUS_TIMEOUT};
 
 /// How often the progress is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// On a busy host, it is read only after so many times the length of the last reading. The agent's `virsh` takes the processor away from
+/// libvirt, also while the guest is paused.
+const IDLE_PER_READING: u32 = 20;
 /// How often a libvirt is asked that has not answered.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// `virsh migrate` is limited by its progress alone.
@@ -45,11 +48,13 @@ impl Domain {
         let mut words = vec!["--live", "--p2p", "--auto-converge", "--desturi", place];
         words.extend(self.settings.xml.is_none().then_some("--persistent"));
         let stalls = async {
-            let (mut least, mut since) = (u64::MAX, Instant::now());
+            let (mut least, mut since, mut took) = (u64::MAX, Instant::now(), Duration::ZERO);
             while since.elapsed() < limit {
-                sleep(POLL_INTERVAL).await;
+                sleep((took * IDLE_PER_READING).min(limit / 4).max(POLL_INTERVAL)).await;
+                let asked = Instant::now();
                 let job =
                     self.virsh.order("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
+                took = asked.elapsed();
                 let field = |name: &str| {
                     job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
                 };

@@ -6,13 +6,14 @@ use super::guest::{move_to, protect, run};
 use super::pair::{HOSTS, Load, Pair};
 use crate::guests::Rack;
 use crate::lab::trouble::{Context, Result};
-use crate::measure::bench::median;
+use crate::measure::bench::geometric_mean;
 
 /// With as many volumes as the guest's resource, because DRBD flushes all of them together.
 const BY_HAND: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
     volume 0 { device minor 1; disk /dev/data/hand0; meta-disk internal; } volume 1 { device minor 2; disk /dev/data/hand1; meta-disk internal; } \
     volume 2 { device minor 3; disk /dev/data/hand2; meta-disk internal; } on a { address 10.77.1.1:7789; } on b { address 10.77.1.2:7789; } }";
-const WRITE_TURNS: usize = 61;
+/// Short turns, because the speed of an emulated machine changes within seconds. Each has two pairs, in both orders.
+const WRITE_TURNS: usize = 150;
 const MIGRATION_TURNS: usize = 12;
 
 pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
@@ -21,8 +22,8 @@ pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     set_up_by_hand(&mut pair).during("DRBD is set up by hand")?;
     // The guest does not write to its second disk.
     run(&mut pair, 0, "palisade guest add-disk shop 16M --yes && virsh -q suspend shop")?;
-    writes(&mut pair, "bs=4k count=100")?;
-    writes(&mut pair, "bs=1M count=8")?;
+    writes(&mut pair, "bs=4k count=20")?;
+    writes(&mut pair, "bs=1M count=1")?;
     migrations(&mut pair)
 }
 
@@ -40,33 +41,27 @@ fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
     }
     pair.wait(0, "[ $(grep -c ' [123]: cs:Connected' /proc/drbd) = 3 ]")?;
     run(pair, 0, "drbdadm new-current-uuid --clear-bitmap hand/0 hand/1 hand/2 && drbdadm primary hand")?;
-    let guest = "sed -e s/shop/hand/ -e s/ttyS0/null/ -e 's/disk type=.file./disk type=\"block\"/; s/qcow2\" cache/raw\" cache/' \
+    let guest = "sed -e s/shop/hand/ -e 's/disk type=.file./disk type=\"block\"/; s/qcow2\" cache/raw\" cache/' \
         -e 's,file=\"/var[^\"]*\",dev=\"/dev/drbd1\",' /os/root/shop.xml >/os/root/hand.xml";
+    let second_disk =
+        "virsh -q attach-disk hand /dev/drbd3 vdb --config --sourcetype=block --subdriver=raw --cache=none";
     run(
         pair,
         0,
-        &format!("dd if=/opt/sector of=/dev/drbd1 conv=fsync && {guest} && virsh -q define /root/hand.xml"),
+        &format!("dd if=/opt/sector of=/dev/drbd1 conv=fsync && {guest} && virsh -q define /root/hand.xml && {second_disk}"),
     )
     .map(drop)
 }
 
-/// The median of Palisade in percent of the other one.
-fn compare([mut ours, mut by_hand]: [Vec<Duration>; 2]) -> Result<f64> {
-    ours.sort();
-    by_hand.sort();
-    let (ours, by_hand) = median(&ours).zip(median(&by_hand)).during("a median")?;
-    Ok(100.0 * ours.as_secs_f64() / by_hand.as_secs_f64())
-}
-
 fn writes(pair: &mut Pair<'_>, blocks: &str) -> Result<()> {
     let turns = format!(
-        "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 2; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
+        "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 3 3 102; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
     );
     let said = run(pair, 0, &turns)?;
     let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
-    let times: Vec<Duration> = said.lines().filter_map(seconds).map(Duration::from_secs_f64).collect();
-    let percent = compare([0, 1].map(|first| times.iter().skip(first).step_by(2).copied().collect()))?;
-    println!("writes with {blocks} take {percent:.1} % of their time on DRBD by hand");
+    let times: Vec<f64> = said.lines().filter_map(seconds).collect();
+    let ratios: Vec<f64> = times.as_chunks().0.iter().flat_map(|[a, b, c, d]| [a / b, d / c]).collect();
+    println!("time of writes with {blocks}, against DRBD by hand: {}", geometric_mean(&ratios));
     Ok(())
 }
 
@@ -87,10 +82,9 @@ fn migrations(pair: &mut Pair<'_>) -> Result<()> {
         by_hand.push(downtime(pair, to, "hand")?);
     }
     println!("pauses: {ours:?}, and by hand {by_hand:?}");
-    println!(
-        "a migration's pause takes {:.0} % of its time with `virsh migrate` by hand",
-        compare([ours, by_hand])?
-    );
+    let ratios: Vec<f64> =
+        ours.iter().zip(by_hand).map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
+    println!("pause of a migration, against `virsh migrate` by hand: {}", geometric_mean(&ratios));
     Ok(())
 }
 
