@@ -158,7 +158,7 @@ emulating() {
     deep "machines: $long_machines" "$lab" machines --jobs 3 $long_machines
     await rounds
     usual "guests" "$lab" guests
-    deep "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-scrub drbd-guest drbd-adding drbd-migrations
+    deep "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-keeper drbd-scrub drbd-guest drbd-adding drbd-migrations
 }
 
 # What computes. It lets the tests that wait for a peer or a time-out go first: a compiler beside them would disturb them.

@@ -422,6 +422,7 @@ impl Store for Drbd {
         let Some(state) = state.filter(|state| state.disk != Disk::Absent || state.is_primary) else {
             return self.attach(agent);
         };
+        self.note_lost_connection(state);
         // SAFE-13: the engine hears of a failed disk before it hears that the other copy lags.
         let noted = self.look_at_disk(state, agent);
         let may_write = state.is_primary || self.promotion.is_some();

@@ -70,9 +70,17 @@ impl Drbd {
         "is open for a guest that migrates to this host".clone_into(&mut self.details.does);
     }
 
+    /// The other host may have allowed two primaries for both, and can no longer take that back. DRBD refuses a host whose setting differs.
+    pub(super) fn note_lost_connection(&mut self, state: State) {
+        self.allows_two |= state.connection == Connection::Connecting
+            && self.last.is_some_and(|last| last.connection == Connection::Connected);
+    }
+
     /// Without a connection, the next one gets its settings from the configuration.
     pub(super) fn forbid_two_primaries(&mut self, state: State) {
-        if self.allows_two && !(state.is_primary && state.peer_is_primary) && !self.is_open() {
+        // A takeover must not wait for this, and DRBD changes no setting during a promotion.
+        let is_busy = self.promotion.is_some() || state.is_frozen;
+        if self.allows_two && !is_busy && !(state.is_primary && state.peer_is_primary) && !self.is_open() {
             self.allows_two = state.connection != Connection::StandAlone
                 && self.resource.adm(&["net-options", "--allow-two-primaries=no"]).is_err();
         }

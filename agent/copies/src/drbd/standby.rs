@@ -1,6 +1,6 @@
 //! A standby connects to its primary. If DRBD refuses that, the standby is made anew.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
 use palisade_proto::copies::{CopyState, SyncSet};
@@ -9,6 +9,9 @@ use super::state::{Connection, Disk, State};
 use super::{Drbd, TRY_AGAIN};
 use crate::copy_file::CopyFile;
 use crate::link::Agent;
+
+/// DRBD does not tell why it refuses a connection, and the cause may pass.
+const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 
 impl Drbd {
     pub(super) fn look_at_standby(
@@ -78,10 +81,10 @@ impl Drbd {
         }
         if self.is_remade && !self.is_rebuilt {
             self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, because its data has nothing to do with that of the primary. To replace all data on this disk, run \
+                "DRBD does not synchronise this disk, and `dmesg` says why. If its data has nothing to do with that of the primary, replace all of it with \
                  `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
             ));
-            return Ok(());
+            self.next_try = Instant::now() + AFTER_REFUSAL;
         }
         self.is_remade = true;
         let me = self.settings()?.me;

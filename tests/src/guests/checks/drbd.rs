@@ -4,6 +4,7 @@ pub(super) mod adding;
 pub(super) mod disks;
 pub(super) mod guest;
 mod hypervisor;
+pub(super) mod keeper;
 pub(super) mod many;
 mod pair;
 pub(super) mod speed;

@@ -115,6 +115,11 @@ const LONG: &[Check] = &[
         drbd::disks::check,
     ),
     (
+        "drbd-keeper",
+        "a host that has allowed two primaries is lost and connects again, and a keeper that hangs with an order is killed",
+        drbd::keeper::check,
+    ),
+    (
         "drbd-scrub",
         "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
         drbd::scrub,

@@ -1,7 +1,6 @@
 //! The disks below a DRBD resource fail.
 
 use super::KEEPER;
-use super::guest::move_to;
 use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
 use crate::guests::Rack;
 use crate::guests::checks::expect;
@@ -25,21 +24,10 @@ pub(super) fn fail_under_primary(pair: &mut Pair<'_>, primary: usize) -> Result<
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Records)?;
-    hang_before_promotion(&mut pair).during("the keeper hangs before a promotion")?;
     replace_standby(&mut pair).during("the standby's disk is replaced")?;
     lose_primary_in_resynchronisation(&mut pair).during("the primary is lost in a resynchronisation")?;
     stay_without_disk(&mut pair).during("the primary stays without its disk")?;
     lose_power_at_once(&mut pair).during("the power fails just after the disk")
-}
-
-/// SAFE-1: the keeper must not live to carry out the order of a start that has failed.
-fn hang_before_promotion(pair: &mut Pair<'_>) -> Result<()> {
-    let standby = 1 - pair.repair()?;
-    let keeper = pair.guest(standby)?.run(&format!("kill -STOP {KEEPER} && echo {KEEPER}"))?;
-    pair.guest(standby)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_to(standby)?))?;
-    pair.wait(standby, &format!("! grep -qs keep-drbd /proc/{}/cmdline", keeper.trim()))?;
-    pair.repair()?;
-    pair.has_all().map(drop)
 }
 
 fn replace_standby(pair: &mut Pair<'_>) -> Result<()> {
