@@ -6,10 +6,13 @@ use super::pair::{HOSTS, IS_PRIMARY, Load, Pair};
 use crate::guests::Rack;
 use crate::lab::trouble::{Context, Result};
 
+/// The first `drbdadm primary` stops the keeper, and takes effect only much later.
+const HANGS: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
+
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Records)?;
     lose_receiver(&mut pair).during("a host is lost while it allows two primaries")?;
-    hang_before_promotion(&mut pair).during("the keeper hangs before a promotion")
+    hang_in_promotion(&mut pair).during("the keeper hangs in a promotion")
 }
 
 /// As in a migration whose sender has killed the guest: that host is not the primary when it loses the other one.
@@ -32,11 +35,14 @@ fn lose_receiver(pair: &mut Pair<'_>) -> Result<()> {
 }
 
 /// SAFE-1: the keeper must not live to carry out the order of a start that has failed.
-fn hang_before_promotion(pair: &mut Pair<'_>) -> Result<()> {
+fn hang_in_promotion(pair: &mut Pair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
-    let keeper = pair.guest(standby)?.run(&format!("kill -STOP {KEEPER} && echo {KEEPER}"))?;
+    let hang =
+        format!("mv /sbin/drbdadm /sbin/real && printf '{HANGS}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm");
+    let keeper = pair.guest(standby)?.run(&format!("{hang} && echo {KEEPER}"))?;
     pair.guest(standby)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_to(standby)?))?;
     pair.wait(standby, &format!("! grep -qs keep-drbd /proc/{}/cmdline", keeper.trim()))?;
+    pair.wait(standby, "test -e /tmp/hung && ! ps -o args | grep -q '^sleep 600'")?;
     pair.repair()?;
     pair.has_all().map(drop)
 }

@@ -82,8 +82,10 @@ fn migrations(pair: &mut Pair<'_>) -> Result<()> {
         by_hand.push(downtime(pair, to, "hand")?);
     }
     println!("pauses: {ours:?}, and by hand {by_hand:?}");
-    let ratios: Vec<f64> =
-        ours.iter().zip(by_hand).map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
+    // libvirt reads the clocks of both hosts. Their difference cancels out on the way back.
+    let there_and_back = |pauses: &[Duration]| pauses.iter().sum::<Duration>();
+    let pairs = ours.chunks(2).map(there_and_back).zip(by_hand.chunks(2).map(there_and_back));
+    let ratios: Vec<f64> = pairs.map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
     println!("pause of a migration, against `virsh migrate` by hand: {}", geometric_mean(&ratios));
     Ok(())
 }
