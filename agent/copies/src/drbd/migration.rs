@@ -80,7 +80,8 @@ impl Drbd {
     pub(super) fn forbid_two_primaries(&mut self, state: State) {
         // A takeover must not wait for this, and DRBD changes no setting during a promotion.
         let is_busy = self.promotion.is_some() || state.is_frozen;
-        if self.allows_two && !is_busy && !(state.is_primary && state.peer_is_primary) && !self.is_open() {
+        let has_two = state.is_primary && state.peer_is_primary;
+        if self.allows_two && !is_busy && !has_two && !self.is_open() {
             self.allows_two = state.connection != Connection::StandAlone
                 && self.resource.adm(&["net-options", "--allow-two-primaries=no"]).is_err();
         }
