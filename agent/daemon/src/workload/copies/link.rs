@@ -363,6 +363,7 @@ mod tests {
 
     use super::*;
 
+    /// SAFE-1: the data must not begin to accept writes after the kill of its workload.
     #[tokio::test]
     async fn a_program_that_returns_never_gets_the_promotion_of_a_start_that_has_failed() {
         let link = Link::new(PathBuf::new(), Arc::default());

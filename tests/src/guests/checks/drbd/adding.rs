@@ -31,7 +31,8 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     take_port(&mut pair).during("another program takes the port")?;
     hold_device(&mut pair).during("another program has the device open")?;
     delay_volume(&mut pair).during("a volume appears later than the others")?;
-    fill_thin_pool(&mut pair).during("the thin pool below the guest becomes full")
+    fill_thin_pool(&mut pair).during("the thin pool below the guest becomes full")?;
+    fail_disk(&mut pair).during("the disk below the guest fails")
 }
 
 fn is_refused(pair: &mut Pair<'_>, words: &str) -> Result<()> {
@@ -128,4 +129,13 @@ fn fill_thin_pool(pair: &mut Pair<'_>) -> Result<()> {
     run(pair, primary, "journalctl -q -u palisade | grep 'ALARM.*/dev/data/shop-vda.* has failed'")?;
     run(pair, primary, &format!("in-debian lvextend {lvm} --size +32M data/pool"))?;
     settle(pair).map(drop)
+}
+
+fn fail_disk(pair: &mut Pair<'_>) -> Result<()> {
+    let primary = settle(pair)?;
+    pair.fail_disk(primary)?;
+    pair.wait(1 - primary, RUNS)?;
+    pair.wait(primary, &says("/dev/data/shop-vda cannot be used"))?;
+    pair.goes_on()?;
+    pair.has_all().map(drop)
 }

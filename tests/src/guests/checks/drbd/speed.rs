@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::guest::{move_to, protect, run};
 use super::pair::{HOSTS, Load, Pair};
 use crate::guests::Rack;
+use crate::guests::checks::expect;
 use crate::lab::trouble::{Context, Result};
 use crate::measure::bench::geometric_mean;
 
@@ -60,6 +61,7 @@ fn writes(pair: &mut Pair<'_>, blocks: &str) -> Result<()> {
     let said = run(pair, 0, &turns)?;
     let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
     let times: Vec<f64> = said.lines().filter_map(seconds).collect();
+    expect(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {said}"))?;
     let ratios: Vec<f64> = times.as_chunks().0.iter().flat_map(|[a, b, c, d]| [a / b, d / c]).collect();
     println!("time of writes with {blocks}, against DRBD by hand: {}", geometric_mean(&ratios));
     Ok(())
