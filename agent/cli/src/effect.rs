@@ -15,6 +15,8 @@ use crate::{socket, terminal};
 
 /// Between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The same during a live migration, whose progress the agent reads no more often. Each reading takes the processor from libvirt.
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A command that is silent for longer seems to hang.
 const SILENT: Duration = Duration::from_secs(10);
 
@@ -66,7 +68,7 @@ impl Waiting {
             if late && !std::mem::replace(&mut told, true) {
                 eprintln!("{last}. The command waits. Ctrl-C ends the command, and not the order");
             }
-            std::thread::park_timeout(POLL_INTERVAL);
+            std::thread::park_timeout(if has_bar { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(Failure::failed(format!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_core::config::PartKind;
@@ -120,6 +121,12 @@ pub enum CopyMessage {
     /// For people, whenever it has changed.
     Details(Box<CopyDetails>),
 }
+
+/// The program sends [`CopyMessage::Begun`] with this number when an agent connects, and then regularly. An agent of an earlier release
+/// ignores it.
+pub const SIGN_OF_LIFE: u64 = u64::MAX;
+/// The time between two signs of life.
+pub const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What people want to know about a host's copy. No takeover is decided by it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,6 +36,25 @@ impl Guest {
     }
 }
 
+/// Where libvirt's QEMU driver notes the state and the process of each guest that is not off.
+pub const RUNNING: &str = "/run/libvirt/qemu";
+
+/// Whether libvirt has noted that a guest arrives, or stands still for the last step of a live migration. Each program that runs meanwhile
+/// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.
+#[must_use]
+pub fn waits_in_migration(domain: &str) -> bool {
+    let status = std::fs::read_to_string(Path::new(RUNNING).join(format!("{domain}.xml")));
+    // A libvirt that has ended leaves the file behind.
+    status
+        .is_ok_and(|status| waiting_process(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists()))
+}
+
+/// The element is written by `virDomainObjFormat` in libvirt's source.
+fn waiting_process(status: &str) -> Option<&str> {
+    let (_, rest) = status.split_once("<domstatus state='paused' reason='migration' pid='")?;
+    Some(rest.split_once('\'')?.0)
+}
+
 /// Whether a guest's state lies on this volume of DRBD, instead of in a folder.
 #[must_use]
 pub fn is_volume(state: &Path) -> bool {

@@ -176,7 +176,7 @@ impl Drbd {
     fn is_calm(&self, state: State, now: Instant) -> bool {
         now < self.next_full_look
             && self.promotion.is_none()
-            && !self.allows_two
+            && (!self.allows_two || (state.is_primary && state.peer_is_primary))
             && self.last.is_some_and(|last| state.is_as_complete_as(last))
     }
 
@@ -411,7 +411,12 @@ impl Store for Drbd {
         let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         let (now, state) = self.read(since)?;
         if let Some(state) = state.filter(|state| self.is_calm(*state, now)) {
-            return if state.is_primary { self.look_at_primary(state, now, agent) } else { Ok(()) };
+            if self.allows_two && self.is_open() {
+                self.look_at_open(state, now, agent);
+            } else if state.is_primary {
+                return self.look_at_primary(state, now, agent);
+            }
+            return Ok(());
         }
         self.next_full_look = now + FULL_LOOK;
         if self.resource.has_grown() && self.folder.is_some() {

@@ -4,7 +4,9 @@ use std::mem::discriminant;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyCommand, CopyDetails, CopyMessage, CopySettings};
+use palisade_client::copies::{
+    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
+};
 use palisade_core::action::CopyOrder;
 use palisade_proto::HostId;
 
@@ -100,11 +102,17 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
     let mut failed: Vec<CopyOrder> = Vec::new();
     let mut next_attempt = Instant::now();
     let mut is_to_end = false;
+    let mut next_sign = Instant::now();
     loop {
+        if Instant::now() >= next_sign {
+            next_sign = Instant::now() + SIGN_OF_LIFE_INTERVAL;
+            agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));
+        }
         let wait = if promotion.is_some() { LOOK_SOON } else { store.time_to_next_look() };
         let done = match events.recv_timeout(wait) {
             Ok(Event::Connected(stream)) => {
                 agent.connect(stream);
+                agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));
                 store.forget_numbers();
                 failed.clear();
                 Ok(())

@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::{FromKeeper, Guest, ToKeeper};
+use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
 use palisade_core::guest::GuestReading;
 
 use crate::custody::Custody;
@@ -73,8 +73,10 @@ fn save_files(domain: &str, changes: &Receiver<()>) {
     let mut reader = Reader::default();
     while changes.recv().is_ok() {
         changes.try_iter().for_each(drop);
-        // The guest's first thread also saves them, and reports what fails.
-        drop(reader.save_files(domain));
+        if !waits_in_migration(domain) {
+            // The guest's first thread also saves them, and reports what fails.
+            drop(reader.save_files(domain));
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_client::guests::RUNNING;
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +14,6 @@ use crate::at;
 use crate::definition::Definition;
 
 pub(crate) const DEFINITIONS: &str = "/etc/libvirt/qemu";
-pub(crate) const RUNNING: &str = "/run/libvirt/qemu";
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
 const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
 const TPMS: &str = "/var/lib/libvirt/swtpm";

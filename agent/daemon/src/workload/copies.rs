@@ -5,6 +5,7 @@
 
 mod drbd;
 mod link;
+mod silence;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::guests::{Start, Step};
+use palisade_client::guests::{RUNNING, Start, Step, waits_in_migration};
 use palisade_core::config::part;
 use palisade_core::guest::Condition;
 use tokio::sync::Mutex;
@@ -34,8 +34,6 @@ mod migration;
 mod states;
 mod virsh;
 
-/// Where libvirt's QEMU driver notes the processes of its domains.
-const PID_DIR: &str = "/run/libvirt/qemu";
 /// The time for libvirt's part of a kill.
 const DESTROY: Duration = Duration::from_millis(2500);
 /// Between two looks at a guest that shuts down.
@@ -161,7 +159,8 @@ impl Drive for Domain {
     async fn status(&self) -> Observed {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
-        let state = self.state().await;
+        let waits = self.virsh.uri == Options::LIBVIRT_URI && waits_in_migration(self.name());
+        let state = if waits { Ok(State::Paused(Pause::Passing)) } else { self.state().await };
         if let Ok(state) = state {
             let condition = self.condition_of(state).await;
             *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
@@ -227,7 +226,7 @@ impl Domain {
 
     /// Whether this host's libvirt is known to have no process for the domain.
     fn has_no_process(&self) -> bool {
-        let folder = Path::new(PID_DIR);
+        let folder = Path::new(RUNNING);
         self.virsh.uri == Options::LIBVIRT_URI
             && folder.is_dir()
             && matches!(folder.join(format!("{}.pid", self.name())).try_exists(), Ok(false))
@@ -318,7 +317,7 @@ impl Domain {
 
     async fn destroy(&self) -> Result<(), String> {
         // The process first: a libvirt daemon that hangs must not keep a guest alive.
-        let process = kill_process(Path::new(PID_DIR), self.name());
+        let process = kill_process(Path::new(RUNNING), self.name());
         match self.virsh.order("destroy", &[], DESTROY).await {
             Ok(_) => Ok(()),
             Err(why) => match (process, self.state().await) {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::{FromKeeper, Start, Step};
+use palisade_client::guests::{FromKeeper, RUNNING, Start, Step, waits_in_migration};
 use palisade_core::guest::GuestReading;
 
 use super::{Keeper, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
 use crate::definition::Definition;
 use crate::images::Stamp;
-use crate::libvirt::{self, DEFINITIONS, RUNNING, SNAPSHOTS};
+use crate::libvirt::{self, DEFINITIONS, SNAPSHOTS};
 use crate::state::{State, is_standby};
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -207,6 +207,11 @@ impl Kept {
         if seen != self.seen {
             (self.seen, self.tell_at) = (seen, self.tell_at.or(Some(now + SETTLE)));
         }
+        // The end of the wait changes libvirt's file.
+        if now < self.read_at && waits_in_migration(self.name()) {
+            self.tell_change(now);
+            return self.next_regular_look();
+        }
         self.learn_place();
         let mut found = self.custody.find();
         let (kept, is_held) = match &mut found {
@@ -220,8 +225,8 @@ impl Kept {
         let is_repeated = std::mem::replace(&mut self.unsaved, kept.clone().err()).is_some();
         let trouble = kept.clone().err().filter(|_| is_repeated);
         let is_deferred = self.prepared.is_some() && kept.is_ok();
-        if !is_deferred && self.tell_at.take_if(|at| now >= *at).is_some() {
-            tell(&FromKeeper::Changed(self.name().to_owned()));
+        if !is_deferred {
+            self.tell_change(now);
         }
         if !is_deferred && (Instant::now() >= self.read_at || kept.is_err()) {
             self.report(found, trouble, is_held || is_active);
@@ -231,8 +236,17 @@ impl Kept {
         } else {
             kept.is_err().then_some(RETRY_DELAY)
         };
-        let regular = self.tell_at.map_or(self.read_at, |at| at.min(self.read_at));
-        soon.map_or(regular, |soon| Instant::now() + soon)
+        soon.map_or(self.next_regular_look(), |soon| Instant::now() + soon)
+    }
+
+    fn tell_change(&mut self, now: Instant) {
+        if self.tell_at.take_if(|at| now >= *at).is_some() {
+            tell(&FromKeeper::Changed(self.name().to_owned()));
+        }
+    }
+
+    fn next_regular_look(&self) -> Instant {
+        self.tell_at.map_or(self.read_at, |at| at.min(self.read_at))
     }
 
     /// The host that runs the guest knows where its state is. Any other host is only asked if this one knows nothing.

@@ -1,11 +1,11 @@
 //! DRBD resources. A host may have a hundred, so one program keeps all of them, and a look starts no program.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use palisade_client::copies::{CopyCommand, KeepResource, minors_file, open_mark};
+use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
 use palisade_core::config::part;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -25,6 +25,8 @@ pub(super) struct SharedKeeper {
     socket: PathBuf,
     /// Under systemd, a start ends the program of the start before.
     starting: Mutex<()>,
+    /// When the thread of any resource was last known not to hang.
+    answered: std::sync::Mutex<Instant>,
 }
 
 impl SharedKeeper {
@@ -36,7 +38,26 @@ impl SharedKeeper {
         let argv = [start.map(str::to_owned).to_vec(), nothing.clone(), nothing];
         let limits = Limits { start: BEGINS, stop: BEGINS, look: STATUS_TIMEOUT };
         let program = Command::new(host.clone(), "drbd".to_owned(), "DRBD", argv, limits, LSB, Vec::new());
-        Self { program, socket, starting: Mutex::new(()) }
+        Self { program, socket, starting: Mutex::new(()), answered: Instant::now().into() }
+    }
+
+    pub(super) fn note_answer(&self) {
+        *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    /// The resources go on meanwhile, and the agent starts the program again. If only some hang, the cause is their disk.
+    pub(super) async fn kill_if_all_hang(&self) {
+        let _only_one = self.starting.lock().await;
+        if self.answered.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+            < SIGN_OF_LIFE_INTERVAL * 3 / 2
+        {
+            return;
+        }
+        self.note_answer();
+        tracing::warn!("`palisade keep-drbd` hangs, so the agent kills it and starts it again");
+        if let Err(why) = self.program.sweep().await {
+            tracing::error!("cannot kill `palisade keep-drbd`: {why}");
+        }
     }
 
     /// Asks for one more resource, and starts the program if it does not run.

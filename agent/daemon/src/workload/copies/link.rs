@@ -6,15 +6,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use palisade_client::copies::{CopyCommand, CopyMessage, CopySettings};
+use palisade_client::copies::{
+    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
+};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::WorkloadId;
 use serde::Serialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
+use tokio::time::MissedTickBehavior;
 
 use super::drbd::SharedKeeper;
+use super::silence::Silence;
 use crate::workload::command::Command;
 use crate::workload::driver::{Drive as _, StartError};
 use crate::workload::report::Report;
@@ -27,6 +31,7 @@ pub(super) const BEGINS: Duration = Duration::from_secs(10);
 const LATER: Duration = Duration::from_secs(5);
 /// A line of the program is never longer.
 const LINE_MAX: usize = 64 * 1024;
+const HANGS: &str = "the program that keeps the copy hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
 
 type Done = Result<(), String>;
 
@@ -84,6 +89,10 @@ struct State {
     /// The last order of each kind that the program has not carried out yet, as far as the agent knows. A program that starts again gets
     /// them once more.
     open: Vec<CopyOrder>,
+    /// What the program has told last.
+    details: CopyDetails,
+    /// The program is reported as hanging.
+    hangs: bool,
 }
 
 impl State {
@@ -283,9 +292,15 @@ impl Link {
         {
             send(stream, &command).await?;
         }
-        let mut read = Vec::new();
+        let (mut read, mut silence) = (Vec::new(), Silence::default());
+        let mut signs = tokio::time::interval(SIGN_OF_LIFE_INTERVAL);
+        signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
+                _ = signs.tick() => {
+                    silence.grow();
+                    self.watch(id, &silence, reports).await;
+                }
                 command = commands.recv() => match command {
                     // SAFE-1: a kill may have ended the start while the program was away.
                     Some(CopyCommand::Promote(number)) if !self.state().is_awaited(number) => {}
@@ -303,13 +318,38 @@ impl Link {
                     }
                     while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
                         let line: Vec<u8> = read.drain(..=end).collect();
-                        self.hear(id, serde_json::from_slice(&line)?, reports).await;
+                        let message = serde_json::from_slice(&line)?;
+                        silence.end(matches!(message, CopyMessage::Begun(SIGN_OF_LIFE)));
+                        self.hear(id, message, reports).await;
                     }
                     if read.len() > LINE_MAX {
                         return Err(std::io::ErrorKind::InvalidData.into());
                     }
                 }
             }
+        }
+    }
+
+    /// Reports a program that hangs, and its return. A program of one part is not killed, because its database would end with it.
+    async fn watch(&self, id: WorkloadId, silence: &Silence, reports: &mpsc::Sender<Report>) {
+        let (hangs, news, keeper) = {
+            let mut state = self.state();
+            // A command has a time limit of its own.
+            let hangs = silence.is_too_long() && state.asked.is_empty();
+            let is_news = std::mem::replace(&mut state.hangs, hangs) != hangs;
+            (hangs, is_news.then(|| state.details.clone()), state.keeper.clone())
+        };
+        if let Some(mut details) = news {
+            if hangs {
+                details.problem = Some(HANGS.to_owned());
+                details.cannot_take_over = Some(NoAnswer::Hangs.into());
+            }
+            drop(reports.send(Report::Details(id, Box::new(details))).await);
+        }
+        match keeper {
+            Some(Keeper::Shared(keeper, _)) if hangs => keeper.kill_if_all_hang().await,
+            Some(Keeper::Shared(keeper, _)) => keeper.note_answer(),
+            Some(Keeper::Own(_)) | None => {}
         }
     }
 
@@ -337,7 +377,10 @@ impl Link {
                 }
             }
             CopyMessage::Ended => self.ended.notify_one(),
-            CopyMessage::Details(details) => drop(reports.send(Report::Details(id, details)).await),
+            CopyMessage::Details(details) => {
+                self.state().details.clone_from(&details);
+                drop(reports.send(Report::Details(id, details)).await);
+            }
         }
     }
 }

@@ -8,11 +8,58 @@ use crate::lab::trouble::{Context, Result};
 
 /// The first `drbdadm primary` stops the keeper, and takes effect only much later.
 const HANGS: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
+const IS_REFUSED: &str = "palisade copy list shop | grep -q 'DRBD does not synchronise this disk'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Records)?;
     lose_receiver(&mut pair).during("a host is lost while it allows two primaries")?;
+    refuse_for_a_while(&mut pair).during("DRBD refuses the standby for a while")?;
+    keep_unrelated_data(&mut pair).during("the standby has unrelated data")?;
+    hang_before_takeover(&mut pair).during("the keeper hangs before a takeover")?;
     hang_in_promotion(&mut pair).during("the keeper hangs in a promotion")
+}
+
+/// The standby follows again without a person, once the cause is gone.
+fn refuse_for_a_while(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - pair.repair()?;
+    pair.guest(standby)?.run(
+        "sed -i 's/verify-alg/data-integrity-alg crc32c; &/' /etc/drbd.conf && PATH=/sbin:$PATH drbdadm disconnect shop",
+    )?;
+    pair.wait(standby, &format!("{IS_REFUSED} && grep -q cs:StandAlone /proc/drbd"))?;
+    pair.guest(standby)?.run("sed -i 's/data-integrity-alg crc32c; //' /etc/drbd.conf")?;
+    pair.repair()?;
+    pair.has_all().map(drop)
+}
+
+/// No attempt replaces data that has nothing to do with that of the primary. The commands in the alarm do.
+fn keep_unrelated_data(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - pair.repair()?;
+    let while_down = |command: &str| {
+        format!(
+            "export PATH=/sbin:$PATH; kill -STOP {KEEPER} && drbdadm down shop && {command} && kill -CONT {KEEPER}"
+        )
+    };
+    pair.guest(standby)?
+        .run(&while_down("drbdmeta --force 0 v08 /dev/vda internal set-gi 1111111111111110:0:0:0"))?;
+    pair.wait(standby, &format!("{IS_REFUSED} && grep -q cs:StandAlone /proc/drbd"))?;
+    let refusals = "$(dmesg | grep -c 'Unrelated data')";
+    let before = pair.guest(standby)?.run(&format!("echo {refusals}"))?;
+    pair.wait(standby, &format!("[ {refusals} -gt {} ]", before.trim()))?;
+    pair.guest(standby)?.run("PATH=/sbin:$PATH drbdadm get-gi shop | grep -q ^1111111111111110:")?;
+    pair.guest(standby)?.run(&while_down("drbdadm create-md --force shop && drbdadm up shop"))?;
+    pair.repair()?;
+    pair.has_all().map(drop)
+}
+
+/// The engine waits for a report of the keeper before it starts the workload.
+fn hang_before_takeover(pair: &mut Pair<'_>) -> Result<()> {
+    let standby = 1 - pair.repair()?;
+    let stop_and_move = format!("kill -STOP {KEEPER} && {} --no-wait", move_to(standby)?);
+    pair.guest(standby)?.run(&stop_and_move)?;
+    pair.wait(standby, &format!("{IS_PRIMARY} && grep -q 'keeps the copy hangs' /tmp/agent.log"))?;
+    pair.repair()?;
+    pair.wait(standby, "! palisade status | grep -q 'keeps the copy hangs'")?;
+    pair.has_all().map(drop)
 }
 
 /// As in a migration whose sender has killed the guest: that host is not the primary when it loses the other one.

@@ -15,7 +15,7 @@ const BY_HAND: &str = "resource hand { net { protocol C; allow-two-primaries yes
     volume 2 { device minor 3; disk /dev/data/hand2; meta-disk internal; } on a { address 10.77.1.1:7789; } on b { address 10.77.1.2:7789; } }";
 /// Short turns, because the speed of an emulated machine changes within seconds. Each has two pairs, in both orders.
 const WRITE_TURNS: usize = 150;
-const MIGRATION_TURNS: usize = 12;
+const MIGRATION_TURNS: usize = 16;
 
 pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Guest)?;
