@@ -8,7 +8,7 @@ use crate::lab::trouble::{Context, Result};
 
 /// The first `drbdadm primary` stops the keeper, and takes effect only much later.
 const HANGS: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
-const IS_REFUSED: &str = "palisade copy list shop | grep -q 'DRBD does not synchronise this disk'";
+const IS_REFUSED: &str = "palisade status | grep -q 'DRBD does not synchronise this disk'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = Pair::start(rack, Load::Records)?;
