@@ -116,7 +116,7 @@ const LONG: &[Check] = &[
     ),
     (
         "drbd-keeper",
-        "a host that has allowed two primaries is lost and connects again, and a keeper that hangs with an order is killed",
+        "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
         drbd::keeper::check,
     ),
     (
