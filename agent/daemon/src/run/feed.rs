@@ -306,7 +306,8 @@ impl Agent {
         }
         if now_us.saturating_sub(self.since_seen_us) >= SINCE_US {
             self.since_seen_us = now_us;
-            drop(self.status(Time(now_us / 1000)));
+            let status = self.status(Time(now_us / 1000));
+            self.incidents.look(&status);
         }
         if self.commands.telemetry.is_some() && now_us.saturating_sub(self.state_told_us) >= STATE_US {
             self.tell_state(now_us);

@@ -1,14 +1,15 @@
 //! How long incidents took, read off the records as they pass: nothing is measured anew, and nothing is decided by it.
 //!
-//! **Detection** is the time for which a host had not been heard when it fell out of the view. **Recovery** is the time from
-//! when a host was last heard until a workload runs here, and answers its `check` if it has one, that was started after that host was proven dead or cut off, within
-//! [`RECOVERY_US`] of the proof: what is started later was started for another reason.
+//! **Detection** is the time for which a host had not been heard when it fell out of the view. **Recovery** is the time from when a host was
+//! last heard until one of its workloads runs here, and answers its `check` if it has one. A workload that has run elsewhere in between, or
+//! that an operator has stopped, is started for another reason. So is one that is started more than [`RECOVERY_US`] after the proof.
 
 use std::collections::BTreeMap;
 
 use palisade_client::seconds;
 use palisade_core::config::Workload;
 use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
+use palisade_core::status::{Status, WorkloadStatus};
 use palisade_proto::WorkloadId;
 
 use crate::counters::Counters;
@@ -21,17 +22,33 @@ const MISSED_US: u64 = 3_600_000_000;
 /// The incidents that are not over. Their number is bounded by the configured hosts and workloads.
 #[derive(Debug, Default)]
 pub(super) struct Incidents {
-    /// When each silent host was last heard.
-    silent: BTreeMap<String, u64>,
-    /// When the host was last heard, and when the last proof came.
-    proven: Option<(u64, u64)>,
+    /// When each silent host was last heard, and its workloads then.
+    silent: BTreeMap<String, (u64, Vec<String>)>,
+    /// The workloads of hosts that are proven dead or cut off, by their names.
+    lost: BTreeMap<String, Loss>,
     /// Workloads that are being started for it, with when their host was last heard.
     starting: BTreeMap<WorkloadId, u64>,
     /// The alarm about the last recovery of a workload, and when it ends.
     missed: BTreeMap<WorkloadId, (String, u64)>,
 }
 
+#[derive(Debug)]
+struct Loss {
+    host: String,
+    heard_us: u64,
+    proven_us: u64,
+}
+
 impl Incidents {
+    /// Forgets the lost workloads that have recovered on another host, or that are no longer wanted.
+    pub(super) fn look(&mut self, status: &Status) {
+        self.lost.retain(|name, loss| {
+            let waits =
+                |one: &WorkloadStatus| one.is_wanted() && one.runs_on().is_none_or(|host| host == loss.host);
+            status.workload_named(name).is_some_and(waits)
+        });
+    }
+
     /// Raises an alarm if the recovery took longer than the workload's target.
     pub(super) fn hold_against_target(&mut self, workload: &Workload, took_us: u64, now_us: u64) {
         let (name, took_ms) = (&workload.name, took_us / 1000);
@@ -53,7 +70,7 @@ impl Incidents {
             .collect()
     }
 
-    /// Takes in one record. Returns the workload whose recovery it ends, and how long that took.
+    /// Takes in one record. Returns the workload whose recovery it ends, and how long that took. `last_ran` names the workloads of a host.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most kinds of events neither begin nor end a time that the agent measures"
@@ -63,6 +80,7 @@ impl Incidents {
         event: &Event,
         now_us: u64,
         counters: &Counters,
+        last_ran: impl Fn(&str) -> Vec<String>,
     ) -> Option<(WorkloadId, u64)> {
         match event {
             Event::View(record::View { view, lost }) => {
@@ -70,24 +88,27 @@ impl Incidents {
                 for lost in lost {
                     counters.detection.see(lost.silent_ms.saturating_mul(1000));
                     let heard_us = now_us.saturating_sub(lost.silent_ms.saturating_mul(1000));
-                    self.silent.insert(lost.who.host.clone(), heard_us);
+                    self.silent.insert(lost.who.host.clone(), (heard_us, last_ran(&lost.who.host)));
                 }
             }
             Event::Dead(record::Dead { victim, .. }) | Event::Isolated(record::Isolated { victim, .. }) => {
-                if let Some(heard_us) = self.silent.remove(&victim.host) {
-                    self.proven = Some((heard_us, now_us));
-                }
+                let (heard_us, workloads) = self.silent.remove(&victim.host)?;
+                let loss = || Loss { host: victim.host.clone(), heard_us, proven_us: now_us };
+                self.lost.extend(workloads.into_iter().map(|name| (name, loss())));
+            }
+            Event::Desired(record::Desired { stopped, .. }) => {
+                self.lost.retain(|name, _| stopped.iter().all(|workload| workload.name != *name));
             }
             Event::StartIntended(record::StartIntended { workload, .. }) => {
-                let recent =
-                    self.proven.filter(|(_, proven_us)| now_us.saturating_sub(*proven_us) < RECOVERY_US);
-                if let Some((heard_us, _)) = recent {
-                    self.starting.insert(workload.id, heard_us);
+                let loss = self.lost.get(&workload.name)?;
+                if now_us.saturating_sub(loss.proven_us) < RECOVERY_US {
+                    self.starting.insert(workload.id, loss.heard_us);
                 }
             }
             // It recovers with its first answer.
             Event::Workload(record::Workload { reason: Some(WorkloadReason::NotAnswered), .. }) => {}
             Event::Workload(record::Workload { workload, state, .. }) if *state == WorkloadState::Running => {
+                self.lost.remove(&workload.name);
                 let took_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
                 counters.recovery.see(took_us);
                 return Some((workload.id, took_us));
@@ -151,7 +172,7 @@ mod tests {
     fn seen(records: &[(u64, Event)]) -> [(u64, u64); 2] {
         let (mut incidents, counters) = (Incidents::default(), Counters::default());
         for (ms, event) in records {
-            incidents.see(event, ms * 1000, &counters);
+            incidents.see(event, ms * 1000, &counters, |_| vec![what().name]);
         }
         [counters.detection.count_and_sum_us(), counters.recovery.count_and_sum_us()]
     }
@@ -202,6 +223,15 @@ mod tests {
         let failed =
             [(5000, lost()), (5400, dead()), (5401, intended()), (5402, state(WorkloadState::Failed))];
         assert_eq!(seen(&[&failed[..], &[(9000, state(WorkloadState::Running))]].concat())[1], (0, 0));
+        // It has recovered before, or an operator has stopped it.
+        let stopped =
+            Event::Desired(record::Desired { version: 1, stopped: vec![what()], by: String::new() });
+        let planned = [(20_000, intended()), (20_001, state(WorkloadState::Running))];
+        assert_eq!(
+            seen(&[&failed[..3], &[(5500, state(WorkloadState::Running))], &planned].concat())[1],
+            (1, 1_520_000)
+        );
+        assert_eq!(seen(&[&failed[..2], &[(5401, stopped)], &planned].concat())[1], (0, 0));
         // A host that came back before it was proven dead.
         let back = Event::View(record::View { view: vec![who("a"), who("b")], lost: Vec::new() });
         assert_eq!(
@@ -214,5 +244,33 @@ mod tests {
             ])[1],
             (0, 0)
         );
+    }
+
+    #[test]
+    fn only_a_workload_of_the_lost_host_that_has_not_run_since_recovers() {
+        for (last_ran, runs_on, recovers) in
+            [("db", None, true), ("db", Some("b"), true), ("db", Some("c"), false), ("web", None, false)]
+        {
+            let (mut incidents, counters) = (Incidents::default(), Counters::default());
+            let see = |incidents: &mut Incidents, event| {
+                incidents.see(&event, 9_000_000, &counters, |_| vec![last_ran.to_owned()])
+            };
+            see(&mut incidents, lost());
+            see(&mut incidents, dead());
+            let on = runs_on.into_iter().map(str::to_owned).collect();
+            let db = WorkloadStatus {
+                name: what().name,
+                desired: "running".into(),
+                on,
+                ..WorkloadStatus::default()
+            };
+            incidents.look(&Status { workloads: vec![db], ..Status::default() });
+            see(&mut incidents, intended());
+            assert_eq!(
+                see(&mut incidents, state(WorkloadState::Running)).is_some(),
+                recovers,
+                "{last_ran} {runs_on:?}"
+            );
+        }
     }
 }

@@ -328,6 +328,8 @@ impl<'a> Facts<'a> {
         let mut moved: Vec<Moved<'a>> = Vec::new();
         let mut known: BTreeMap<&str, usize> = BTreeMap::new();
         let mut ran = self.before.ran.clone();
+        let is_reload = |at: &&Moment| at.ms > from && matches!(at.event, Some(Event::Configuration(_)));
+        let reloaded_ms = self.all.iter().find(is_reload).map_or(i64::MAX, |at| at.ms);
         for (at, event) in self.events() {
             let Some((name, on, runs)) = placed(at, event).filter(|_| at.ms >= from) else {
                 ran.note(at, event);
@@ -337,6 +339,8 @@ impl<'a> Facts<'a> {
                 // Where it ran first is what the incident led to; where it went later is another story.
                 Some(one) if one.runs.is_some() => {}
                 Some(one) => (one.on, one.runs) = (on, runs),
+                // It may have been added since.
+                None if at.ms >= reloaded_ms && !ran.knows(name) => {}
                 // A workload that ran on another host has not moved because of this incident.
                 None if on != self.host && ran.may_have_been(name, self.host, from) => {
                     known.insert(name, moved.len());

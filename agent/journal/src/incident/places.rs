@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::record::{Event, Placed, Started, Workload, WorkloadReason, WorkloadState};
+use palisade_core::record::{Desired, Event, Placed, Started, Workload, WorkloadReason, WorkloadState};
 
 use super::Moment;
 
@@ -39,6 +39,10 @@ impl<'a> Places<'a> {
             }) => {
                 self.0.retain(|name, place| *name != workload.name || place.on != at.writer());
             }
+            Event::Desired(Desired { stopped, .. }) => {
+                let nowhere = WorkloadPlace { on: "", since: at.ms, before: None };
+                self.0.extend(stopped.iter().map(|workload| (workload.name.as_str(), nowhere)));
+            }
             Event::Placed(Placed { workload, on, .. }) => self.put(&workload.name, &on.host, at.ms),
             Event::Workload(Workload { workload, state: WorkloadState::Running, .. }) => {
                 self.put(&workload.name, at.writer(), at.ms);
@@ -52,6 +56,10 @@ impl<'a> Places<'a> {
         if known.is_none_or(|known| known.on != on) {
             self.0.insert(name, WorkloadPlace { on, since, before: known.map(|known| known.on) });
         }
+    }
+
+    pub(super) fn knows(&self, name: &str) -> bool {
+        self.0.contains_key(name)
     }
 
     /// Whether a workload may have been on that host at `ms`, or shortly before.

@@ -111,12 +111,17 @@ fn a_workload_that_ran_elsewhere_has_not_moved() {
         })
     };
     let journal = three().says(0, placed("db", "b")).says(0, placed("web", "c"));
+    let journal =
+        journal.says(0, record::Desired { version: 1, stopped: vec![what("idle")], by: String::new() });
     let found = "found running by a new agent process";
     let journal = lost_b(journal)
         .proves(240, "b", "power_off", OFF)
         .workload(5, "log", WorkloadState::Running, found)
         .runs(30, "web")
-        .runs(10, "db");
+        .runs(10, "db")
+        .runs(10, "idle")
+        .says(10, record::Configuration { outcome: String::new() })
+        .runs(10, "added");
     let headline = told(vec![journal], "b").headline;
     assert!(headline.ends_with("later; db runs on a, 1.31 s after b was last reachable"), "{headline}");
 }
