@@ -127,7 +127,11 @@ fn measured(drill: &Drill) -> String {
     let head = ["WORKLOAD", "VERDICT", "CLIENTS BACK AFTER", "DATA LOST"].map(str::to_owned).to_vec();
     let rows =
         drill.workloads.iter().map(|one| [[one.name.clone(), one.verdict.to_string()], one.cells()].concat());
-    let why: String =
-        drill.workloads.iter().filter_map(|one| Some(format!("{}\n", one.why.as_ref()?))).collect();
+    let why: String = drill
+        .workloads
+        .iter()
+        .flat_map(|one| one.asked.iter().chain(&one.why))
+        .map(|line| format!("{line}\n"))
+        .collect();
     format!("{}{why}\n", table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))
 }

@@ -150,6 +150,9 @@ pub struct Measured {
     pub loss_target_ms: Option<u64>,
     /// Why it has failed, or was not measured.
     pub why: Option<String>,
+    /// What its client has asked, and from which host. Absent in a report of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked: Option<String>,
 }
 
 impl Measured {

@@ -1,8 +1,8 @@
 //! Drills: faults on purpose.
 //!
 //! `order` begins a drill if `outlook` has no objection, and `schedule` does so by itself. The job `drill-lead` (`lead`) runs on a host that the
-//! fault spares, and measures with `client`. The job `drill-fault` (`fault`) runs on the host of the fault. They meet in the note
-//! `drill-NUMBER`. Every fault ends without them: a rule by its time-out in the kernel, and a fence by its own `on`.
+//! fault spares, measures with `client`, and judges by `verdict`. The job `drill-fault` (`fault`) runs on the host of the fault.
+//! They meet in the note `drill-NUMBER`. Every fault ends without them: a rule by its time-out in the kernel, and a fence by its own `on`.
 
 mod client;
 pub(crate) mod fault;
@@ -10,6 +10,7 @@ mod lead;
 pub(crate) mod order;
 pub mod outlook;
 pub(crate) mod schedule;
+mod verdict;
 
 use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillEvent, DrillVerdict, Stage};

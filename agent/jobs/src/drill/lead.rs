@@ -10,9 +10,10 @@ use palisade_client::jobs::ms;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, WorkloadStatus};
 use palisade_client::{OrderBody, Status, seconds};
-use palisade_core::config::{Cluster, Verb, Workload};
+use palisade_core::config::{Cluster, Verb};
 
 use super::client::{Attempts, Clients, Service};
+use super::verdict::Watched;
 use super::{abort, add_event, change, event, fault, note, order, outlook, read};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
@@ -96,16 +97,6 @@ impl Job for Lead {
     }
 }
 
-/// A workload that ran before the fault.
-struct Watched<'a> {
-    workload: &'a Workload,
-    before: &'a WorkloadStatus,
-    /// The fault kills it.
-    is_hit: bool,
-    /// The place of its client, or why it has none.
-    client: Result<usize, String>,
-}
-
 impl Lead {
     /// From the first client to the last answer. A failure aborts the drill.
     fn measure(&self, drill: &Drill, run: &Run<'_>) -> Result<(), Stopped> {
@@ -122,27 +113,24 @@ impl Lead {
                 DrillKind::Workload => workload.name == drill.fault.about,
             };
             let client = Service::of(workload).map(|service| {
-                services.push(service);
-                services.len() - 1
+                services.push(service.clone());
+                (services.len() - 1, service)
             });
             let client = client.ok_or_else(|| {
                 "it has neither a `check` by HTTP or TCP, nor a `client` in its `target`".to_owned()
             });
-            watched.push(Watched { workload, before: state, is_hit, client });
+            let lost_copy = state.copies.as_ref().and_then(|copies| copies.of(&drill.fault.about));
+            let loses_copy = drill.fault.kind == DrillKind::Host && !is_hit && lost_copy.is_some();
+            watched.push(Watched { workload, before: state, is_hit, loses_copy, client });
         }
-        let clients = Clients::start(services.clone());
+        let clients = Clients::start(services);
         run.pause(BEFORE)?;
         let answers = clients.each(Attempts::is_steady);
         for one in &mut watched {
-            if let Some(service) = one
-                .client
-                .as_ref()
-                .ok()
-                .filter(|at| answers.get(**at) != Some(&true))
-                .and_then(|at| services.get(*at))
+            if let Some((_, service)) =
+                one.client.as_ref().ok().filter(|(at, _)| answers.get(*at) != Some(&true))
             {
-                one.client =
-                    Err(format!("{} did not answer {} before the fault", service.address, before.host));
+                one.client = Err(format!("before the fault, {} got no answer to {service}", before.host));
             }
         }
         clients.begin_anew();
@@ -242,7 +230,7 @@ impl Lead {
             let steady = clients.each(Attempts::is_steady);
             let is_back = |one: &Watched<'_>| {
                 let runs = now.workload_named(&one.workload.name).is_some_and(|state| !state.is_down());
-                runs && one.client.as_ref().ok().is_none_or(|at| steady.get(*at) == Some(&true))
+                runs && one.client.as_ref().ok().is_none_or(|(at, _)| steady.get(*at) == Some(&true))
             };
             if (is_over && watched.iter().all(is_back)) || begun.elapsed() > limit {
                 return Ok((!is_over).then(|| format!("the fault had no end within {}", seconds(ms(limit)))));
@@ -373,53 +361,4 @@ fn changes(last: &Status, now: &Status, drill: &Drill) -> Vec<DrillEvent> {
         texts.extend(new.runs_on().map(|host| format!("{} runs on {host}", old.name)));
     }
     texts.iter().map(|text| event(text)).collect()
-}
-
-impl Watched<'_> {
-    /// `None`: the fault has spared it, and its client has noticed nothing.
-    fn measured(&self, attempts: &[Attempts], after: &Status) -> Option<Measured> {
-        let (name, target) = (&self.workload.name, self.workload.target);
-        let client = self.client.as_ref().map(|at| attempts.get(*at).cloned().unwrap_or_default());
-        let recovery_ms = client.as_ref().ok().map(Attempts::outage_ms);
-        let runs_on = after.workload_named(name).and_then(WorkloadStatus::runs_on);
-        // SAFE-13: a copy that had every acknowledged write has lost none.
-        let was_complete = self
-            .before
-            .copies
-            .as_ref()
-            .zip(runs_on)
-            .and_then(|(copies, host)| copies.of(host))
-            .map(|copy| copy.complete);
-        let is_late = target.recovery.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
-        let (verdict, why) = match (&client, is_late) {
-            _ if runs_on.is_none() => (DrillVerdict::Failed, Some(format!("{name} has not started again"))),
-            (Ok(client), _) if !client.is_steady() => {
-                (DrillVerdict::Failed, Some(format!("{name} does not answer its clients")))
-            }
-            _ if was_complete == Some(false) => (
-                DrillVerdict::Failed,
-                Some(format!("{name} runs with a copy that lacked acknowledged writes")),
-            ),
-            (_, Some((target, took_ms))) => (
-                DrillVerdict::Failed,
-                Some(format!(
-                    "{name} was back after {}, but its target is {}",
-                    seconds(took_ms),
-                    seconds(target.0)
-                )),
-            ),
-            (Err(why), None) => (DrillVerdict::NoData, Some(format!("{name} was not measured: {why}"))),
-            (Ok(_), None) => (DrillVerdict::Passed, None),
-        };
-        let is_spared = !self.is_hit && verdict != DrillVerdict::Failed && recovery_ms.unwrap_or(0) == 0;
-        (!is_spared).then(|| Measured {
-            name: name.clone(),
-            verdict,
-            recovery_ms,
-            recovery_target_ms: target.recovery.map(|target| target.0),
-            loss_ms: was_complete.and_then(|complete| complete.then_some(0)),
-            loss_target_ms: target.loss.map(|target| target.0),
-            why,
-        })
-    }
 }

@@ -1,7 +1,7 @@
 //! The orders that begin and end a drill.
 
 use palisade_client::Status;
-use palisade_client::drills::{Drill, DrillVerdict, Fault, Stage};
+use palisade_client::drills::{Drill, DrillKind, DrillVerdict, Fault, Stage};
 use palisade_client::notes::NoteHead;
 use palisade_core::config::Cluster;
 
@@ -56,15 +56,16 @@ pub(super) fn in_words(objections: &[String]) -> String {
     objections.iter().take(OBJECTIONS_MAX).cloned().chain(more).collect::<Vec<_>>().join("; ")
 }
 
-/// This host, unless the fault hits it.
+/// This host, unless the fault hits it. A host that takes no workload over comes first, because its clients come from outside.
 fn leader(status: &Status, fault: &Fault) -> String {
     let hit = fault.host().or_else(|| status.workload_named(&fault.about)?.runs_on());
-    [&status.host]
-        .into_iter()
-        .chain(&status.view)
-        .find(|host| Some(host.as_str()) != hit)
-        .unwrap_or(&status.host)
-        .clone()
+    let takes_over = |host: &String| {
+        let moved =
+            status.workloads.iter().filter(|one| fault.kind == DrillKind::Host && one.runs_on() == hit);
+        moved.filter(|one| one.can_run_on.as_ref().and_then(|hosts| hosts.first()) == Some(host)).count()
+    };
+    let spared = [&status.host].into_iter().chain(&status.view).filter(|host| Some(host.as_str()) != hit);
+    spared.min_by_key(|host| takes_over(host)).unwrap_or(&status.host).clone()
 }
 
 fn new(status: &Status, fault: Fault, by: &str, reason: &str) -> Drill {

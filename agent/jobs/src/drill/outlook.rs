@@ -204,7 +204,7 @@ impl Facts<'_> {
 
     fn measured(&self, name: &str) -> String {
         match self.cluster.workload_named(name).and_then(Service::of) {
-            Some(service) => format!("A client measures it at {}", service.address),
+            Some(service) => format!("A client measures it by {service}"),
             None => "No client can measure it: add `client` to its `target`".to_owned(),
         }
     }

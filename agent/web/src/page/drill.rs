@@ -96,7 +96,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
                 section {
                     h2 { "Recovery and data loss " small { "measured from host " (drill.led_by) ", by a client of each service every 10 ms" } }
                     (table("Recovery and data loss", "fold", &[("Workload", ""), ("Verdict", ""), ("Clients back after", ""), ("Data lost", "")], &measured))
-                    @for why in drill.workloads.iter().filter_map(|one| one.why.as_ref()) { p { (prose(why)) } }
+                    @for why in drill.workloads.iter().flat_map(|one| one.asked.iter().chain(&one.why)) { p { (prose(why)) } }
                 }
             }
             section {
