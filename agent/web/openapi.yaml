@@ -455,6 +455,7 @@ components:
               recovery_target_ms: { type: [integer, "null"] }
               loss_ms: { type: [integer, "null"], description: Only known for data that the hosts copy }
               loss_target_ms: { type: [integer, "null"] }
+              asked: { type: string, description: "What its client has asked, and from which host" }
     Plan:
       type: object
       required: [name, about, steps, last_run]
@@ -463,6 +464,7 @@ components:
         about: { type: string }
         steps: { type: array, items: { type: object, required: [words, command, done, undo] } }
         asks_time: { type: boolean, description: Whether the plan asks to which time it restores }
+        question: { type: [string, "null"], description: "While the plan waits: the name of this wait, for `question` of the answer" }
         last_run:
           type: [object, "null"]
           required: [number, by, reason, began_ms, state, host, at, undoes, steps]
@@ -475,6 +477,7 @@ components:
                 why: { type: string, description: "The question, the reason, or the operator who has ended it" }
             at: { type: integer, description: "The place of the present step, from 0" }
             restores: { type: string, description: "The data that an operator has chosen: a time in UTC, `snapshot ID` or `newest`" }
+            ends_on: { type: string, description: "After `plan-stop`: the host on which the program of the step may still run" }
             takes_time: { type: boolean, description: "Whether the plan waits for an answer that can have `at`. At a question, the answer must have it" }
             steps:
               type: array
@@ -513,6 +516,12 @@ components:
           description: >-
             Only for `plan-run`, `plan-next` and `plan-again` of a plan that asks to which time it restores. A time that has passed, such as
             `2026-12-24T15:30+01:00` or `10 min ago`, or `snapshot ID`, or `newest`. A time without an offset is in the server's time zone
+        question:
+          type: string
+          pattern: "^[0-9]+[.][0-9]+[.][0-9]+$"
+          description: >-
+            Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the order answers. If the plan no
+            longer waits there, the order is rejected
         reason: { type: string, maxLength: 500, description: One line for the journal }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
@@ -525,6 +534,7 @@ components:
         about: { type: string }
         length_ms: { type: integer }
         at: { type: [string, "null"], description: "The data that the plan restores: a time in UTC, `snapshot ID` or `newest`" }
+        question: { type: [string, "null"], description: The question of a plan that the order answers }
         reason: { type: string }
         by: { type: array, items: { type: string }, description: The names of the tokens }
         time: { type: string, format: date-time }

@@ -204,6 +204,29 @@ const acts = {
     assert.ok(!fs.existsSync("/srv/tidy"));
   },
 
+  async "answers-late"() {
+    shell("palisade plan run drop --reason test --yes --no-wait");
+    await page.goto(`${address}plans/drop`);
+    await enter(page, "a:text-is('Yes')");
+    await shows(page, "p", "The plan asks: Are the users out?");
+    // Another operator is quicker, and the next step fails.
+    shell("! palisade plan answer drop yes 2>/dev/null");
+    await enter(page, "#reason", "they are out");
+    await shows(page, "[role=status]", "rejected");
+    await shows(page, "p", "the plan does not wait at question 1.1.0");
+    const order = `-H 'Content-Type: application/json' -d '{"order": "plan-next", "about": "drop", "reason": "yes"}'`;
+    assert.match(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/anna)" ${order} ${address}v1/orders`), /would skip a step that has failed/);
+    assert.ok(!fs.existsSync("/srv/dropped"));
+    await page.goto(`${address}plans/drop`);
+    await enter(page, "a:text('Skip the step')");
+    await shows(page, "p", "This skips step 2 of 3");
+    await enter(page, "#reason", "no dump is needed");
+    await shows(page, "[role=status]", "accepted");
+    await page.goto(`${address}plans/drop`);
+    await shows(page, "[role=status]", "done");
+    assert.ok(fs.existsSync("/srv/dropped"));
+  },
+
   async "restores-to-a-time"() {
     const plan = () => page.goto(`${address}plans/restore-db`);
     const confirm = async (words) => {

@@ -2,20 +2,22 @@
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::plans::{PlanRun, Question, RunState, StepRun, StepState};
 use palisade_client::{OrderBody, RestorePoint, SOCKET};
 use palisade_core::config::{Cluster, Plan, Verb};
 use palisade_jobs::plan;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
-use crate::{drills, orders, terminal};
+use crate::{drills, orders, socket, terminal};
 
 /// How often a terminal is asked for the time. Then the plan keeps waiting for `palisade plan answer`.
 const ATTEMPTS: usize = 5;
+/// How long the program of a step may take to end.
+const ENDS: Duration = Duration::from_secs(60);
 
 // Flattened into the options of orders, whose help a comment with three slashes would replace.
 #[derive(Debug, Args)]
@@ -46,9 +48,30 @@ impl Choice {
     }
 }
 
-/// Gives an order about a plan, with the data that the plan restores.
-pub(crate) fn give(verb: Verb, name: &str, at: Option<RestorePoint>, reason: &str) -> Ended {
-    orders::send(Path::new(SOCKET), verb, &OrderBody { at, ..OrderBody::new(name, reason) })
+/// Gives an order about a plan, with the data that the plan restores, and the question that the order answers.
+pub(crate) fn give(
+    verb: Verb,
+    name: &str,
+    at: Option<RestorePoint>,
+    question: Option<Question>,
+    reason: &str,
+) -> Ended {
+    orders::send(Path::new(SOCKET), verb, &OrderBody { at, question, ..OrderBody::new(name, reason) })
+}
+
+/// Ends a plan, and waits until no program of its step is left.
+pub(crate) fn stop(name: &str, question: Option<Question>, reason: &str) -> Ended {
+    let body = OrderBody { question, ..OrderBody::new(name, reason) };
+    socket::give(Path::new(SOCKET), Verb::PlanStop, &body, |_, known| orders::unknown(name, known))?;
+    let begun = Instant::now();
+    let run =
+        drills::follow(&plan::note(name), |run: &PlanRun| run.ends_on.is_none() || begun.elapsed() > ENDS)?;
+    if let Some(host) = &run.ends_on {
+        let unit = palisade_jobs::start::unit(&plan::note(name));
+        return Err(Failure::failed(format!("{}. Run `systemctl status {unit}` on {host}", run.summary())));
+    }
+    print(&format!("{}\n", run.summary()));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Asks the terminal which data to restore. `None`: the operator has not decided.
@@ -103,13 +126,13 @@ impl Following {
             match &run.state {
                 RunState::Asks(question) if run.asks_time() && terminal::is_interactive() => {
                     let point = ask_time(question)?.ok_or_else(|| Failure::failed(run.summary()))?;
-                    give(Verb::PlanNext, name, Some(point), &run.reason)?;
+                    give(Verb::PlanNext, name, Some(point), run.question(), &run.reason)?;
                 }
                 RunState::Asks(question)
                     if terminal::is_interactive()
                         && terminal::agrees(&format!("{question} Type yes to continue: "))? =>
                 {
-                    orders::give(Verb::PlanNext, name, "yes", true)?;
+                    give(Verb::PlanNext, name, None, run.question(), "yes")?;
                 }
                 RunState::Done | RunState::Undone => {
                     print(&format!("{}\n", run.summary()));

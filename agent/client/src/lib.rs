@@ -64,6 +64,9 @@ pub struct OrderBody {
     /// The data that a plan restores, if that is said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<RestorePoint>,
+    /// The wait of a plan that the order answers, if that is said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub question: Option<plans::Question>,
     /// Of a confirmation: the statement's text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statement: Option<String>,

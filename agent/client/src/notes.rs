@@ -73,6 +73,8 @@ pub enum JobsRequest {
     /// The same with the data that a plan restores. It is a request of its own, because release 0.3 would ignore another field of an order,
     /// and restore the newest data.
     OrderAt(JobsOrder, RestorePoint),
+    /// The same for an answer that names its question, which an earlier release would ignore too.
+    Answer(JobsOrder, Option<RestorePoint>, crate::plans::Question),
     /// An operator asks what the order would do. The answer is [`Losses`](crate::Losses).
     Preview(JobsOrder),
     /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`Losses`](crate::Losses).

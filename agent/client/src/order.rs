@@ -8,6 +8,7 @@ use palisade_core::config::order::{About, Given, Names, Request, Verb};
 use palisade_core::config::{Cluster, Orders};
 use palisade_proto::Duration;
 
+use crate::plans::Question;
 use crate::{Outcome, RestorePoint};
 
 /// The longest reason, in characters: it is kept in the journal for good.
@@ -46,6 +47,8 @@ pub struct Wanted {
     pub length_ms: u64,
     /// The data that a plan restores, if that is said.
     pub at: Option<RestorePoint>,
+    /// The wait of a plan that the order answers, if that is said.
+    pub question: Option<Question>,
     /// The reason in the operator's words: one line, never empty.
     pub reason: String,
 }
@@ -81,6 +84,9 @@ impl Wanted {
                     .to_owned(),
             );
         }
+        if self.question.is_some() && (self.verb.names() != Names::Plan || self.verb == Verb::PlanRun) {
+            return Err("only an answer to a plan accepts a question (--question or `question`)".to_owned());
+        }
         match (self.verb.lasts, self.length_ms > 0) {
             (true, false) => {
                 return Err("this order needs a length of time (--for, or `length_ms` above 0)".to_owned());
@@ -98,7 +104,8 @@ impl Wanted {
     #[must_use]
     pub fn words(&self) -> String {
         let data = self.at.as_ref().map(|point| format!(" with {}", point.words()));
-        self.verb.words.replace("{}", &self.name) + &data.unwrap_or_default()
+        let question = self.question.map(|question| format!(", in answer to question {question}"));
+        self.verb.words.replace("{}", &self.name) + &data.unwrap_or_default() + &question.unwrap_or_default()
     }
 
     /// The engine's request, as `by` makes it. A confirmation goes without a statement.
@@ -106,7 +113,7 @@ impl Wanted {
     /// # Errors
     /// There is nothing of that name.
     pub fn request(self, cluster: &Cluster, by: String) -> Result<Request, Outcome> {
-        let Self { verb, name, to, length_ms, reason, at: _ } = self;
+        let Self { verb, name, to, length_ms, reason, at: _, question: _ } = self;
         let host = |name: &str| {
             let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
             let found = cluster.host_named(name).map(|host| host.id);

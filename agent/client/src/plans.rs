@@ -1,5 +1,7 @@
 //! A plan as people read it, and its last run, as the note `plan-NAME` has it.
 
+mod question;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -9,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::RestorePoint;
 use crate::status::NoteState;
 use crate::words::command_line;
+pub use question::Question;
 
 /// The route of the agent that lists each plan as a [`PlanText`].
 pub const PLANS: &str = "/v1/plans";
@@ -110,6 +113,9 @@ pub struct StepRun {
     /// [`Step::key`]. A host of release 0.3 drops it when it changes the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
+    /// Of its programs or its text, which the key leaves out. A host of an earlier release drops it when it changes the run.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub digest: String,
     /// What it does.
     pub words: String,
     /// Its state.
@@ -163,6 +169,16 @@ pub struct PlanRun {
     /// Whether the answer that it waits for can choose that data: at the question for the time, and after the restore has halted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_time: bool,
+    /// How many answers it has got. A host of an earlier release drops it when it changes the run.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub answers: u32,
+    /// After an operator has stopped it: the host on which the program of its step may still run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends_on: Option<String>,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 impl PlanRun {
@@ -176,6 +192,12 @@ impl PlanRun {
     #[must_use]
     pub fn waits(&self) -> bool {
         matches!(self.state, RunState::Asks(_) | RunState::Halted(_))
+    }
+
+    /// The name of its wait, if it waits.
+    #[must_use]
+    pub fn question(&self) -> Option<Question> {
+        self.waits().then(|| Question { run: self.number, step: self.at + 1, answers: self.answers })
     }
 
     /// Whether it waits at the question for the time, which a yes does not answer.
@@ -207,26 +229,32 @@ impl PlanRun {
     #[must_use]
     pub fn summary(&self) -> String {
         let (plan, step) = (&self.plan, self.step());
+        let named = self.question().map(|question| format!(" --question {question}")).unwrap_or_default();
         match &self.state {
             RunState::Running if self.undoes => format!("plan {plan} undoes {step} on {}", self.host),
             RunState::Running => format!("plan {plan} is at {step} on {}", self.host),
             RunState::Asks(question) if self.takes_time => format!(
-                "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
+                "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan}{named} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
             ),
             RunState::Halted(why) if self.takes_time => format!(
-                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan} again`, add `--at TIME` for another time, or answer no"
+                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan}{named} again`, add `--at TIME` for another time, or answer no"
             ),
             RunState::Asks(question) => {
                 format!(
-                    "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan} yes`, or answer no or undo"
+                    "plan {plan} waits for an answer: {question} Run `palisade plan answer {plan}{named} yes`, or answer no or undo"
                 )
             }
             RunState::Halted(why) => format!(
-                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan} again`, or answer skip or undo"
+                "plan {plan} waits at {step}: {why}. Run `palisade plan answer {plan}{named} again`, or answer skip or undo"
             ),
             RunState::Done => format!("plan {plan} is done"),
             RunState::Undone => format!("plan {plan} is undone"),
-            RunState::Stopped(by) => format!("plan {plan} was ended at {step} by {by}"),
+            RunState::Stopped(by) => match &self.ends_on {
+                Some(host) => {
+                    format!("{by} ends plan {plan}, but the program of {step} may still run on {host}")
+                }
+                None => format!("plan {plan} was ended at {step} by {by}"),
+            },
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
+use palisade_client::plans::Question;
 use palisade_client::{Losses, Outcome, RestorePoint};
 use palisade_core::config::Verb;
 
@@ -54,8 +55,11 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
             let _ = news.try_send(());
             return Ok(());
         }
-        JobsRequest::Order(order) => outcome(carry_out(&order, None)),
-        JobsRequest::OrderAt(order, point) => outcome(carry_out(&order, Some(&point))),
+        JobsRequest::Order(order) => outcome(carry_out(&order, None, None)),
+        JobsRequest::OrderAt(order, point) => outcome(carry_out(&order, Some(&point), None)),
+        JobsRequest::Answer(order, point, question) => {
+            outcome(carry_out(&order, point.as_ref(), Some(question)))
+        }
         JobsRequest::Preview(order) => sentences(preview(&order)),
         JobsRequest::Lacks(name) if name.is_empty() => sentences(Ok(drill::fault::lacks())),
         JobsRequest::Lacks(name) => {
@@ -81,22 +85,27 @@ fn fault(order: &JobsOrder) -> Option<Fault> {
     clippy::wildcard_enum_match_arm,
     reason = "the agent passes on only the orders that are for this program"
 )]
-fn carry_out(order: &JobsOrder, point: Option<&RestorePoint>) -> Result<String, String> {
+fn carry_out(
+    order: &JobsOrder,
+    point: Option<&RestorePoint>,
+    question: Option<Question>,
+) -> Result<String, String> {
     let JobsOrder { verb, name, reason, by } = order;
     if let Some(fault) = fault(order) {
         return drill::order::begin(&configuration()?, fault, by, reason);
     }
+    let answer = |answer| plan::answer::give(name, answer, question, by);
     if let (Verb::PlanNext | Verb::PlanAgain, Some(point)) = (verb, point) {
-        return plan::answer::give(name, Answer::Restore(point), by);
+        return answer(Answer::Restore(point));
     }
     match verb {
         Verb::Acknowledge => notify::acknowledge(by),
         Verb::DrillStop => drill::order::stop(by),
         Verb::PlanRun => plan::begin(&configuration()?, name, point, by, reason),
-        Verb::PlanNext => plan::answer::give(name, Answer::Next, by),
-        Verb::PlanAgain => plan::answer::give(name, Answer::Again, by),
-        Verb::PlanUndo => plan::answer::give(name, Answer::Undo, by),
-        Verb::PlanStop => plan::answer::give(name, Answer::Stop, by),
+        Verb::PlanNext => answer(Answer::Next),
+        Verb::PlanAgain => answer(Answer::Again),
+        Verb::PlanUndo => answer(Answer::Undo),
+        Verb::PlanStop => answer(Answer::Stop),
         _ => Err(format!("palisade-jobs does not know the order `{}`", verb.name)),
     }
 }

@@ -3,11 +3,14 @@
 //! `begin` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
 //! runs: `answer` changes the note, and the job starts again. `check` looks whether a plan could run.
 //! `rules` has the decisions by which no step runs twice. `point` reads the time to which a plan restores.
+//! `kept` has the steps with which a run has begun, and `ending` sees to it that a stopped run leaves no process.
 
 pub(crate) mod answer;
 pub mod check;
+mod ending;
 #[cfg(test)]
 mod histories;
+mod kept;
 pub mod point;
 mod power_off;
 mod rules;
@@ -18,6 +21,7 @@ use std::time::SystemTime;
 
 use palisade_client::notes::NoteHead;
 use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::status::NoteState;
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, nearest};
 use palisade_core::record::AlarmCode;
@@ -29,12 +33,19 @@ use crate::{agent, one_line};
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let mut jobs: Vec<Box<dyn Job>> = Vec::new();
-    let running: Vec<String> = status
-        .notes
-        .iter()
-        .filter(|head| head.plan().is_some() && head.runs_on.is_some())
-        .map(|head| head.name.clone())
-        .collect();
+    let notes = |is_meant: fn(&NoteHead) -> bool| -> Vec<String> {
+        let heads = status.notes.iter().filter(|head| head.plan().is_some() && is_meant(head));
+        heads.map(|head| head.name.clone()).collect()
+    };
+    let open = notes(|head| head.runs_on.is_some() || head.state == NoteState::Waiting);
+    if !open.is_empty() {
+        jobs.push(Box::new(kept::KeepPlans { cluster: cluster.clone(), notes: open }));
+    }
+    let stopped = notes(|head| head.state == NoteState::Stopped);
+    if !stopped.is_empty() {
+        jobs.push(Box::new(ending::EndPlans { status: status.clone(), notes: stopped }));
+    }
+    let running = notes(|head| head.runs_on.is_some());
     for note in &running {
         jobs.push(Box::new(runner::Runner { cluster: cluster.clone(), note: note.clone() }));
     }

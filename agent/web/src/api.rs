@@ -132,7 +132,8 @@ async fn drill(State(app): Shared, Path(number): Path<String>, Query(which): Que
 }
 
 fn with_run(plan: &PlanText, view: &View<'_>) -> Value {
-    json!({ "name": plan.name, "about": plan.about, "steps": plan.steps, "asks_time": plan.asks_time, "last_run": view.cluster.notes.runs.get(&plan.name) })
+    let run = view.cluster.notes.runs.get(&plan.name);
+    json!({ "name": plan.name, "about": plan.about, "steps": plan.steps, "asks_time": plan.asks_time, "question": run.and_then(|run| run.question()), "last_run": run })
 }
 
 async fn plans(State(app): Shared, Query(which): Query<Which>) -> Answer {
@@ -161,6 +162,7 @@ fn described(order: &Order) -> Value {
         "about": order.wanted.name,
         "length_ms": order.wanted.length_ms,
         "at": order.wanted.at,
+        "question": order.wanted.question,
         "reason": order.wanted.reason,
         "by": order.by,
         "time": humantime::format_rfc3339_seconds(order.time).to_string(),

@@ -12,6 +12,7 @@ use palisade_client::effect::{EFFECT_TIMEOUT, Effect, Progress};
 use palisade_client::notes::NoteHead;
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, Written, split};
+use palisade_client::plans::Question;
 use palisade_client::routes::{self, Request};
 use palisade_client::{OrderBody, Outcome};
 use palisade_core::config::Verb;
@@ -43,6 +44,7 @@ pub(crate) struct NewOrder {
     pub(crate) length_ms: u64,
     /// The data that a plan restores, as people type it.
     pub(crate) at: Option<String>,
+    pub(crate) question: Option<Question>,
     pub(crate) reason: String,
     pub(crate) signed: String,
 }
@@ -234,14 +236,21 @@ pub(crate) async fn give(
             "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
-            let NewOrder { order, about, length_ms, at, reason, .. } = new;
+            let NewOrder { order, about, length_ms, at, question, reason, .. } = new;
             // Now, so that a second operator approves the same moment.
             let at = at
                 .map(|at| point::typed(&at, SystemTime::now()))
                 .transpose()
                 .map_err(|why| not_valid(&why))?;
-            let wanted =
-                Wanted { verb: verb(&order)?, name: about, to: String::new(), length_ms, at, reason };
+            let wanted = Wanted {
+                verb: verb(&order)?,
+                name: about,
+                to: String::new(),
+                length_ms,
+                at,
+                question,
+                reason,
+            };
             let id = begin(app, visitor, None, wanted, key)?;
             send(app, socket, &id, vec![visitor.token.clone()]).await;
             Ok(id)
@@ -252,10 +261,13 @@ pub(crate) async fn give(
         Source::Broker(_) if new.at.is_some() => Err(not_valid(
             "the time must be signed too. Leave out `at`, and add --at to `palisade order make`",
         )),
+        Source::Broker(_) if new.question.is_some() => Err(not_valid(
+            "the question must be signed too. Leave out `question`, and add --question to `palisade order make`",
+        )),
         Source::Broker(outbox) => {
             // Browsers send the lines of a form with CRLF.
             let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
-            let Written { cluster, verb, about, length_ms, at, reason, nonce, .. } =
+            let Written { cluster, verb, about, length_ms, at, question, reason, nonce, .. } =
                 Written::parse(split(&message).0).map_err(|line| {
                     not_valid(&format!(
                         "line {line} of the signed order is not valid. Make it with `palisade order make`"
@@ -267,7 +279,7 @@ pub(crate) async fn give(
             let place = outbox
                 .try_reserve()
                 .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
-            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, at, reason };
+            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, at, question, reason };
             let id = begin(app, visitor, Some(&cluster), wanted, Some(nonce))?;
             place.send(broker::Outgoing { cluster, message });
             Ok(id)
@@ -365,6 +377,7 @@ fn request<T>(
     let mut body = OrderBody {
         length_ms: wanted.length_ms,
         at: wanted.at.clone(),
+        question: wanted.question,
         tokens,
         ..OrderBody::new(&wanted.name, &wanted.reason)
     };

@@ -13,6 +13,7 @@ use palisade_agent::run::telemetry_access;
 use palisade_broker::{Session, Settings, Talk};
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, PURPOSE, Written, split};
+use palisade_client::plans::Question;
 use palisade_core::config::Verb;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
@@ -43,7 +44,7 @@ pub(crate) struct Options {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Make an order and sign it. The host that receives the order accepts it only once, and only for a few minutes by the host's clock.
-    Make(MakeOptions),
+    Make(Box<MakeOptions>),
     /// Add a second operator's signature to an order, if `[orders] two_operators` requires it. The order is shown first.
     Sign {
         /// The file with the order, which `palisade order make` has written.
@@ -85,6 +86,9 @@ struct MakeOptions {
     length: Option<String>,
     #[command(flatten)]
     choice: Choice,
+    /// For an answer to a plan: the question that you answer, as the plan has named it, such as 4.2.0.
+    #[arg(long, value_name = "ID")]
+    question: Option<Question>,
     /// How long the order is valid. At most 10min.
     #[arg(long, value_name = "TIME", default_value = "5min")]
     counts: String,
@@ -108,7 +112,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn make(options: &MakeOptions) -> Ended {
-    let MakeOptions { order: name, about, cluster, to, length, choice, counts, reason, key, out } = options;
+    let MakeOptions { order: name, about, cluster, to, length, choice, question, counts, reason, key, out } =
+        options;
     let verb = verb(name)?;
     let length_ms = length.as_deref().map_or(Ok(0), milliseconds)?;
     let counts = Duration::from_secs(milliseconds(counts)?.div_ceil(1000));
@@ -123,6 +128,7 @@ fn make(options: &MakeOptions) -> Ended {
         to: String::new(),
         length_ms,
         at: choice.point()?,
+        question: *question,
         reason: reason.clone(),
     };
     let Wanted { name: about, at, reason, .. } = wanted.checked().map_err(Failure::usage)?;
@@ -135,6 +141,7 @@ fn make(options: &MakeOptions) -> Ended {
         about,
         length_ms,
         at,
+        question: *question,
         reason,
         nonce,
         made,
@@ -351,6 +358,7 @@ mod tests {
     fn options(dir: &TempDir, order: &str, about: Option<&str>, length: Option<&str>) -> MakeOptions {
         MakeOptions {
             choice: Choice::default(),
+            question: None,
             order: order.to_owned(),
             about: about.map(str::to_owned),
             cluster: "edge-7".to_owned(),

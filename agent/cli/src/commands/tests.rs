@@ -87,7 +87,7 @@ fn the_command_line_is_sound() {
         "palisade plan show power-down --html /x",
         "palisade plan check",
         "palisade plan run power-down --reason ups --yes --join",
-        "palisade plan answer power-down Skip",
+        "palisade plan answer power-down --question 4.2.0 Skip",
         "palisade plan stop power-down --reason done",
         "palisade rotate-keys --reason yearly --witness board",
         "palisade restore shop",

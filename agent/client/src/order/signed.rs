@@ -3,7 +3,8 @@
 //!
 //! It names the one host whose agent is to take it: that host alone has to remember that it has.
 //!
-//! Version 2 has an eleventh line, with the data that a plan restores. All other orders keep version 1, which earlier releases read.
+//! Version 2 has an eleventh line, with the data that a plan restores. Version 3 ends with the question of a plan that the order answers.
+//! All other orders keep version 1, which earlier releases read.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,6 +12,7 @@ use palisade_core::config::Verb;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
+use crate::plans::Question;
 use crate::statement::{BEGIN, fields};
 
 /// The purpose of the signature: a signature of a statement is not valid for an order.
@@ -19,8 +21,6 @@ pub const PURPOSE: &str = "palisade-order";
 pub const COUNTS_MAX: Duration = Duration::from_secs(600);
 /// The longest message.
 pub const MESSAGE_MAX: usize = 6 * 1024;
-const TITLE: &str = "palisade order, version 1";
-const TITLE_WITH_TIME: &str = "palisade order, version 2";
 /// Where there is nothing to say.
 const NONE: &str = "-";
 const NONCE_DIGITS: usize = 32;
@@ -40,6 +40,8 @@ pub struct Written {
     pub length_ms: u64,
     /// The data that a plan restores, if that is said.
     pub at: Option<RestorePoint>,
+    /// The wait of a plan that the order answers, if that is said.
+    pub question: Option<Question>,
     /// Why, in the operator's words.
     pub reason: String,
     /// 32 hexadecimal digits that no other order has.
@@ -53,9 +55,10 @@ pub struct Written {
 impl Written {
     /// The text that is signed.
     pub fn text(&self) -> String {
-        let Self { cluster, to, verb, about, length_ms, at, reason, nonce, made, expires } = self;
-        let (title, at) =
-            at.as_ref().map_or((TITLE, String::new()), |at| (TITLE_WITH_TIME, format!("at: {at}\n")));
+        let Self { cluster, to, verb, about, length_ms, at, question, reason, nonce, made, expires } = self;
+        let title = title(at.is_some(), question.is_some());
+        let at = at.as_ref().map(|at| format!("at: {at}\n")).unwrap_or_default();
+        let question = question.map(|question| format!("question: {question}\n")).unwrap_or_default();
         let about = if about.is_empty() { NONE } else { about };
         let length = match length_ms {
             0 => NONE.to_owned(),
@@ -63,7 +66,7 @@ impl Written {
         };
         let [made, expires] = [made, expires].map(|time| humantime::format_rfc3339_seconds(*time));
         format!(
-            "{title}\ncluster: {cluster}\nto: {to}\norder: {}\nabout: {about}\nlength: {length}\nreason: {reason}\nnonce: {nonce}\nmade: {made}\nexpires: {expires}\n{at}",
+            "{title}\ncluster: {cluster}\nto: {to}\norder: {}\nabout: {about}\nlength: {length}\nreason: {reason}\nnonce: {nonce}\nmade: {made}\nexpires: {expires}\n{at}{question}",
             verb.name
         )
     }
@@ -71,9 +74,12 @@ impl Written {
     /// Reads the text back, letter by letter: another text orders nothing. Which line is not as it should be.
     pub fn parse(text: &str) -> Result<Self, usize> {
         let at = text.lines().nth(10).and_then(|line| line.strip_prefix("at: "));
-        if text.lines().next() != Some(if at.is_some() { TITLE_WITH_TIME } else { TITLE }) {
+        let last = 11 + usize::from(at.is_some());
+        let question = text.lines().nth(last - 1).and_then(|line| line.strip_prefix("question: "));
+        if text.lines().next() != Some(title(at.is_some(), question.is_some())) {
             return Err(1);
         }
+        let question = question.map(str::parse).transpose().map_err(|_| last)?;
         let at = at.map(str::parse).transpose().map_err(|_| 11_usize)?;
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
         let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
@@ -90,7 +96,8 @@ impl Written {
         let made = humantime::parse_rfc3339(&made).map_err(|_| 9_usize)?;
         let expires = humantime::parse_rfc3339(&expires).map_err(|_| 10_usize)?;
         let hex = |digit: u8| digit.is_ascii_digit() || (b'a'..=b'f').contains(&digit);
-        let written = Self { cluster, to, verb, about, length_ms, at, reason, nonce, made, expires };
+        let written =
+            Self { cluster, to, verb, about, length_ms, at, question, reason, nonce, made, expires };
         match () {
             () if written.nonce.len() != NONCE_DIGITS || !written.nonce.bytes().all(hex) => Err(8),
             () if written.text() != text => Err(11),
@@ -100,14 +107,23 @@ impl Written {
 
     /// The order in a few words, for the record.
     pub fn words(&self) -> String {
-        let Self { verb, about, length_ms, at, reason, .. } = self;
+        let Self { verb, about, length_ms, at, question, reason, .. } = self;
+        let question = question.map(|question| format!(" for question {question}")).unwrap_or_default();
         let data = at.as_ref().map(|point| format!(" with {}", point.words())).unwrap_or_default();
         let about = if about.is_empty() { String::new() } else { format!(" {about}") };
         let length = match length_ms {
             0 => String::new(),
             ms => format!(" for {}", humantime::format_duration(Duration::from_millis(*ms))),
         };
-        format!("{}{about}{length}{data} ({reason})", verb.name)
+        format!("{}{about}{length}{data}{question} ({reason})", verb.name)
+    }
+}
+
+fn title(has_time: bool, has_question: bool) -> &'static str {
+    match (has_time, has_question) {
+        (false, false) => "palisade order, version 1",
+        (true, false) => "palisade order, version 2",
+        (_, true) => "palisade order, version 3",
     }
 }
 

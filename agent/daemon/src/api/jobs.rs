@@ -33,9 +33,10 @@ pub(crate) async fn order(
     let named = |names| (verb.names() == names).then(|| name.clone());
     let about = Subject { host: named(Names::Host), workload: named(Names::Workload), ..Subject::default() };
     let order = Some(*verb);
-    let request = match wanted.at.clone() {
-        Some(point) => JobsRequest::OrderAt(for_jobs(wanted, by.clone()), point),
-        None => JobsRequest::Order(for_jobs(wanted, by.clone())),
+    let request = match (wanted.at.clone(), wanted.question) {
+        (point, Some(question)) => JobsRequest::Answer(for_jobs(wanted, by.clone()), point, question),
+        (Some(point), None) => JobsRequest::OrderAt(for_jobs(wanted, by.clone()), point),
+        (None, None) => JobsRequest::Order(for_jobs(wanted, by.clone())),
     };
     let outcome: Outcome = ask(&request).await.unwrap_or_else(Outcome::refused);
     let (told, refused) = match &outcome {

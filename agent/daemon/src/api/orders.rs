@@ -54,11 +54,12 @@ pub(super) async fn order(
     let body = body?;
     // Without the tokens, which count only on this host.
     let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
-    let OrderBody { host: name, reason, to, length_ms, at: point, statement, signature, tokens: _ } = body;
+    let OrderBody { host: name, reason, to, length_ms, at: point, question, statement, signature, tokens: _ } =
+        body;
     if verb != Verb::Confirm && (statement.is_some() || signature.is_some()) {
         return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
     }
-    let wanted = Wanted { verb, name, to, length_ms, at: point, reason }.checked().map_err(bad)?;
+    let wanted = Wanted { verb, name, to, length_ms, at: point, question, reason }.checked().map_err(bad)?;
     if verb.is_for_jobs() {
         if asks_losses {
             return Ok(json(StatusCode::OK, &jobs::preview(wanted).await));

@@ -227,7 +227,7 @@ fn allowed(
     by: &[&Operator],
     now: SystemTime,
 ) -> Result<Wanted, Refusal> {
-    let Written { verb, about, length_ms, at, reason, made, expires, .. } = written;
+    let Written { verb, about, length_ms, at, question, reason, made, expires, .. } = written;
     if written.cluster != cluster.name {
         return Err(Refusal::OtherCluster { says: written.cluster.clone() });
     }
@@ -249,6 +249,7 @@ fn allowed(
         to: String::new(),
         length_ms: *length_ms,
         at: at.clone(),
+        question: *question,
         reason: reason.clone(),
     };
     wanted.checked().map_err(Refusal::Incomplete)

@@ -20,7 +20,19 @@ fn written() -> Written {
     let [cluster, to, about, reason, nonce] =
         ["edge-7", "h0", "h1", "its BMC burnt", "000102030405060708090a0b0c0d0e0f"].map(str::to_owned);
     let (made, expires) = (at("07:00:00"), at("07:05:00"));
-    Written { cluster, to, verb: Verb::Fence, about, length_ms: 0, at: None, reason, nonce, made, expires }
+    Written {
+        cluster,
+        to,
+        verb: Verb::Fence,
+        about,
+        length_ms: 0,
+        at: None,
+        question: None,
+        reason,
+        nonce,
+        made,
+        expires,
+    }
 }
 
 /// Two operators, of whom a fence and a disarming take both.
@@ -103,6 +115,15 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
     for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
         assert_eq!(Written::parse(&TEXT.replace(from, to)), Err(line));
     }
+
+    let answer = TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
+    for text in [answer.replace("at: 2026-11-01T06:30:00Z\n", ""), answer.clone()] {
+        let message = people.signed(&text, &["anna", "bert"]);
+        let Judged::Sound(Sound { wanted, .. }) = people.judge(&message, now) else { panic!("refused") };
+        assert_eq!(wanted.question, "4.1.0".parse().ok());
+        assert!(matches!(people.refusal(&message.replace("4.1.0", "4.2.1"), now), Refusal::Signature(_)));
+    }
+    assert_eq!(Written::parse(&answer.replace("4.1.0", "4")), Err(12));
 }
 
 /// SAFE-7
@@ -123,6 +144,7 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
                 to: String::new(),
                 length_ms: 0,
                 at: None,
+                question: None,
                 reason: "its BMC burnt".to_owned()
             }
         );

@@ -2,8 +2,9 @@
 
 use std::time::SystemTime;
 
-use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::plans::{PlanRun, Question, RunState, StepState};
 use palisade_client::{RestorePoint, Status};
+use palisade_core::config::Step;
 
 use super::{go_on, mark, note, point};
 use crate::notes::{self, Change, Needs};
@@ -23,8 +24,15 @@ pub(crate) enum Answer<'a> {
     Stop,
 }
 
-pub(crate) fn give(name: &str, answer: Answer<'_>, by: &str) -> Result<String, String> {
-    let run = notes::change(&note(name), Needs::Quorum, |run, status| change(name, run, answer, by, status))?;
+pub(crate) fn give(
+    name: &str,
+    answer: Answer<'_>,
+    question: Option<Question>,
+    by: &str,
+) -> Result<String, String> {
+    let run = notes::change(&note(name), Needs::Quorum, |run, status| {
+        change(name, run, answer, question, by, status)
+    })?;
     Ok(run.summary())
 }
 
@@ -33,15 +41,31 @@ pub(super) fn change(
     name: &str,
     run: Option<PlanRun>,
     answer: Answer<'_>,
+    question: Option<Question>,
     by: &str,
     status: &Status,
 ) -> Result<Change<PlanRun>, String> {
     let mut run = run.ok_or_else(|| format!("plan {name} has never run"))?;
+    check_question(&run, answer, question)?;
     let (by, step) = (one_line(by, 200), run.step());
     let done = apply(&mut run, answer, &by)?;
-    run.takes_time = false;
+    (run.takes_time, run.answers) = (false, run.answers.saturating_add(1));
     run.host.clone_from(&status.host);
     Ok(Change::told(run, format!("plan {name}: {by} {done} at {step}")))
+}
+
+/// An answer counts only for the wait that it names. Scripts for earlier releases name none.
+fn check_question(run: &PlanRun, answer: Answer<'_>, named: Option<Question>) -> Result<(), String> {
+    let has_asked = || run.steps.iter().take(run.at).any(|step| step.key == Step::Ask(String::new()).key());
+    let fault = match named {
+        Some(named) if run.question() != Some(named) => format!("the plan does not wait at question {named}"),
+        // Yes and skip are one order, so this may be a second yes.
+        None if answer == Answer::Next && matches!(run.state, RunState::Halted(_)) && has_asked() => {
+            "this answer would skip a step that has failed, and names no question".to_owned()
+        }
+        Some(_) | None => return Ok(()),
+    };
+    Err(format!("nothing was done, because {fault}. Now {}", run.summary()))
 }
 
 /// Returns what the operator has done, for the journal.
@@ -50,6 +74,7 @@ fn apply(run: &mut PlanRun, answer: Answer<'_>, by: &str) -> Result<String, Stri
     let done = match answer {
         _ if run.is_over() => return Err(run.summary()),
         Answer::Stop => {
+            run.ends_on = (run.state == RunState::Running).then(|| run.host.clone());
             run.state = RunState::Stopped(by.to_owned());
             "ends the plan"
         }

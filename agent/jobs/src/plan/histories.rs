@@ -170,7 +170,8 @@ impl<'a> History<'a> {
     }
 
     fn answer(&mut self, host: usize, answer: Answer<'static>) {
-        self.start(host, false, programs::answer(Link { world: self.world, host }, answer, self.turn));
+        let Some(seen) = self.world.run(host) else { return };
+        self.start(host, false, programs::answer(Link { world: self.world, host }, answer, seen, self.turn));
     }
 
     fn start(&mut self, host: usize, is_runner: bool, work: impl Future<Output = ()> + 'a) {

@@ -10,7 +10,7 @@ use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Plan, Step};
 
 use super::step::Steps;
-use super::{RESULT_MAX, mark};
+use super::{RESULT_MAX, kept, mark};
 use crate::notes::{Change, is_gone, lives};
 use crate::one_line;
 
@@ -32,6 +32,7 @@ impl Order<'_> {
         }
         let open = |step: &Step| StepRun {
             key: step.key(),
+            digest: kept::digest(step),
             words: step.to_string(),
             state: StepState::Open,
             result: String::new(),
@@ -55,6 +56,8 @@ impl Order<'_> {
             members: members(status),
             restores: point.cloned(),
             takes_time: false,
+            answers: 0,
+            ends_on: None,
         };
         let text = format!("plan {}: {by} begins run {} ({reason})", plan.name, run.number);
         Ok(Change::told(run, text))
@@ -62,7 +65,7 @@ impl Order<'_> {
 }
 
 /// The first change of each process that works on a run. It makes a version of its own also on the same host, because a lost host may have
-/// one that no other host has got. `steps` are those of this host's configuration.
+/// one that no other host has got. `steps` are those of the run.
 pub(super) fn take_over(
     run: Option<PlanRun>,
     steps: &[Step],

@@ -8,7 +8,7 @@ use palisade_core::config::{Cluster, Step};
 
 use super::rules::{self, Progress, Turn};
 use super::step::Steps;
-use super::{go_on, mark, named};
+use super::{go_on, kept, mark};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::notes::{self, Change, Needs, Unchanged};
 use crate::run::Run;
@@ -50,8 +50,7 @@ impl Job for Runner {
         // Without systemd, the children of an interrupted step may still be there.
         leftovers::kill_marked(&self.note);
         let mut plan = notes::change(&self.note, Needs::EveryDisk, |plan: Option<PlanRun>, status| {
-            let steps =
-                plan.as_ref().and_then(|plan| named(&self.cluster, &plan.plan).ok()).map(|its| its.steps);
+            let steps = plan.as_ref().and_then(|plan| kept::steps(&self.cluster, plan));
             rules::take_over(plan, &steps.unwrap_or_default(), status)
         })
         .map_err(|why| Stopped::NotHere(why.into()))?;
@@ -70,11 +69,8 @@ impl Job for Runner {
 impl Runner {
     /// One step, or one step back. A failure halts the plan.
     fn turn(&self, plan: &PlanRun, run: &Run<'_>) -> Result<PlanRun, Stopped> {
-        let steps = named(&self.cluster, &plan.plan)?.steps;
-        let is_same = steps.len() == plan.steps.len()
-            && plan.steps.iter().zip(&steps).all(|(noted, step)| noted.is(step));
-        let Some((step, state)) =
-            steps.get(plan.at).zip(plan.steps.get(plan.at).map(|step| step.state)).filter(|_| is_same)
+        let steps = kept::steps(&self.cluster, plan).unwrap_or_default();
+        let Some((step, state)) = steps.get(plan.at).zip(plan.steps.get(plan.at).map(|step| step.state))
         else {
             let host = &plan.host;
             return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
@@ -175,7 +171,7 @@ impl Runner {
             matches!(step, Step::RestoreChosen(_)) && plan.steps.get(plan.at).is_some_and(|its| its.is(step))
         };
         let takes_time = !plan.undoes
-            && named(&self.cluster, &plan.plan).is_ok_and(|its| its.steps.iter().any(is_restore));
+            && kept::steps(&self.cluster, plan).is_some_and(|steps| steps.iter().any(is_restore));
         let halt = |plan: &mut PlanRun, _: &Status| {
             rules::halt(plan, &why);
             plan.takes_time = takes_time;

@@ -240,6 +240,7 @@ fn a_remote_order_is_held_against_its_signatures() {
         about,
         length_ms: 0,
         at: None,
+        question: None,
         reason,
         nonce: "0".repeat(32),
         made,

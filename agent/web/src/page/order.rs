@@ -8,6 +8,7 @@ use maud::{Markup, html};
 use palisade_client::effect::Progress;
 use palisade_client::notes::NoteHead;
 use palisade_client::order::{REASON_MAX, Wanted};
+use palisade_client::plans::{PlanRun, Question, RunState};
 use palisade_client::verdict::could_start_on;
 use palisade_client::{Status, command_line};
 use palisade_core::config::order::Names;
@@ -27,6 +28,8 @@ pub(super) struct Chosen {
     order: String,
     /// The data that a plan restores. If it is empty, the page asks for it.
     at: Option<String>,
+    /// The wait of a plan at which the operator has chosen the answer.
+    question: Option<Question>,
 }
 
 #[derive(Default, Deserialize)]
@@ -37,6 +40,7 @@ pub(super) struct Filled {
     about: String,
     length: String,
     at: Option<String>,
+    question: Option<Question>,
     reason: String,
     signed: String,
 }
@@ -100,21 +104,37 @@ pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Re
     let (verb, about) = chosen.order.split_once(' ').unwrap_or((&chosen.order, ""));
     let verb = orders::verb(verb)?;
     visit.visitor.may_give(verb)?;
-    let is_asked = locked(&visit.app.clusters)
+    let (is_asked, waits_at) = locked(&visit.app.clusters)
         .view(visit.cluster.as_deref(), Instant::now())
-        .is_ok_and(|view| restore_point::is_asked(&view, verb, about));
+        .map(|view| {
+            (
+                restore_point::is_asked(&view, verb, about),
+                view.cluster.notes.runs.get(about).and_then(PlanRun::question),
+            )
+        })
+        .unwrap_or_default();
+    // The list of all orders names no question. The operator reads it on this page.
+    let question = chosen
+        .question
+        .or(waits_at.filter(|_| [Verb::PlanNext, Verb::PlanAgain, Verb::PlanUndo].contains(&verb)));
     let typed = chosen.at.as_deref().or(is_asked.then_some(""));
     let at = match typed.map(restore_point::read).transpose() {
         Ok(at) => at,
         Err(fault) => {
-            let question =
-                restore_point::question(&visit, &chosen.order, about, typed.unwrap_or_default(), &fault);
-            return Ok(visit.still(&visit.page(Tab::Orders, |_, _| Ok(question))?));
+            let form = restore_point::question(
+                &visit,
+                &chosen.order,
+                about,
+                question,
+                typed.unwrap_or_default(),
+                &fault,
+            );
+            return Ok(visit.still(&visit.page(Tab::Orders, |_, _| Ok(form))?));
         }
     };
     // The agent tells the losses only of a complete order.
     let (length_ms, reason) = (if verb.lasts { 3_600_000 } else { 0 }, "a question".to_owned());
-    let wanted = Wanted { verb, name: about.to_owned(), to: String::new(), length_ms, at, reason };
+    let wanted = Wanted { verb, name: about.to_owned(), to: String::new(), length_ms, at, question, reason };
     let wanted = wanted.checked().map_err(|why| Reason::NotValid.because(why))?;
     let losses = orders::losses(&visit.app, &visit.visitor, &wanted).await;
     let form = locked(&visit.app.access).open_form(&visit.visitor)?;
@@ -124,6 +144,7 @@ pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Re
             section.verdict {
                 h1 { (words) " in " (view.name) "?" }
                 @if let Some(warning) = verb.warning { p { (prose(&warning.replace("{}", about))) } }
+                @if let Some(words) = answered(view, &wanted) { p { (prose(&words)) } }
                 @if wanted.at.is_some() { p { "This stops the workload, and replaces its live data. The present data is renamed, and stays on the disk." } }
                 @if view.state == State::Unknown { p { (label(State::Unknown, "unknown")) " " (prose(&view.last_word())) } }
             }
@@ -142,6 +163,20 @@ pub(super) async fn ask(visit: Visit, Query(chosen): Query<Chosen>) -> Result<Re
         Ok((format!("{words}?"), main))
     })?;
     Ok(visit.still(&page))
+}
+
+/// What an order to a plan answers.
+fn answered(view: &View<'_>, wanted: &Wanted) -> Option<String> {
+    let (run, question) = view.cluster.notes.runs.get(&wanted.name).zip(wanted.question)?;
+    let step = run.step();
+    Some(match (&run.state, run.question() == Some(question)) {
+        (RunState::Asks(text), true) => format!("The plan asks: {text}"),
+        (RunState::Halted(why), true) if wanted.verb == Verb::PlanNext => {
+            format!("This skips {step}, which has failed: {why}")
+        }
+        (RunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
+        _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
+    })
 }
 
 /// The workloads that stop on a host.
@@ -168,6 +203,7 @@ fn own_fields(wanted: &Wanted) -> Markup {
         input type="hidden" name="order" value=(wanted.verb.name);
         input type="hidden" name="about" value=(wanted.name);
         @if let Some(at) = &wanted.at { input type="hidden" name="at" value=(at); }
+        @if let Some(question) = wanted.question { input type="hidden" name="question" value=(question); }
         @if wanted.verb.lasts { label for="length" { "For how long" } input #length name="length" value="1h" required autocomplete="off"; }
         label for="reason" { "Reason" }
         p.hint #hint { "The journal keeps it, with your name and the time." }
@@ -182,12 +218,13 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
     let lasts = if wanted.verb.lasts { " --for 1h" } else { "" };
     let at = wanted.at.as_ref().map(|at| command_line(&["--at".to_owned(), at.to_string()]));
     let at = at.map(|at| format!(" {at}")).unwrap_or_default();
+    let question = wanted.question.map(|question| format!(" --question {question}")).unwrap_or_default();
     let what = format!("{} {}", wanted.verb.name, wanted.name);
     html! {
         label for="signed" { "Signed order" }
         p.hint #hint {
             "Hosts accept only signed orders from the broker. Run this command where your key is, and paste its output: "
-            code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) " --reason TEXT --key FILE" }
+            code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) (question) " --reason TEXT --key FILE" }
         }
         textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" {}
     }
@@ -195,7 +232,7 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
 
 pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Response, Refusal> {
     visit.visitor.may_order()?;
-    let Filled { form, order, about, length, at, reason, signed } = filled;
+    let Filled { form, order, about, length, at, question, reason, signed } = filled;
     let not_valid = || {
         Reason::NotValid
             .because(format!("`{length}` is not a valid length of time. Write it like 30min or 2h"))
@@ -205,7 +242,7 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
     let id = orders::give(
         &visit.app,
         &visit.visitor,
-        NewOrder { order, about, length_ms, at, reason, signed },
+        NewOrder { order, about, length_ms, at, question, reason, signed },
         None,
     )
     .await?;

@@ -53,6 +53,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                 }
                 Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => &[(Verb::PlanRun, "Run the plan")],
             };
+            let about = run.and_then(PlanRun::question).map_or_else(|| name.clone(), |question| format!("{name}&question={question}"));
             let now = html! {
                 @if let Some(run) = run {
                     dl.facts {
@@ -62,8 +63,8 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                     }
                 }
                 p.act {
-                    @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{name}&at="), "Choose another time")) }
-                    @for (verb, words) in orders { (visit.order_link(*verb, &name, words)) }
+                    @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(Verb::PlanAgain, &format!("{about}&at="), "Choose another time")) }
+                    @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
                 }
             };
             Ok((format!("Plan {name}"), steps(plan, view.name, run, &now)))

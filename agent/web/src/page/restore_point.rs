@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use maud::{Markup, html};
 use palisade_client::RestorePoint;
-use palisade_client::plans::PlanRun;
+use palisade_client::plans::{PlanRun, Question};
 use palisade_core::config::Verb;
 use palisade_jobs::plan::point;
 
@@ -24,7 +24,14 @@ pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
 }
 
 /// The title and the form. `order` is the order with its plan, and `fault` says why `typed` is not valid.
-pub(super) fn question(visit: &Visit, order: &str, plan: &str, typed: &str, fault: &str) -> (String, Markup) {
+pub(super) fn question(
+    visit: &Visit,
+    order: &str,
+    plan: &str,
+    question: Option<Question>,
+    typed: &str,
+    fault: &str,
+) -> (String, Markup) {
     let title = format!("To which time should plan {plan} restore the data?");
     let main = html! {
         section.verdict {
@@ -35,6 +42,7 @@ pub(super) fn question(visit: &Visit, order: &str, plan: &str, typed: &str, faul
             form method="get" action="/orders/new" {
                 @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
                 input type="hidden" name="order" value=(order);
+                @if let Some(question) = question { input type="hidden" name="question" value=(question); }
                 label for="at" { "Time" }
                 p.hint #hint {
                     (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. A time without a zone is in the zone of this page's server. "))

@@ -1,9 +1,7 @@
 //! `palisade plan answer`.
 
-use std::process::ExitCode;
-
 use clap::{Args, ValueEnum};
-use palisade_client::plans::{PlanRun, RunState};
+use palisade_client::plans::{PlanRun, Question, RunState};
 use palisade_core::config::Verb;
 use palisade_jobs::{notes, plan};
 
@@ -18,6 +16,10 @@ pub(crate) struct Options {
     /// The answer. It may be left out with --at or --snapshot.
     #[arg(value_enum, ignore_case = true, required_unless_present_any = ["at", "snapshot"])]
     answer: Option<Answer>,
+    /// The question that you answer, as the plan has named it, such as 4.2.0. If the plan has gone on since, the answer is rejected. By
+    /// default, the question at which the plan waits now.
+    #[arg(long, value_name = "ID")]
+    question: Option<Question>,
     #[command(flatten)]
     choice: Choice,
     /// The reason for this command, which is written to Palisade's journal.
@@ -41,17 +43,18 @@ enum Answer {
     Undo,
 }
 
-pub(crate) fn run(Options { name, answer, choice, reason, following }: &Options) -> Ended {
+pub(crate) fn run(Options { name, answer, question, choice, reason, following }: &Options) -> Ended {
     let point = choice.point()?;
     if point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
         return Err(Failure::usage("only the answers yes and again accept --at and --snapshot"));
     }
     let run = notes::read::<PlanRun>(&plan::note(name)).map_err(Failure::failed)?;
     let asks = run.as_ref().is_some_and(|run| matches!(run.state, RunState::Asks(_)));
+    let question = question.or_else(|| run.as_ref()?.question());
     let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });
-    // A `yes` that was meant for a question must not skip a step that has failed since.
-    if let Some(run) = run.filter(|_| answer == Answer::Yes && !asks) {
-        return Err(Failure::failed(format!("the plan asks no question: {}", run.summary())));
+    // Yes and skip are one order, and the question tells which one is meant. So this host has to know that question.
+    if let Some(run) = run.filter(|run| answer == Answer::Yes && (!asks || question != run.question())) {
+        return Err(Failure::failed(format!("the plan does not ask this question now: {}", run.summary())));
     }
     let (verb, words) = match answer {
         Answer::Yes => (Verb::PlanNext, "yes"),
@@ -60,6 +63,10 @@ pub(crate) fn run(Options { name, answer, choice, reason, following }: &Options)
         Answer::Skip => (Verb::PlanNext, "skip"),
         Answer::Undo => (Verb::PlanUndo, "undo"),
     };
-    plans::give(verb, name, point, reason.as_deref().unwrap_or(words))?;
-    if answer == Answer::No { Ok(ExitCode::SUCCESS) } else { following.follow(name) }
+    let reason = reason.as_deref().unwrap_or(words);
+    if answer == Answer::No {
+        return plans::stop(name, question, reason);
+    }
+    plans::give(verb, name, point, question, reason)?;
+    following.follow(name)
 }

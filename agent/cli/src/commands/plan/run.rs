@@ -49,7 +49,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
             status.notes.iter().any(|head| head.plan() == Some(name) && head.runs_on.is_some())
         })
     };
-    match plans::give(Verb::PlanRun, name, point, reason) {
+    match plans::give(Verb::PlanRun, name, point, None, reason) {
         Err(failure) if !join || !is_running() => Err(failure),
         Ok(_) | Err(_) => following.follow(name),
     }

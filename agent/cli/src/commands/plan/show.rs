@@ -34,7 +34,8 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
     }
     let run = notes::read::<PlanRun>(&plan::note(name));
     if *json {
-        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "asks_time": text.asks_time, "last_run": run.map_err(Failure::failed)? });
+        let question = run.as_ref().ok().and_then(|run| run.as_ref()?.question());
+        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "asks_time": text.asks_time, "question": question, "last_run": run.map_err(Failure::failed)? });
         print(&format!("{all}\n"));
         return Ok(ExitCode::SUCCESS);
     }

@@ -1,12 +1,11 @@
 //! `palisade plan stop`.
 
 use clap::Args;
-use palisade_core::config::Verb;
 
 use crate::command::Ended;
-use crate::orders;
+use crate::plans;
 
-/// End a plan where it is. The program of its step is ended, and nothing is taken back.
+/// End a plan where it is. The command waits until the program of its step has ended. Nothing is taken back.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The plan's name.
@@ -17,5 +16,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give(Verb::PlanStop, &options.name, &options.reason, true)
+    plans::stop(&options.name, None, &options.reason)
 }

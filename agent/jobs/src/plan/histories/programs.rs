@@ -89,13 +89,17 @@ pub(super) async fn begin(link: Link<'_>, plan: &Plan, id: usize) {
     drop(protocol::change(&link, NOTE, Needs::Quorum, |last, status| order.new_run(last, status)).await);
 }
 
-pub(super) async fn answer(link: Link<'_>, answer: Answer<'_>, id: usize) {
+pub(super) async fn answer(link: Link<'_>, answer: Answer<'_>, seen: PlanRun, id: usize) {
     let change = |run: Option<PlanRun>, status: &Status| {
         let repeated =
             run.as_ref().filter(|run| answer == Answer::Again || (answer == Answer::Undo && run.undoes));
         let repeated = repeated.map(place);
         let undone = run.as_ref().filter(|run| answer == Answer::Undo && !run.undoes).map(|run| run.began_ms);
-        let change = answer::change("test", run, answer, &format!("operator-{id}"), status)?;
+        let state = run.as_ref().map(|run| (run.number, run.at, run.state.clone()));
+        let change = answer::change("test", run, answer, seen.question(), &format!("operator-{id}"), status)?;
+        if seen.waits() && state != Some((seen.number, seen.at, seen.state.clone())) {
+            link.world.fail("an answer has counted for another question than the operator has seen");
+        }
         if let Some(place) = repeated {
             link.world.steps.borrow_mut().repeats.entry(place).or_default().insert(id);
         }

@@ -1,0 +1,53 @@
+//! The name of one wait of a plan. An answer that has it counts for no other wait.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// A question of a plan, or a step that has halted, written as `RUN.STEP.ANSWERS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Question {
+    pub(super) run: u32,
+    /// From 1.
+    pub(super) step: usize,
+    /// How many answers the run has got before, because one step can halt many times.
+    pub(super) answers: u32,
+}
+
+impl fmt::Display for Question {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.run, self.step, self.answers)
+    }
+}
+
+impl FromStr for Question {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let read = || {
+            let (run, rest) = text.trim().split_once('.')?;
+            let (step, answers) = rest.split_once('.')?;
+            Some(Self { run: run.parse().ok()?, step: step.parse().ok()?, answers: answers.parse().ok()? })
+        };
+        read().ok_or_else(|| {
+            "the question is not valid. It has three numbers, such as 4.2.0, and `palisade plan show` names it"
+                .to_owned()
+        })
+    }
+}
+
+impl TryFrom<String> for Question {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Question> for String {
+    fn from(question: Question) -> Self {
+        question.to_string()
+    }
+}

@@ -1,0 +1,88 @@
+//! The job `end-plans`: notes that a plan has ended, once no process of its step is left.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use palisade_client::jobs::JobFiles;
+use palisade_client::plans::PlanRun;
+use palisade_client::{Status, processes};
+
+use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
+use crate::notes::{self, Change, Needs};
+use crate::run::Run;
+
+/// So long the process of the plan has to end its step by itself.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// No event tells that a process of another parent has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct EndPlans {
+    pub(super) status: Status,
+    /// The notes of the runs that an operator has stopped.
+    pub(super) notes: Vec<String>,
+}
+
+impl EndPlans {
+    /// The run, if this host has to note its end. The steps of a host that is gone have ended with it.
+    fn ending(&self, note: &str) -> Option<PlanRun> {
+        let status = &self.status;
+        let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
+        let is_ours =
+            |host: &String| *host == status.host || (is_coordinator && notes::is_gone(host, status));
+        notes::read::<PlanRun>(note).ok()?.filter(|run| run.ends_on.as_ref().is_some_and(is_ours))
+    }
+
+    fn end(&self, note: &str, run: &Run<'_>) -> Result<(), Stopped> {
+        let begun = Instant::now();
+        loop {
+            // In this order, so that no process of the next run is killed.
+            let left = processes::of_job(note).map_err(|error| format!("/proc: {error}"))?;
+            let Some(ending) = self.ending(note) else { return Ok(()) };
+            if left.is_empty() {
+                let change = |plan: Option<PlanRun>, _: &Status| {
+                    let plan = plan.filter(|plan| *plan == ending).ok_or("the plan has begun again")?;
+                    let text = format!("plan {}: no program of {} is left", plan.plan, plan.step());
+                    Ok(Change::told(PlanRun { ends_on: None, ..plan }, text))
+                };
+                return Ok(notes::change(note, Needs::Quorum, change).map(drop).map_err(String::from)?);
+            }
+            if begun.elapsed() > PATIENCE || !JobFiles(note).runs() {
+                // It may have ended by itself.
+                left.into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
+            }
+            run.pause(POLL_INTERVAL)?;
+        }
+    }
+}
+
+impl Job for EndPlans {
+    fn name(&self) -> &str {
+        "end-plans"
+    }
+
+    fn every(&self) -> Duration {
+        ON_DEMAND
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
+    fn runs_here(&self, status: &Status) -> RunsHere {
+        if status.quorate { RunsHere::Yes } else { RunsHere::Unknown }
+    }
+
+    fn begins(&self, _: bool) -> bool {
+        self.notes.iter().any(|note| self.ending(note).is_some())
+    }
+
+    fn pause(&self) -> Duration {
+        Duration::from_secs(5)
+    }
+
+    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        self.notes.iter().try_for_each(|note| self.end(note, run))?;
+        Ok("no program of a stopped plan is left".to_owned().into())
+    }
+}

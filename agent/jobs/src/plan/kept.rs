@@ -1,0 +1,119 @@
+//! The steps with which a run has begun, whatever is pushed meanwhile.
+//!
+//! Each host keeps a copy of its own `cluster.toml` for that, by the job `keep-plans`. The note only tells which steps are meant. It carries no
+//! program, because the key of the cluster must not be enough to run one as root.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use palisade_client::plans::PlanRun;
+use palisade_client::{CONFIG, Status};
+use palisade_core::config::{Cluster, Step};
+use palisade_os::config_file;
+use palisade_os::file::{Access, Survives, replace};
+use sha2::{Digest as _, Sha256};
+
+use super::named;
+use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
+use crate::run::Run;
+use crate::{at, notes};
+
+const FOLDER: &str = "/var/lib/palisade/plans";
+
+/// Tells apart steps that have the same [`Step::key`]. It never changes, and is empty if the key says all.
+pub(super) fn digest(step: &Step) -> String {
+    let details = if let Step::Run(program) = step {
+        serde_json::json!([program.run, program.done, program.undo, program.timeout.0])
+    } else if let Step::Ask(text) | Step::Notify(text) = step {
+        serde_json::json!(text)
+    } else {
+        return String::new();
+    };
+    Sha256::digest(details.to_string()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The steps of the run, if this configuration has them.
+fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<Step>> {
+    let steps = named(cluster, &run.plan).ok()?.steps;
+    let mut pairs = run.steps.iter().zip(&steps);
+    let is_same = steps.len() == run.steps.len()
+        && pairs
+            .all(|(noted, step)| noted.is(step) && (noted.digest.is_empty() || noted.digest == digest(step)));
+    is_same.then_some(steps)
+}
+
+/// `None`: the name has come from another host, and is not valid.
+fn file(run: &PlanRun) -> Option<PathBuf> {
+    palisade_client::order::is_name(&run.plan).then(|| Path::new(FOLDER).join(format!("{}.toml", run.plan)))
+}
+
+fn kept(run: &PlanRun) -> Option<Vec<Step>> {
+    steps_in(&config_file::load(&file(run)?).ok()?, run)
+}
+
+/// `None`: this host has never had them.
+pub(super) fn steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<Step>> {
+    steps_in(cluster, run).or_else(|| kept(run))
+}
+
+pub(super) struct KeepPlans {
+    pub(super) cluster: Cluster,
+    /// The notes of the runs that are not over.
+    pub(super) notes: Vec<String>,
+}
+
+impl KeepPlans {
+    fn not_kept(&self) -> impl Iterator<Item = PlanRun> {
+        let runs = self.notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
+        runs.filter(|run| steps_in(&self.cluster, run).is_some() && kept(run).is_none())
+    }
+}
+
+impl Job for KeepPlans {
+    fn name(&self) -> &str {
+        "keep-plans"
+    }
+
+    fn every(&self) -> Duration {
+        ON_DEMAND
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
+    fn runs_here(&self, _: &Status) -> RunsHere {
+        RunsHere::Yes
+    }
+
+    fn begins(&self, _: bool) -> bool {
+        self.not_kept().next().is_some()
+    }
+
+    fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
+        let text = config_file::read(Path::new(CONFIG))?;
+        fs::create_dir_all(FOLDER).map_err(at(Path::new(FOLDER)))?;
+        for path in self.not_kept().filter_map(|run| file(&run)) {
+            replace(&path, text.as_bytes(), Access::Private, Survives::PowerFailure).map_err(at(&path))?;
+        }
+        Ok("this host has the steps of the plans that have begun".to_owned().into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_digests_of_stored_runs_stay_the_same() {
+        let plan = r#"[[plan]]
+            name = "test"
+            steps = [ { run = ["/bin/rm", "/a"], done = ["/done"] }, { run = ["/bin/rm", "/b"], done = ["/done"] }, { ask = "Now?" } ]"#;
+        let steps = crate::backup::testing::cluster(plan).plans.remove(0).steps;
+        assert_eq!(
+            steps.iter().map(digest).collect::<Vec<_>>(),
+            ["f693b92f69c42c4f", "5f6d463a1ee65794", "36a59d80dc5f8ddd"]
+        );
+    }
+}
