@@ -270,6 +270,8 @@ impl Store for Drbd {
             agent.report(CopyReport::Opened);
         }
         if let (_, Some(state)) = self.read(Instant::now())? {
+            // A promotion of a killed keeper may wait for its handler, and DRBD carries out no other command until then.
+            self.instruct_handlers(state.is_primary || self.promotion.is_some());
             self.tell_minors()?;
             self.known_objection()?;
             // DRBD rejects the settings while it has two primaries.

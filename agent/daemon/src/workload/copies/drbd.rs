@@ -21,7 +21,9 @@ const PROMPT: Duration = Duration::from_millis(1500);
 
 /// The program `palisade keep-drbd`.
 pub(super) struct SharedKeeper {
-    program: Command,
+    /// It runs as the second one while the first one has a process that SIGKILL has not ended. `drbdadm primary` is such a process for as
+    /// long as the handler `fence-peer` waits, which only a new program can answer.
+    programs: [Command; 2],
     socket: PathBuf,
     /// Under systemd, a start ends the program of the start before.
     starting: Mutex<()>,
@@ -37,8 +39,27 @@ impl SharedKeeper {
         let nothing = vec!["/bin/true".to_owned()];
         let argv = [start.map(str::to_owned).to_vec(), nothing.clone(), nothing];
         let limits = Limits { start: BEGINS, stop: BEGINS, look: STATUS_TIMEOUT };
-        let program = Command::new(host.clone(), "drbd".to_owned(), "DRBD", argv, limits, LSB, Vec::new());
-        Self { program, socket, starting: Mutex::new(()), answered: Instant::now().into() }
+        let program = |tag: &str| {
+            Command::new(host.clone(), tag.to_owned(), "DRBD", argv.clone(), limits, LSB, Vec::new())
+        };
+        Self {
+            programs: ["drbd", "drbd-second"].map(program),
+            socket,
+            starting: Mutex::new(()),
+            answered: Instant::now().into(),
+        }
+    }
+
+    async fn start(&self) -> Result<(), StartError> {
+        let [first, second] = &self.programs;
+        if first.sweep().await.is_ok() { first.start().await } else { second.start().await }
+    }
+
+    /// Kills the program with all its children.
+    async fn sweep(&self) -> Result<(), String> {
+        let [first, second] = &self.programs;
+        let (first, second) = tokio::join!(first.sweep(), second.sweep());
+        first.and(second)
     }
 
     pub(super) fn note_answer(&self) {
@@ -55,7 +76,7 @@ impl SharedKeeper {
         }
         self.note_answer();
         tracing::warn!("`palisade keep-drbd` hangs, so the agent kills it and starts it again");
-        if let Err(why) = self.program.sweep().await {
+        if let Err(why) = self.sweep().await {
             tracing::error!("cannot kill `palisade keep-drbd`: {why}");
         }
     }
@@ -64,7 +85,7 @@ impl SharedKeeper {
     pub(super) async fn keep(&self, name: String, socket: &Path) -> Result<(), StartError> {
         let _only_one = self.starting.lock().await;
         if UnixStream::connect(&self.socket).await.is_err() {
-            self.program.start().await?;
+            self.start().await?;
         }
         let resource = KeepResource { name, socket: socket.to_owned() };
         let asked = async {
@@ -119,7 +140,7 @@ impl Drive for Resource {
             Err(late @ NoAnswer::TookLongerThan(_)) => Err(late.into()),
             Err(NoAnswer::Hangs | NoAnswer::HasEnded) => {
                 if self.copied.link.may_promote() {
-                    self.keeper.program.sweep().await?;
+                    self.keeper.sweep().await?;
                     // An earlier release has started a program for this resource alone.
                     self.copied.keeper.sweep().await?;
                     self.copied.link.has_been_killed();
@@ -130,7 +151,7 @@ impl Drive for Resource {
     }
 
     async fn status(&self) -> Observed {
-        self.keeper.program.bound_output();
+        self.keeper.programs.iter().for_each(Command::bound_output);
         match self.is_primary() {
             Some(true) => Observed::Running,
             Some(false) => Observed::Stopped,

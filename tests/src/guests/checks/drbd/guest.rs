@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::KEEPER;
 use super::disks::lose_power;
 use super::hypervisor::LIMIT;
 use super::pair::{HOSTS, Load, Pair, are_all_in};
@@ -42,7 +43,8 @@ pub(in crate::guests::checks) fn with_faults(rack: &Rack) -> Result<()> {
     use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = Pair::start(rack, Load::Guest)?;
     protect(&mut pair).during("the guest is protected")?;
-    let (takes, mut random) = (migrate(&mut pair, 2).during("the guest migrates")?, Random::new(1));
+    leave_process_behind(&mut pair).during("the keeper leaves a process that cannot be killed")?;
+    let (takes, mut random) = (migrate(&mut pair, 1).during("the guest migrates")?, Random::new(1));
     let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
     for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         let percent = random.below(100) as u32;
@@ -51,6 +53,22 @@ pub(in crate::guests::checks) fn with_faults(rack: &Rack) -> Result<()> {
         interrupt(&mut pair, fault, takes * percent / 100).during(round)?;
     }
     settle(&mut pair).map(drop)
+}
+
+/// A read of a suspended volume stands for a `drbdadm primary` that waits for its handler. systemd cannot start the keeper's unit meanwhile.
+fn leave_process_behind(pair: &mut Pair<'_>) -> Result<()> {
+    let unit = "/sys/fs/cgroup/system.slice/palisade-workload-drbd.service";
+    let hang = format!(
+        "in-debian /bin/sh -ec 'lvcreate --quiet --size 4M --name hangs data; dmsetup suspend data-hangs; \
+         (echo 0 >{unit}/cgroup.procs; exec dd if=/dev/data/hangs of=/dev/null iflag=direct) >/dev/null 2>&1 &'"
+    );
+    let standby = 1 - settle(pair)?;
+    run(pair, standby, &hang)?;
+    pair.wait(standby, "grep -q 'State:.D' /proc/$(pidof dd)/status")?;
+    run(pair, standby, &format!("kill -KILL {KEEPER}"))?;
+    pair.wait(standby, "systemctl is-active palisade-workload-drbd-second")?;
+    migrate(pair, 1)?;
+    run(pair, standby, "in-debian /bin/sh -c 'dmsetup resume data-hangs'").map(drop)
 }
 
 /// Runs a command that may take minutes.
