@@ -35,8 +35,11 @@ fn a_resource_ends_and_returns_beside_the_others_and_the_process_ends_with_the_l
             say(&all, &json!({ "name": name, "socket": socket }));
             socket.exists().then_some(())
         });
-        let answer = BufReader::new(say(socket, &json!({ "Demote": 7 }))).lines().next().unwrap().unwrap();
-        assert_eq!(answer, r#"{"Begun":7}"#);
+        let mut lines = BufReader::new(say(socket, &json!({ "Demote": 7 }))).lines().map(Result::unwrap);
+        // An agent of an earlier release must be able to read the sign of life.
+        let sign_of_life = json!({ "Begun": u64::MAX }).to_string();
+        assert_eq!(lines.next().unwrap(), sign_of_life);
+        assert_eq!(lines.find(|line| *line != sign_of_life).unwrap(), r#"{"Begun":7}"#);
     };
     let end = |socket: &Path| {
         say(socket, &json!({ "Order": "End" }));
