@@ -9,7 +9,7 @@
 )]
 
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Child, Command as Process, Stdio};
 use std::time::Duration;
@@ -100,7 +100,11 @@ pub async fn free_port() -> SocketAddr {
 
 pub async fn balancer() -> Balancer {
     let (b, c) = (server(HOST_B, b'b').await, server(HOST_C, b'c').await);
-    let (operator, clients, queue) = (free_port().await, free_port().await, free_port().await);
+    // HAProxy shares a port with another HAProxy without a word. So each process has its own address, and takes its ports together.
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let [operator, clients, queue] = [(); 3]
+        .map(|()| std::net::TcpListener::bind((Ipv4Addr::new(127, 1, high, low), 0)).unwrap())
+        .map(|listener| listener.local_addr().unwrap());
     let dir = TempDir::new().unwrap();
     let path = dir.path().display();
     let text = format!(
