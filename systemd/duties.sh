@@ -321,6 +321,21 @@ check "palisade web starts the page as its own user, on port 443" inside sh -c '
 check "... and the page reads the agent's state" inside sh -c \
     'curl -s --cacert /etc/palisade/web/certificate.pem -H "Authorization: Bearer $(head -n 1 /run/web.said)" https://127.0.0.1/v1/status |
         grep \"name\":\"duties\"'
+# The files of the page, as administrators have them.
+inside sh -c 'cd /run && exec 2>/dev/null
+    new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    $new -subj /CN=root -keyout root.key -out root.pem
+    $new -subj /CN=middle -CA root.pem -CAkey root.key -keyout middle.key -out middle.pem
+    $new -subj /CN=page -CA middle.pem -CAkey middle.key -addext subjectAltName=IP:127.0.0.1 -keyout page.key -out page.pem
+    cat root.pem middle.pem page.pem page.key >all.pem && ln -s all.pem link.pem
+    curl -sk -c jar -H "Sec-Fetch-Site: same-origin" -d "token=$(head -n 1 web.said)" https://127.0.0.1/login'
+check "a second --name keeps the first one" inside sh -c 'palisade web --name one.lan && palisade web --name two.lan &&
+    curl -sS --cacert /etc/palisade/web/certificate.pem --resolve one.lan:443:127.0.0.1 https://one.lan/login'
+check "the page takes a link to one file with the chain in reverse order and the key" inside sh -c \
+    'palisade web --certificate /run/link.pem && ! grep KEY /etc/palisade/web/certificate.pem && curl -sS --cacert /run/root.pem https://127.0.0.1/login'
+check "a broker that does not answer leaves the page as it was" inside sh -c \
+    '! palisade web --broker mqtt://127.0.0.1:1 && ! grep broker /etc/palisade/web/web.toml && systemctl is-active palisade-web'
+check "a login outlasts these restarts" inside curl -sfk -b /run/jar https://127.0.0.1/orders
 check "systemctl stop palisade works" inside systemctl stop palisade
 check "... and the agent leaves the cluster" journal_says '"kind":"left"'
 check "... and palisade-jobs ends" inside sh -c '! systemctl --quiet is-active palisade-jobs'

@@ -225,6 +225,7 @@ waiting() {
     # A browser takes the processors that the hosts of other scenarios need.
     usual "scenarios: the page" "$lab" scenario --jobs 2 web-page web-fleet
     there pages
+    deep "scenarios: a month of planned work, and 256 workloads on the page" "$lab" scenario --jobs 1 web-month web-many
     # The compilers beside it delay a takeover.
     usual "copied databases" "$lab" databases --rounds 6 --slack 20s
     deep "PostgreSQL 17: build" sh tests/postgres.sh

@@ -18,8 +18,26 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no quorum, so it starts no workload and fences no host."
           description: "Run `palisade why` on that host to see which hosts do not vote for it."
+      - alert: PalisadeWorkloadDown
+        expr: max by (job, workload) (palisade_workload_down) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The workload {{ $labels.workload }} is down. Run `palisade status` on a host to see what helps."
+      - alert: PalisadeCopyMissing
+        expr: min by (job, workload, host) (palisade_copy_complete) == 0 and on (job, workload) palisade_alarms_by_code{code=~"copy_missing|copy_behind|copy_failed"} > 0 unless on (job, host) palisade_host_maintenance == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The copy of {{ $labels.workload }} on {{ $labels.host }} lacks data. Run `palisade copy list` to see why."
+      - alert: PalisadeAlarm
+        expr: palisade_problems{kind="alarm"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has an alarm. Run `palisade status` there to see which."
       - alert: PalisadeQuorumMarginGone
-        expr: palisade_quorum_margin < 1 and palisade_quorate == 1
+        expr: palisade_quorum_margin < 1 and palisade_quorate == 1 unless on (job) (palisade_host_maintenance == 1 unless palisade_host_maintenance_overdue == 1)
         for: 5m
         labels: { severity: warning }
         annotations:

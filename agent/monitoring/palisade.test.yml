@@ -256,3 +256,38 @@ tests:
           - exp_labels: { severity: warning, instance: a, name: backup-shop, cause: password }
             exp_annotations:
               summary: "The job backup-shop on a has trouble (password). Run `palisade backup list` there."
+  - name: a workload is down, a copy is missing, and a host has an alarm
+    interval: 1m
+    input_series:
+      - { series: 'palisade_workload_down{job="p",instance="a",workload="db"}', values: '0 1x30' }
+      - { series: 'palisade_workload_down{job="p",instance="b",workload="db"}', values: '0 1x30' }
+      - { series: 'palisade_workload_down{job="p",instance="a",workload="moved"}', values: '0 1 0x29' }
+      - { series: 'palisade_copy_complete{job="p",instance="a",workload="db",host="a"}', values: '1x31' }
+      - { series: 'palisade_copy_complete{job="p",instance="a",workload="db",host="b"}', values: '0x31' }
+      - { series: 'palisade_copy_complete{job="p",instance="a",workload="db",host="c"}', values: '0x31' }
+      - { series: 'palisade_alarms_by_code{job="p",instance="a",workload="db",code="copy_missing"}', values: '1x31' }
+      - { series: 'palisade_host_maintenance{job="p",instance="a",host="c"}', values: '1x31' }
+      - { series: 'palisade_quorum_margin{job="p",instance="a"}', values: '0x31' }
+      - { series: 'palisade_quorate{job="p",instance="a"}', values: '1x31' }
+      - { series: 'palisade_problems{job="p",instance="a",kind="alarm"}', values: '1x31' }
+      - { series: 'palisade_problems{job="p",instance="b",kind="planned"}', values: '1x31' }
+    alert_rule_test:
+      - { eval_time: 30s, alertname: PalisadeWorkloadDown }
+      - { eval_time: 1m, alertname: PalisadeCopyMissing }
+      - { eval_time: 1m, alertname: PalisadeAlarm }
+      - eval_time: 2m
+        alertname: PalisadeWorkloadDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: p, workload: db }
+            exp_annotations: { summary: "The workload db is down. Run `palisade status` on a host to see what helps." }
+      - eval_time: 15m
+        alertname: PalisadeCopyMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: p, workload: db, host: b }
+            exp_annotations: { summary: "The copy of db on b lacks data. Run `palisade copy list` to see why." }
+      - eval_time: 15m
+        alertname: PalisadeAlarm
+        exp_alerts:
+          - exp_labels: { severity: warning, job: p, instance: a, kind: alarm }
+            exp_annotations: { summary: "a has an alarm. Run `palisade status` there to see which." }
+      - { eval_time: 15m, alertname: PalisadeQuorumMarginGone }

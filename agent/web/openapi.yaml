@@ -68,6 +68,38 @@ paths:
         "404": { $ref: "#/components/responses/NotFound" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/hosts/{id}:
+    get:
+      operationId: getHost
+      summary: One host, by its name
+      parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The host
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Host" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/workloads/{id}:
+    get:
+      operationId: getWorkload
+      summary: One workload, by its name
+      parameters: [$ref: "#/components/parameters/Id", $ref: "#/components/parameters/Cluster"]
+      responses:
+        "200":
+          description: The workload
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Workload" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
   /v1/incidents:
     get:
       operationId: listIncidents
@@ -219,7 +251,7 @@ paths:
   /v1/orders:
     get:
       operationId: listOrders
-      summary: The orders that were given to this server since its start, the newest first
+      summary: The orders that were given to this server since its machine booted, and those that wait on any host, the newest first
       parameters:
         - { name: cluster, in: query, description: Only the orders for this cluster, schema: { type: string } }
       responses:
@@ -239,7 +271,8 @@ paths:
       operationId: giveOrder
       summary: Give an order
       description: >-
-        Needs the role `operate`, or for the orders of drills the role `drill`. A server on a host takes `order`, `about`, `length_ms` and `reason`. A server for many clusters takes only
+        Needs the role `operate`, or for the orders of drills the role `drill`. A server on a host takes the order by its parts.
+        A server for many clusters takes only
         `signed`.
       parameters:
         - name: Idempotency-Key
@@ -278,6 +311,54 @@ paths:
         "401": { $ref: "#/components/responses/NoToken" }
         "404": { $ref: "#/components/responses/NotFound" }
         "429": { $ref: "#/components/responses/TooMany" }
+    delete:
+      operationId: withdrawOrder
+      summary: Withdraw an order that waits for a second operator
+      parameters: [$ref: "#/components/parameters/Id"]
+      responses:
+        "200":
+          description: The order
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Order" }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "403": { $ref: "#/components/responses/WrongRole" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "409": { $ref: "#/components/responses/Rejected" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+  /v1/previews:
+    post:
+      operationId: previewOrder
+      summary: What an order would do. It is not given, and needs no reason
+      parameters: [$ref: "#/components/parameters/Cluster"]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: { $ref: "#/components/schemas/NewOrder" }
+            example: { order: drain, about: b }
+      responses:
+        "200":
+          description: Sentences for people
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [warnings, losses, consequences]
+                properties:
+                  warnings: { type: array, items: { type: string }, description: What the order stops or destroys }
+                  losses: { type: array, items: { type: string }, description: The protection that it takes away }
+                  consequences: { type: array, items: { type: string }, description: What happens }
+        "400": { $ref: "#/components/responses/NotValid" }
+        "401": { $ref: "#/components/responses/NoToken" }
+        "403": { $ref: "#/components/responses/WrongRole" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "408": { $ref: "#/components/responses/TooSlow" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
   /v1/orders/{id}/approvals:
     post:
       operationId: approveOrder
@@ -292,6 +373,7 @@ paths:
         "404": { $ref: "#/components/responses/NotFound" }
         "409": { $ref: "#/components/responses/Rejected" }
         "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
   /metrics:
     get:
       operationId: getMetrics
@@ -500,6 +582,41 @@ components:
           type: object
           description: By the name of the channel
           additionalProperties: { type: object, required: [count, has_failed, time_ms, answer] }
+    Part:
+      type: object
+      required: [cluster, problems, backups, incidents, orders]
+      properties:
+        cluster: { $ref: "#/components/schemas/Cluster" }
+        problems: { type: array, items: { type: object, required: [state, what] } }
+        backups:
+          type: array
+          description: As in `/v1/backups`
+          items:
+            type: object
+            required: [name, snapshots]
+            properties:
+              snapshots: { type: array, items: { type: object, required: [id, time_ms] }, description: "For `at`, as `snapshot ID`" }
+        incidents: { type: array, items: { type: object, required: [id, since, planned, headline] } }
+        orders: { type: array, items: { type: object, required: [order, about, to] }, description: The orders that make sense now }
+    Host:
+      allOf:
+        - $ref: "#/components/schemas/Part"
+        - required: [host, runs]
+          properties:
+            host: { type: [object, "null"], description: As in `palisade status --json`. Null while the state is unknown }
+            runs: { type: [array, "null"], items: { type: string } }
+    Workload:
+      allOf:
+        - $ref: "#/components/schemas/Part"
+        - required: [workload, outages, availability, unread_journals]
+          properties:
+            workload: { type: [object, "null"], description: As in `palisade status --json`. Null while the state is unknown }
+            outages: { type: array, items: { type: object, required: [from_ms, until_ms, planned, why] }, description: Oldest first }
+            availability:
+              type: object
+              required: [days_30, days_365]
+              additionalProperties: { type: object, required: [known_ms, down_ms, planned_ms, outages, percent] }
+            unread_journals: { type: array, items: { type: string }, description: The hosts whose outages may be missing }
     NewOrder:
       type: object
       additionalProperties: false
@@ -508,9 +625,11 @@ components:
           type: string
           enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start, acknowledge,
             site-away, site-back, drill-host, drill-link, drill-workload, drill-site, drill-site-cut, drill-stop,
-            plan-run, plan-next, plan-again, plan-undo, plan-stop]
-        about: { type: string, maxLength: 64, description: "The host, the site, the workload or the plan. Not for `disarm`, `arm`, `acknowledge` and `drill-stop`" }
-        length_ms: { type: integer, minimum: 0, description: Only for `maintenance-on` and `disarm` }
+            plan-run, plan-next, plan-again, plan-undo, plan-stop, notify-mute, notify-unmute,
+            workload-move, workload-move-or-restart, backup-run, backup-prove]
+        about: { type: string, maxLength: 64, description: "The host, site, workload, backup or plan, if the order is about one" }
+        to: { type: string, maxLength: 64, description: "The host to which a workload moves, or which makes a backup. By default, the cluster chooses" }
+        length_ms: { type: integer, minimum: 0, description: "Only for `maintenance-on`, `disarm` and `notify-mute`" }
         at:
           type: string
           maxLength: 200
@@ -527,12 +646,13 @@ components:
         signed: { type: string, description: The output of `palisade order make` }
     Order:
       type: object
-      required: [id, cluster, order, about, length_ms, reason, by, time, state, message]
+      required: [id, cluster, order, about, length_ms, reason, by, time, state, message, result, reading]
       properties:
         id: { type: string }
         cluster: { type: string }
         order: { type: string }
         about: { type: string }
+        to: { type: string }
         length_ms: { type: integer }
         at: { type: [string, "null"], description: "The data that the plan restores: a time in UTC, `snapshot ID` or `newest`" }
         question: { type: [string, "null"], description: The question of a plan that the order answers }
@@ -541,9 +661,12 @@ components:
         time: { type: string, format: date-time }
         state:
           type: string
-          enum: [waiting, sent, accepted, rejected, expired, unknown]
+          enum: [waiting, sent, accepted, rejected, expired, withdrawn, unknown]
           description: "`waiting`: for a second operator. `unknown`: no answer came, so the order may have been carried out"
         message: { type: string, description: The answer of the agent }
+        result: { enum: [open, done, failed], description: "Whether a reading has shown the effect of the order. `open` always ends" }
+        reading: { type: string, description: The last reading in words }
+        progress: { type: [object, "null"], required: [done_bytes, total_bytes], description: Of a migration or a backup }
         steps:
           type: array
           items:

@@ -1,108 +1,18 @@
 // The page in a real browser. Each request on /run/browser.sock plays one act, so that a scenario can let hosts die in between.
-// Times are never asserted. They are appended to .lab/page/figures.txt.
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import http from "node:http";
-import { createRequire } from "node:module";
 import net from "node:net";
 
-const repository = new URL("../..", import.meta.url).pathname;
-const require = createRequire(`${repository}.lab/page/`);
-const shell = (command) => execFileSync("sh", ["-c", command], { encoding: "utf8" }).trim();
-const read = (path) => fs.readFileSync(path, "utf8").trim();
-const figure = (text) => fs.appendFileSync(`${repository}.lab/page/figures.txt`, `${text}\n`);
-const serverPid = () => Number(read("/run/web.pid"));
-const serverMemory = () => read(`/proc/${serverPid()}/status`).match(/VmHWM:\s*(\d+ kB)/)[1];
-const agent = (path) => JSON.parse(shell(`curl -s --unix-socket /run/palisade/agent.sock 'http://agent${path}'`));
+import {
+  address, agent, api, choose, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid, shell, shown,
+  shows, tabTo, timed, visitor,
+} from "./helpers.mjs";
+import { work } from "./work.mjs";
 
-const browser = await require("playwright-core").chromium.launch({
-  executablePath: shell("command -v chromium"),
-  args: ["--disable-gpu", "--disable-quic", "--disable-background-networking"],
-});
-const address = read("/srv/address");
-// Errors of the script, and violations of the content security policy.
-const errors = [];
 let page;
 let withoutScript;
-
-async function visitor(options = {}) {
-  const context = await browser.newContext({ ignoreHTTPSErrors: true, viewport: { width: 1280, height: 900 }, ...options });
-  context.setDefaultTimeout(45000);
-  const tab = await context.newPage();
-  tab.on("pageerror", (error) => errors.push(error.message));
-  tab.on("console", (message) => message.text().includes("Content Security Policy") && errors.push(message.text()));
-  await tab.goto(address);
-  return tab;
-}
-
-const shows = (tab, selector, text) => tab.locator(selector).filter({ hasText: text }).first().waitFor();
-
-// Presses the tabulator key until this element has the focus.
-async function tabTo(tab, selector) {
-  const wanted = tab.locator(selector).first();
-  await wanted.waitFor();
-  for (let presses = 0; !(await wanted.evaluate((element) => element === document.activeElement)); presses++) {
-    assert.ok(presses < 40, `the keyboard does not reach ${selector}`);
-    await tab.keyboard.press("Tab");
-  }
-}
-
-async function enter(tab, selector, text = "") {
-  await tabTo(tab, selector);
-  await tab.keyboard.type(text);
-  await tab.keyboard.press("Enter");
-}
-
-async function loggedIn(name, options) {
-  const tab = await visitor(options);
-  await tab.fill("#token", read(`/srv/${name}`));
-  await tab.keyboard.press("Enter");
-  await shows(tab, ".foot", name);
-  return tab;
-}
-
-// Checks a page as a desktop shows it in light, and as a phone shows it in dark. With PALISADE_WRITE_EXAMPLES, it renews a picture of the
-// manual.
-async function inspect(tab, picture) {
-  await tab.evaluate(require("axe-core").source);
-  for (const [width, height, colorScheme, end] of [[390, 844, "dark", "-phone"], [1280, 900, "light", ""]]) {
-    await tab.setViewportSize({ width, height });
-    await tab.emulateMedia({ colorScheme, reducedMotion: "reduce" });
-    const found = await tab.evaluate(async () => (await axe.run()).violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`));
-    assert.deepEqual(found, [], `${tab.url()} at ${width} pixels`);
-    assert.equal(await tab.evaluate(() => document.documentElement.scrollWidth), width, `${tab.url()} scrolls sideways`);
-    const path = `${repository}agent/web/pictures/${picture}${end}.png`;
-    if (process.env.PALISADE_WRITE_EXAMPLES && picture && fs.existsSync(path)) await tab.screenshot({ path });
-  }
-}
-
-// Chooses an order by the keyboard alone, up to the page that asks.
-async function choose(tab, words) {
-  await enter(tab, "nav a:text('Orders')");
-  await tabTo(tab, "select");
-  await tab.keyboard.type(words);
-  await enter(tab, "button:text('Continue')");
-  await shows(tab, "h1", words);
-}
-
-async function isUnknown(tab, source) {
-  const began = Date.now();
-  await shows(tab, ".verdict.gone h1", "Unknown");
-  figure(`${source}: unknown after ${Date.now() - began} ms more`);
-  assert.match(await tab.title(), /^Unknown/);
-  assert.match(await tab.textContent("h1"), /for \d+ s/);
-  for (const state of await tab.locator("td[data-l=State]").allTextContents()) assert.match(state, /^unknown was /);
-}
-
-// The median time of a whole answer, with a new TLS connection each time.
-async function timed(name, path) {
-  const [cookie] = await page.context().cookies();
-  const ask = `curl -sk -o /dev/null -w '%{time_total} %{size_download}\\n' -b ${cookie.name}=${cookie.value} '${address}${path}'`;
-  const all = shell(`for i in 1 2 3 4 5 6 7 8 9; do ${ask}; done | sort -n`).split("\n").map((line) => line.split(" "));
-  figure(`${name}: ${Math.round(all[4][0] * 1000)} ms (slowest ${Math.round(all[8][0] * 1000)} ms), ${all[4][1]} bytes`);
-}
 
 // MQTT 3.1.1, sections 2.2.3, 3.1 and 3.3: enough to publish many messages over one connection.
 function packet(type, topic, rest) {
@@ -113,6 +23,8 @@ function packet(type, topic, rest) {
 }
 
 const acts = {
+  ...work,
+
   async "logs-in"() {
     page = await visitor();
     assert.doesNotMatch(await page.content(), /\blab\b/, "a stranger learns the name of the cluster");
@@ -126,7 +38,7 @@ const acts = {
 
   async "watches"() {
     await inspect(page);
-    await timed("one cluster", "");
+    await timed(page, "one cluster", "");
     withoutScript = await loggedIn("viewer", { javaScriptEnabled: false });
     await page.evaluate(() => {
       window.shown = {};
@@ -151,21 +63,21 @@ const acts = {
   },
 
   async "inspects-the-incident"() {
-    await inspect(page, "incident");
+    await inspect(page);
   },
 
   async "sees-db-back"() {
     await shows(page, "table[aria-label=Workloads]", "running on b");
     await shows(page, ".steps", /db .*running/);
-    const shown = await page.evaluate(() => window.shown);
-    assert.ok(shown, "the page was loaded again");
-    const { incidents } = JSON.parse(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/viewer)" ${address}v1/incidents`));
+    const times = await page.evaluate(() => window.shown);
+    assert.ok(times, "the page was loaded again");
+    const { incidents } = api("viewer", "incidents");
     const delays = incidents.at(-1).steps.filter(({ n, at_ms }) => n && at_ms >= 0).flatMap(({ by, n, text }) => {
-      const delay = shown[text.replaceAll("`", "")] - Date.parse(agent(`/v1/records?at=${by}&from=${n}`).entries[0].time);
+      const delay = times[text.replaceAll("`", "")] - Date.parse(agent(`/v1/records?at=${by}&from=${n}`).entries[0].time);
       // A step that repeats an earlier one was shown before its record.
       return delay > 0 ? [delay] : [];
     });
-    assert.ok(delays.length >= 5, `too few steps were shown: ${Object.keys(shown)}`);
+    assert.ok(delays.length >= 5, `too few steps were shown: ${Object.keys(times)}`);
     figure(`from a record to the page, ms: ${delays.join(" ")}`);
     await enter(page, "section:has(h2:text('Last incident')) a");
     await shows(page, ".fall", /Lost.*Noticed.*Proven dead.*Workloads back on b.*Clients back at 10\.77/);
@@ -179,8 +91,9 @@ const acts = {
     const tab = await loggedIn("anna");
     await shows(tab, "section:has(h2:text('Notifications'))", /Incident 1 to pager.*<i>paged<\/i>/);
     await enter(tab, "a:text('Acknowledge')");
-    await enter(tab, "#reason", "on my way");
-    await shows(tab, "[role=status]", "accepted");
+    await give(tab, "on my way");
+    await enter(tab, "nav a:text('Now')");
+    await shows(tab, "li", "acknowledged by anna");
     assert.match(shell("palisade notify list"), /acknowledged by anna \(web\)/);
     await tab.context().close();
   },
@@ -197,8 +110,7 @@ const acts = {
     await page.locator("a:text('Undo the plan')").waitFor();
     await inspect(page);
     await enter(page, "a:text('Undo the plan')");
-    await enter(page, "#reason", "no");
-    await shows(page, "[role=status]", "accepted");
+    await give(page, "no");
     await page.goto(`${address}plans/tidy`);
     await shows(page, "[role=status]", "undone");
     assert.ok(!fs.existsSync("/srv/tidy"));
@@ -208,7 +120,7 @@ const acts = {
     shell("palisade plan run drop --reason test --yes --no-wait");
     await page.goto(`${address}plans/drop`);
     await enter(page, "a:text-is('Yes')");
-    await shows(page, "p", "The plan asks: Are the users out?");
+    await shows(page, "li", "The plan asks: Are the users out?");
     // Another operator is quicker, and the next step fails.
     shell("! palisade plan answer drop yes 2>/dev/null");
     await enter(page, "#reason", "they are out");
@@ -219,9 +131,8 @@ const acts = {
     assert.ok(!fs.existsSync("/srv/dropped"));
     await page.goto(`${address}plans/drop`);
     await enter(page, "a:text('Skip the step')");
-    await shows(page, "p", "This skips step 2 of 3");
-    await enter(page, "#reason", "no dump is needed");
-    await shows(page, "[role=status]", "accepted");
+    await shows(page, "li", "This skips step 2 of 3");
+    await give(page, "no dump is needed");
     await page.goto(`${address}plans/drop`);
     await shows(page, "[role=status]", "done");
     assert.ok(fs.existsSync("/srv/dropped"));
@@ -250,44 +161,38 @@ const acts = {
     await shows(page, ".steps .now", "the data that you expect");
     await shows(page, ".steps", /anna .* has chosen the data of 2024-01-01T13:00:00Z/);
     assert.equal(read("/srv/db/from"), "monday");
-    const api = (path, body) => {
-      const post = body ? `-H 'Content-Type: application/json' -d '${JSON.stringify({ about: "restore-db", reason: "test", ...body })}'` : "";
-      return JSON.parse(shell(`curl -sk -H "Authorization: Bearer $(cat /srv/anna)" ${post} ${address}v1/${path}`));
-    };
-    assert.equal(api("plans/restore-db").last_run.restores, "2024-01-01T13:00:00Z");
-    assert.equal(api("orders", { order: "plan-stop" }).state, "accepted");
-    assert.match(api("orders", { order: "plan-run", at: "yes" }).detail, /not a valid time/);
-    assert.equal(api("orders", { order: "plan-run" }).state, "accepted");
+    const order = (body) => api("anna", "orders", { about: "restore-db", reason: "test", ...body });
+    assert.equal(api("anna", "plans/restore-db").last_run.restores, "2024-01-01T13:00:00Z");
+    assert.equal(order({ order: "plan-stop" }).state, "accepted");
+    assert.match(order({ order: "plan-run", at: "yes" }).detail, /not a valid time/);
+    assert.equal(order({ order: "plan-run" }).state, "accepted");
     await page.locator("a:text('Choose the time')").waitFor();
-    assert.match(api("orders", { order: "plan-next" }).detail, /names no time/);
+    assert.match(order({ order: "plan-next" }).detail, /names no time/);
     await enter(page, "a:text('Choose the time')");
     await shows(page, "h1", "To which time");
-    assert.equal(api("orders", { order: "plan-stop" }).state, "accepted");
+    assert.equal(order({ order: "plan-stop" }).state, "accepted");
   },
 
   async "drills"() {
     fs.writeFileSync("/srv/carl", shell("palisade web token carl --role drill"));
     const tab = await loggedIn("carl");
-    await enter(tab, "nav a:text('Orders')");
-    await shows(tab, "select", "drill");
-    assert.doesNotMatch(await tab.textContent("select"), /fence|disarm|plan/);
-    await choose(tab, "drill the crash of workload db");
-    await enter(tab, "#reason", "audit");
-    await shows(tab, "[role=status]", "accepted");
+    await enter(tab, "th a:text-is('db')");
+    await shows(tab, ".offers", /^Drill its crash$/);
+    await choose(tab, "db", "Drill its crash");
+    await give(tab, "audit");
     await enter(tab, "nav a:text('Drills')");
     await enter(tab, "a:text('Drill 1')");
     await shows(tab, "[role=status]", "passed");
-    await inspect(tab, "drill");
+    await inspect(tab);
     const status = shell(`curl -sk -H "Authorization: Bearer $(cat /srv/viewer)" ${address}v1/status`);
     assert.match(status, /"last_drill":\{"number":1,/);
     await tab.context().close();
   },
 
   async "stops-db"() {
-    await choose(page, "stop db");
+    await choose(page, "db", "Stop");
     await inspect(page);
-    await enter(page, "#reason", "<b>new disk</b>");
-    await shows(page, "[role=status]", "accepted");
+    await give(page, "<b>new disk</b>");
     await shows(page, "dd", "<b>new disk</b>");
     await shows(page, "table", "db is stopped");
     await inspect(page);
@@ -295,18 +200,101 @@ const acts = {
     await shows(withoutScript, "main", "You can give no orders");
   },
 
+  // The order waits on b, and bert has a token only for the page of a.
   async "disarms-with-two"() {
-    await choose(page, "disarm");
+    await choose(page, "", "Disarm fencing");
+    await page.fill("#length", "2 Stunden");
     await enter(page, "#reason", "new switch");
+    await shows(page, "[role=alert]", "2 Stunden is not a valid length");
+    await page.fill("#length", "2h");
+    await enter(page, "#reason");
     await shows(page, "[role=status]", "waits for a second operator");
-    assert.equal(await page.locator("main button").count(), 0, "the first operator can approve");
+    assert.deepEqual(await page.locator("main button").allTextContents(), ["Withdraw the order"]);
     assert.equal(agent("/v1/status").disarmed_ms, null);
-    const bert = await loggedIn("bert", { javaScriptEnabled: false });
-    await bert.goto(page.url());
+    const bert = await loggedIn("a-bert", {}, read("/srv/a-address"));
+    await enter(bert, "section:has(h2:text('Open orders')) a");
+    await shows(bert, "main", /new switch.*What is lost.*lost hosts are not fenced/s);
+    await inspect(bert);
     await enter(bert, "button:text('Approve')");
-    await shows(page, "[role=status]", "accepted");
+    for (const tab of [bert, page]) await shows(tab, "#result", /^done.*disarmed/);
+    const { id } = api("anna", "orders", { order: "disarm", length_ms: 60000, reason: "by mistake" });
+    await enter(bert, "nav a:text('Now')");
+    await enter(bert, `a[href$='${id}']`);
+    await enter(bert, "button:text('Withdraw')");
+    await page.goto(`${address}orders/${id}`);
+    await shows(page, "dd", "bert has withdrawn the order");
+    assert.equal(api("bert", `orders/${id}/approvals`, undefined, "POST").status, 409);
     await bert.context().close();
     await withoutScript.context().close();
+  },
+
+  async "moves-in-three-clicks"() {
+    shell("palisade workload move db --to b --reason test");
+    await page.goto(address);
+    for (const target of ["th a:text-is('db')", "a:text('Move to c')", "button:text('Move db to c')"]) await page.click(target);
+    await shows(page, "#result", /^done.*db runs on c/);
+    assert.deepEqual(api("anna", "previews", { order: "drain", about: "c" }).consequences.filter((one) => /^workload db.* b/.test(one)).length, 1);
+    await choose(page, "c", "Drain");
+    await shows(page, "li", /^workload db/);
+    await give(page, "");
+    await enter(page, "a:text('To the host')");
+    await shows(page, ".verdict", "Host c is drained");
+    await shows(page, "section:has(h2:text('Incidents'))", "c was fenced");
+    await inspect(page);
+    await choose(page, "c", "Undrain");
+    await give(page, "");
+    await page.goto(`${address}orders/new?order=plan-run+power-down`);
+    await shows(page, ".verdict.alarm", "shuts down all hosts");
+    await page.locator("button.down").waitFor();
+  },
+
+  async "restores-in-five-clicks"() {
+    await choose(page, "db", "Back up db now");
+    await give(page, "");
+    await page.goto(address);
+    await page.click("th a:text-is('db')");
+    await page.locator("a:text('Restore monday')").waitFor();
+    await inspect(page);
+    await page.click("a:text('Restore db to a time')");
+    await page.locator("#at:focus").waitFor();
+    await page.keyboard.type("2024-01-02 13:00 UTC");
+    await page.click("button:text('Continue')");
+    await shows(page, ".verdict.alarm", /2024-01-02T13:00:00Z.*replaces its live data/s);
+    await page.locator("#reason:focus").waitFor();
+    await page.keyboard.type("a DELETE");
+    await page.click("button.down");
+    await page.click("button:text('Yes')");
+    await shows(page, "#result", /^done/);
+    assert.equal(read("/srv/db/from"), "tuesday");
+  },
+
+  // nginx has its defaults, and serves the page of b under /ha/, and that of a on another port of the same name.
+  async "works-behind-nginx"() {
+    const [proxy, other] = ["https://127.0.0.1:8443/ha/", "https://127.0.0.1:8444/"];
+    const first = await loggedIn("anna", {}, `${proxy}workloads/db`);
+    assert.equal(first.url(), `${proxy}workloads/db`);
+    const tabs = [first];
+    for (const link of [other, ...Array(7).fill(`${proxy}workloads/db`)]) {
+      const tab = await first.context().newPage();
+      await tab.goto(link);
+      link === other ? await logIn(tab, "a-bert") : tabs.push(tab);
+    }
+    // More planned work than the list of incidents has.
+    const fence = api("viewer", "incidents").incidents.findLast(({ cause }) => cause === "fenced").id;
+    for (let round = 0; round < 11; round++) shell("palisade workload stop db --reason patch --yes && palisade workload start db --reason patched");
+    shell(`${new URL("browser", import.meta.url).pathname} again`);
+    shell("palisade workload stop db --reason patch --yes");
+    for (const tab of tabs) await shows(tab, "h1", /^db is stopped/);
+    for (const tab of tabs.slice(1)) await tab.close();
+    await shows(first, "table[aria-label=Outages]", "host c was lost");
+    await shows(first, "h2", /Last 365 days [\d.]+ % available/);
+    await inspect(first);
+    assert.match(api("viewer", `incidents/${fence}`).headline, /c was fenced/);
+    assert.ok(api("viewer", "orders").orders.some(({ order, result }) => order === "workload-move" && result === "done"));
+    await choose(first, "db", "Start");
+    await give(first, "");
+    assert.ok(first.url().startsWith(`${proxy}orders/`));
+    await first.context().close();
   },
 
   async "loses-the-server"() {
@@ -349,8 +337,8 @@ const acts = {
     try {
       await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) well/);
       await inspect(page, "fleet");
-      await timed("1,000 clusters", "");
-      await timed("a filter of 1,000 clusters", "?name=site-64");
+      await timed(page, "1,000 clusters", "");
+      await timed(page, "a filter of 1,000 clusters", "?name=site-64");
       figure(`memory for 1,000 clusters: ${serverMemory()}`);
     } finally {
       clearInterval(load);
@@ -364,13 +352,14 @@ const acts = {
   },
 
   async "fences-by-signature"() {
-    await choose(page, "fence c");
+    await choose(page, "c", "Fence");
     await inspect(page);
     const command = (await page.textContent(".hint .cmd")).replace("TEXT", "hangs").replace("FILE", "/etc/palisade/anna");
     await page.fill("#signed", shell(command));
     await enter(page, "button:text('Fence c')");
     await shows(page, "[role=status]", "accepted");
     await shows(page, "table", "c is proven dead");
+    await shows(page, "#result", /^done/);
     await enter(page, "nav a:text('Now')");
     await shows(page, "section:has(h2:text('Last incident'))", "anna (signed order)");
   },
@@ -389,7 +378,7 @@ http.createServer(async (request, response) => {
     assert.deepEqual(errors, []);
   } catch (error) {
     response.statusCode = 500;
-    response.write(`${error.stack}\n${await page?.innerText("body").catch(String)}\n${read("/srv/web.log")}`);
+    response.write(`${error.stack}\n${await shown()}\n${read("/srv/web.log")}`);
   }
   response.end();
 }).listen("/run/browser.sock");

@@ -82,7 +82,7 @@ pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
         Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
         Names::Workload => unknown(to, known),
         Names::Site => unknown_name("site", name, known),
-        Names::Host | Names::Plan | Names::Nothing => unknown(name, known),
+        Names::Host | Names::Plan | Names::Backup | Names::Nothing => unknown(name, known),
     })?;
     print(&format!("{message}\n"));
     if verb.warning.is_some() && !verb.is_for_jobs() {

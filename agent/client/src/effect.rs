@@ -8,6 +8,7 @@ use std::time::Duration;
 use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
+use crate::order::Wanted;
 use crate::routes::{self, AgentError};
 use crate::status::{
     CheckState, DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus,
@@ -51,6 +52,17 @@ pub enum Effect<'a> {
     Member(&'a str),
     /// This host is out of the cluster.
     Out(&'a str),
+    /// A host is proven to run nothing.
+    Fenced {
+        /// The host.
+        host: &'a str,
+        /// Its life before the order.
+        life: Option<String>,
+    },
+    /// Automatic fencing is armed, or is not.
+    Armed(bool),
+    /// The hosts of this site may run workloads again.
+    SiteOpen(&'a str),
     /// This site runs no workload that the other site could run, and those that have left it run.
     Away(&'a str),
     /// A host of a site could take a workload over now.
@@ -86,23 +98,29 @@ impl Progress {
 }
 
 impl<'a> Effect<'a> {
-    /// The effect of an order about `name`. `from` is the host that ran the workload before the order. `None`: a status does not show the
-    /// effect of this order.
+    /// The effect of an order. `before` is the host that ran its workload, or the life of its host. `None`: a status does not show the effect
+    /// of this order.
     #[must_use]
-    pub fn of(verb: Verb, name: &'a str, from: Option<String>) -> Option<Self> {
+    pub fn of(wanted: &'a Wanted, before: Option<String>) -> Option<Self> {
+        let (name, to) = (wanted.name.as_str(), Some(wanted.to.as_str()).filter(|to| !to.is_empty()));
+        let moved = || Self::Moved { workload: name, from: before.clone(), to, left: false };
         let effects = [
             (Verb::Stop, Self::Stopped(name)),
             (Verb::Start, Self::Runs(name)),
-            (Verb::AcceptLoss, Self::Runs(name)),
-            (Verb::MoveOrRestart, Self::Moved { workload: name, from: from.clone(), to: None, left: false }),
-            (Verb::Move, Self::Moved { workload: name, from, to: None, left: false }),
+            (Verb::MoveOrRestart, moved()),
+            (Verb::Move, moved()),
             (Verb::Drain, Self::Drained(name)),
             (Verb::Undrain, Self::Undrained(name)),
             (Verb::MaintenanceOn, Self::Out(name)),
             (Verb::MaintenanceOff, Self::Member(name)),
+            (Verb::Fence, Self::Fenced { host: name, life: before.clone() }),
+            (Verb::Unfence, Self::Member(name)),
+            (Verb::Arm, Self::Armed(true)),
+            (Verb::Disarm, Self::Armed(false)),
             (Verb::SiteAway, Self::Away(name)),
+            (Verb::SiteBack, Self::SiteOpen(name)),
         ];
-        effects.into_iter().find_map(|(known, effect)| (known == verb).then_some(effect))
+        effects.into_iter().find_map(|(known, effect)| (known == wanted.verb).then_some(effect))
     }
 
     /// A move, by the status before the order.
@@ -147,6 +165,9 @@ impl<'a> Effect<'a> {
             | Self::RunsOn { .. }
             | Self::Undrained(_)
             | Self::Member(_)
+            | Self::Fenced { .. }
+            | Self::Armed(_)
+            | Self::SiteOpen(_)
             | Self::Away(_)
             | Self::MayRunAt { .. } => return None,
         };
@@ -250,6 +271,22 @@ impl<'a> Effect<'a> {
                 let state = status.host_named(name).map_or("unknown", |host| host.state.name());
                 Progress::Pending(format!("the state of {name} is `{state}`"))
             }
+            Self::Fenced { host, life } => fenced(status, host, life.as_ref()),
+            Self::Armed(wanted) => {
+                let words = format!(
+                    "automatic fencing is {}",
+                    if status.disarmed_ms.is_none() { "armed" } else { "disarmed" }
+                );
+                if status.disarmed_ms.is_none() == *wanted {
+                    Progress::Done(words)
+                } else {
+                    Progress::Pending(words)
+                }
+            }
+            Self::SiteOpen(site) => match status.hosts_at(site).find(|host| host.drained) {
+                Some(host) => Progress::Pending(format!("{} is still drained", host.name)),
+                None => Progress::Done(format!("site {site} may run workloads again")),
+            },
             Self::Away(site) => away(status, site),
             Self::MayRunAt { workload: name, site, .. } => {
                 let is_there = |host: &str| status.site_of(host) == Some(site);
@@ -287,6 +324,21 @@ fn answers(status: &Status, name: &str) -> Progress {
     match answers {
         true => Progress::Done(format!("workload {name} answers")),
         false => Progress::Pending(format!("workload {name} does not answer yet")),
+    }
+}
+
+/// A host that was powered on again may be back before the next status.
+fn fenced(status: &Status, name: &str, life: Option<&String>) -> Progress {
+    let failed = status
+        .active_alarms()
+        .find(|alarm| alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name));
+    match (status.host_named(name), failed) {
+        (_, Some(alarm)) => Progress::Failed(alarm.what.to_owned()),
+        (Some(host), _) if host.is_out() => Progress::Done(format!("{name} is proven to run nothing")),
+        (Some(host), _) if life.is_some() && host.incarnation.as_ref() != life => {
+            Progress::Done(format!("{name} was off, and has started again"))
+        }
+        (Some(_) | None, None) => Progress::Pending(format!("{name} is not confirmed off yet")),
     }
 }
 

@@ -89,6 +89,9 @@ pub struct JobPlan {
     /// It is due, and waits for other jobs to end.
     #[serde(default)]
     pub is_queued: bool,
+    /// The workload that the job looks after.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<String>,
 }
 
 /// The last runs of a job. Only a run writes this.
@@ -145,6 +148,17 @@ pub struct RunEnd {
     /// Its result in words.
     #[serde(default)]
     pub result: String,
+}
+
+/// The last run of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastRun {
+    /// How long ago it began. Absent: the job has never run.
+    pub begun_ms: Option<u64>,
+    /// How far it is, while it is under way.
+    pub progress: Option<Progress>,
+    /// Its end.
+    pub end: Option<RunEnd>,
 }
 
 impl JobRecord {
@@ -246,6 +260,7 @@ impl JobFiles<'_> {
             name: self.0.to_owned(),
             every_ms: plan.every_ms,
             not_here: plan.not_here,
+            workload: plan.workload,
             progress,
             succeeded_ms: record.succeeded.and_then(|begun| Moment::now().since(&begun)).map(ms),
             failure: end.failure,
@@ -256,6 +271,18 @@ impl JobFiles<'_> {
         };
         status.cause = status.stalled_ms().map(|_| Cause::Stalled).or(status.cause);
         Ok(status)
+    }
+
+    /// The last run.
+    ///
+    /// # Errors
+    /// The record cannot be read.
+    pub fn last_run(&self) -> io::Result<LastRun> {
+        let (progress, record) = (self.progress(), self.record()?);
+        let begun_ms = record.begun.as_ref().and_then(|begun| Moment::now().since(begun)).map(ms);
+        // A run may have begun between the two readings.
+        let end = record.last_end(false).filter(|_| progress.is_none() && !self.runs());
+        Ok(LastRun { begun_ms, progress, end })
     }
 
     /// How far the run is that is under way. `None`: there is none.

@@ -3,6 +3,7 @@
 
 mod absent;
 mod ask;
+pub mod backups;
 pub mod copies;
 pub mod copy_words;
 pub mod drills;

@@ -3,13 +3,15 @@
 //! Decides: whether an order is complete, and which request of the engine it is. Never: whether whoever gave it may.
 
 pub mod signed;
+pub mod waiting;
 
 use palisade_core::config::order::{About, Given, Names, Request, Verb};
 use palisade_core::config::{Cluster, Orders};
 use palisade_proto::Duration;
+use serde::{Deserialize, Serialize};
 
 use crate::plans::Question;
-use crate::{Outcome, RestorePoint};
+use crate::{OrderBody, Outcome, RestorePoint};
 
 /// The longest reason, in characters: it is kept in the journal for good.
 pub const REASON_MAX: usize = 500;
@@ -35,13 +37,13 @@ pub fn operators_needed(orders: &Orders, verb: Verb, at: Option<&RestorePoint>) 
 }
 
 /// An order, not checked against the configuration yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The order.
     pub verb: Verb,
     /// The host's or the workload's name; empty where it is about all of them.
     pub name: String,
-    /// The host that a workload moves to, or whose copy is meant; empty where none is named, and for anything else.
+    /// The host that a workload moves to, or whose copy or backup is meant; empty where none is named, and for anything else.
     pub to: String,
     /// For how long; zero where nothing lasts.
     pub length_ms: u64,
@@ -64,18 +66,19 @@ impl Wanted {
             Names::Nothing if !self.name.is_empty() => {
                 return Err("this order applies to all hosts: leave out the name".to_owned());
             }
-            Names::Host | Names::Workload | Names::Plan | Names::Site if !named => {
+            Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup if !named => {
                 return Err(format!(
-                    "the name of the host, site, workload or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
+                    "the name of the host, site, workload, backup or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
                 ));
             }
-            Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site => {}
+            Names::Nothing | Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup => {}
         }
         let takes_host = matches!(self.verb, Verb::Move | Verb::MoveOrRestart | Verb::RebuildCopy)
-            || self.verb.is_copy_task();
+            || self.verb.is_copy_task()
+            || self.verb.task().is_some();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
-                "`to` must be the name of a host, and is allowed only when a workload is moved, or in an order about a copy".to_owned()
+                "`to` must be the name of a host, and is allowed only when a workload is moved, or in an order about a copy or a backup".to_owned()
             );
         }
         if self.at.is_some() && ![Verb::PlanRun, Verb::PlanNext, Verb::PlanAgain].contains(&self.verb) {
@@ -100,12 +103,24 @@ impl Wanted {
         Ok(Self { reason, ..self })
     }
 
+    /// The same as the local API takes it.
+    #[must_use]
+    pub fn body(&self) -> OrderBody {
+        let Self { name, to, length_ms, at, question, reason, verb: _ } = self.clone();
+        OrderBody { to, length_ms, at, question, ..OrderBody::new(&name, &reason) }
+    }
+
     /// The order in words, such as `fence b`.
     #[must_use]
     pub fn words(&self) -> String {
         let data = self.at.as_ref().map(|point| format!(" with {}", point.words()));
         let question = self.question.map(|question| format!(", in answer to question {question}"));
-        self.verb.words.replace("{}", &self.name) + &data.unwrap_or_default() + &question.unwrap_or_default()
+        let joint = if matches!(self.verb, Verb::Move | Verb::MoveOrRestart) { "to" } else { "on" };
+        let host = if self.to.is_empty() { String::new() } else { format!(" {joint} {}", self.to) };
+        self.verb.words.replace("{}", &self.name)
+            + &host
+            + &data.unwrap_or_default()
+            + &question.unwrap_or_default()
     }
 
     /// The engine's request, as `by` makes it. A confirmation goes without a statement.

@@ -41,6 +41,9 @@ pub struct StepText {
     pub done: Option<String>,
     /// The command that takes it back.
     pub undo: Option<String>,
+    /// What it stops or destroys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl From<&Plan> for PlanText {
@@ -52,6 +55,7 @@ impl From<&Plan> for PlanText {
                 command: step.command(&plan.name).as_deref().map(command_line),
                 done: program.and_then(|program| program.done.as_deref()).map(command_line),
                 undo: program.and_then(|program| program.undo.as_deref()).map(command_line),
+                warning: warning(step),
             }
         };
         Self {
@@ -61,6 +65,40 @@ impl From<&Plan> for PlanText {
             asks_time: plan.asks_time(),
         }
     }
+}
+
+fn warning(step: &Step) -> Option<String> {
+    let kept = "The present data is renamed, and stays on the disk.";
+    Some(match step {
+        Step::PowerOff => {
+            "This stops all workloads, and shuts down all hosts. The page goes down with them.".to_owned()
+        }
+        Step::Restore(name) => {
+            format!(
+                "This stops the workload, and replaces its live data by the newest data of backup {name}. {kept}"
+            )
+        }
+        Step::RestoreChosen(name) => {
+            format!(
+                "This stops the workload, and replaces its live data by the chosen data of backup {name}. {kept}"
+            )
+        }
+        Step::Stop(name) => format!("This stops workload {name}."),
+        Step::ReplaceHost(name) => format!("This replaces the keys and the configuration on host {name}."),
+        Step::Start(_)
+        | Step::Resume(_)
+        | Step::Move(..)
+        | Step::Drain(_)
+        | Step::Undrain(_)
+        | Step::Backup(_)
+        | Step::Prove(_)
+        | Step::AskTime(_)
+        | Step::Run(_)
+        | Step::Ask(_)
+        | Step::Notify(_)
+        | Step::RotateKeys
+        | Step::Upgrade(..) => return None,
+    })
 }
 
 /// The state of a run.

@@ -10,7 +10,9 @@ use zeroize::Zeroizing;
 
 use crate::forecast::Going;
 use crate::format::{NOTE, Newer};
+use crate::jobs::LastRun;
 use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
+use crate::order::waiting::{Held, WAITING, WaitingRequest};
 use crate::plans::{PLANS, PlanText};
 use crate::status::{Departure, Prediction};
 use crate::{
@@ -26,6 +28,10 @@ pub const WHY: &str = "/v1/why";
 pub const MARKS: &str = "/v1/why/marks";
 /// The path of [`records`].
 pub const RECORDS: &str = "/v1/records";
+/// The path of [`history`].
+pub const HISTORY: &str = "/v1/history";
+/// The path of [`last_run`].
+pub const LAST_RUN: &str = "/v1/last-run";
 /// The path of [`saving`].
 pub const SAVING: &str = "/v1/saving";
 /// The path of [`reload`].
@@ -93,6 +99,26 @@ pub fn saving() -> Request<Losses> {
 /// The records of a host's journal, from the record with this number. The crate that reads journals defines their type.
 pub fn records<T: DeserializeOwned>(from: u64) -> Request<T> {
     Request::get(format!("{RECORDS}?from={from}"))
+}
+
+/// The next part of a host's journal, from the record with this number, without its routine records.
+pub fn history<T: DeserializeOwned>(from: u64) -> Request<T> {
+    Request::get(format!("{HISTORY}?from={from}"))
+}
+
+/// The last run of a job on a host, as its files have it now.
+pub fn last_run(job: &str) -> Request<LastRun> {
+    Request::get(format!("{LAST_RUN}?names={job}"))
+}
+
+/// The orders that an agent keeps for a second operator.
+pub fn waiting() -> Request<Vec<Held>> {
+    Request::get(WAITING.to_owned())
+}
+
+/// Keeps, approves or withdraws such an order. The answer is the order afterwards.
+pub fn change_waiting(request: &WaitingRequest) -> Request<Held> {
+    Request::post(WAITING.to_owned(), request)
 }
 
 /// The newest records of a host's journal before the record with this number: all of them, or those about one host.

@@ -2,34 +2,39 @@
 //! same, because they all take it from here. It is made of a status alone, also of one of an earlier release.
 
 mod alarms;
+mod causes;
 mod outages;
 mod reboot;
 
 use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::{Prediction, Status};
+use crate::status::{HostState, Prediction, Status};
 pub use alarms::unhealthy_probe_in_words;
 pub use outages::could_start_on;
 pub use reboot::Reboot;
 
 /// How a cluster is, as far as one host sees it. The worst comes last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
     /// Nothing to do.
+    #[default]
     Well,
-    /// All workloads run, but a person should look.
+    /// All workloads run, but a person should look, or planned work has taken protection away.
     Alarm,
     /// A workload that should run does not, or this host has no quorum.
     Down,
 }
 
 /// One thing that is not well. Commands in its sentences stand in backticks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// `alarm` or `down`.
+    /// `well` only for planned work that takes no protection away.
     pub condition: Condition,
+    /// Whether an operator has wanted it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub planned: bool,
     /// What is wrong, such as `db is down`.
     pub what: String,
     /// For how long, as far as this is known.
@@ -44,6 +49,9 @@ pub struct Problem {
     /// What a person can do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
+    /// Its consequences, which end with it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub follows: Vec<Self>,
     /// What it is about. Only the program that has made the verdict knows this.
     #[serde(skip)]
     pub topic: Topic,
@@ -68,19 +76,13 @@ pub enum Topic {
 }
 
 impl Problem {
-    fn alarm(what: impl Into<String>) -> Self {
-        let (condition, what) = (Condition::Alarm, what.into());
-        Self { condition, what, for_ms: None, why: None, now: None, remedy: None, topic: Topic::Other }
+    /// A problem that needs a person, although all workloads run.
+    pub fn alarm(what: impl Into<String>) -> Self {
+        Self { condition: Condition::Alarm, what: what.into(), ..Self::default() }
     }
 
     fn named(name: impl Into<String>, what: impl Into<String>) -> Self {
         Self { topic: Topic::Named(name.into()), ..Self::alarm(what) }
-    }
-
-    /// Whether an operator has wanted it.
-    #[must_use]
-    pub fn is_planned(&self) -> bool {
-        matches!(self.topic, Topic::Alarm(AlarmCode::HostDrained | AlarmCode::HostInMaintenance, _))
     }
 
     fn down(what: impl Into<String>) -> Self {
@@ -93,7 +95,7 @@ impl Problem {
 pub struct Verdict {
     /// That of the worst problem.
     pub condition: Condition,
-    /// In a few words: `All is well`, `DOWN: db, web` or `2 alarms`.
+    /// In a few words: `All is well`, `Planned work`, `2 alarms` or `DOWN: db, web`.
     pub title: String,
     /// The worst first.
     pub problems: Vec<Problem>,
@@ -103,21 +105,7 @@ impl Verdict {
     /// The verdict on what `status` tells.
     #[must_use]
     pub fn of(status: &Status) -> Self {
-        let outages = outages::all(status);
-        let down: Vec<String> = outages.iter().flat_map(|outage| outage.names.clone()).collect();
-        let mut problems = alarms::all(status, &outages);
-        problems.splice(
-            0..0,
-            outages.into_iter().map(|outage| Problem { topic: Topic::Down(outage.names), ..outage.problem }),
-        );
-        let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or(Condition::Well);
-        let title = match (condition, problems.len()) {
-            (Condition::Well, _) => "All is well".to_owned(),
-            (Condition::Alarm, 1) => "1 alarm".to_owned(),
-            (Condition::Alarm, many) => format!("{many} alarms"),
-            (Condition::Down, _) => format!("DOWN: {}", down.join(", ")),
-        };
-        Self { condition, title, problems }
+        Self::on(problems(status, status))
     }
 
     /// The verdict without the alarms of the other hosts for which `has_own_report` is true. [`Self::of_host`] tells these.
@@ -132,7 +120,8 @@ impl Verdict {
         Self::of(&told)
     }
 
-    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer.
+    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer. Planned work, and what
+    /// follows from the absence of another host, belong to the cluster.
     #[must_use]
     pub fn of_host(status: &Status) -> Self {
         let mut told = Status { quorate: true, ..status.clone() };
@@ -140,8 +129,78 @@ impl Verdict {
         told.workloads.retain(|workload| {
             workload.check.is_some() || workload.guest.as_ref().is_some_and(|guest| guest.paused.is_some())
         });
-        Self::of(&told)
+        let mut own = problems(&told, status);
+        own.retain(|problem| !problem.planned && causes::absent_host(problem, status).is_none());
+        Self::on(own)
     }
+
+    /// The verdict with the problems of these other members, each after the name of its host.
+    #[must_use]
+    pub fn of_members(status: &Status, others: &[Status]) -> Self {
+        let mut all = Self::of_cluster(status, |name| others.iter().any(|other| other.host == name)).problems;
+        let mut told: Vec<String> = all.iter().map(|problem| problem.what.clone()).collect();
+        for other in others {
+            for mut problem in Self::of_host(other).problems {
+                if matches!(problem.topic, Topic::Probe(_)) || !told.contains(&problem.what) {
+                    told.push(problem.what.clone());
+                    if problem.condition != Condition::Down {
+                        problem.what = format!("{}: {}", other.host, problem.what);
+                    }
+                    all.push(problem);
+                }
+            }
+        }
+        Self::on(all)
+    }
+
+    fn on(mut problems: Vec<Problem>) -> Self {
+        problems.sort_by_key(|problem| (problem.planned, std::cmp::Reverse(problem.condition)));
+        let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or_default();
+        let down = problems.iter().flat_map(|problem| match &problem.topic {
+            Topic::Down(names) => names.as_slice(),
+            Topic::Alarm(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => &[],
+        });
+        let title = match problems.iter().filter(|problem| !problem.planned).count() {
+            _ if condition == Condition::Down => {
+                format!("DOWN: {}", down.map(String::as_str).collect::<Vec<_>>().join(", "))
+            }
+            0 if problems.is_empty() => "All is well".to_owned(),
+            0 => "Planned work".to_owned(),
+            1 => "1 alarm".to_owned(),
+            many => format!("{many} alarms"),
+        };
+        Self { condition, title, problems }
+    }
+}
+
+/// The problems in `told`, which is `whole` or a part of it.
+fn problems(told: &Status, whole: &Status) -> Vec<Problem> {
+    let outages = outages::all(told);
+    let alarms = alarms::all(told, whole, &outages);
+    causes::fold(outages, alarms, whole)
+}
+
+/// The other members that say that they have a problem. Only they know which.
+pub fn ailing(status: &Status) -> impl Iterator<Item = &str> {
+    let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
+    others
+        .filter(|host| host.state == HostState::Member && host.maintenance_ms.is_none())
+        .filter(|host| host.needs_attention || alarms::is_ill(host))
+        .map(|host| host.name.as_str())
+}
+
+/// What a pulled cord leads to, if a member has no hardware watchdog. It is a property of the cluster, and no alarm.
+#[must_use]
+pub fn without_watchdog(status: &Status) -> Option<String> {
+    let members = status.hosts.iter().filter(|host| host.state == HostState::Member);
+    let bare: Vec<&str> =
+        members.filter(|host| host.watchdog_bound_ms.is_none()).map(|host| host.name.as_str()).collect();
+    (status.hosts.len() > 1 && !bare.is_empty()).then(|| {
+        format!(
+            "No hardware watchdog is armed on {}. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`",
+            crate::all_of(&bare)
+        )
+    })
 }
 
 /// What a cluster that is well could lose. `predictions` has the crash of each member, and is empty where no agent can be asked.

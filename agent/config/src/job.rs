@@ -11,6 +11,9 @@ const STALLED_MS: u64 = 15 * 60_000;
 pub struct JobStatus {
     /// Its name, such as `backup-shop`.
     pub name: String,
+    /// The workload that it looks after.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<String>,
     /// How often it should run.
     pub every_ms: u64,
     /// Why this host does not run it at present.

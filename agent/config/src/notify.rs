@@ -17,7 +17,7 @@ use crate::setting::{Setting, Table};
 use crate::source::{Occurrences, Source, Text};
 pub use mail::{Mail, Relay};
 use webhook::RawWebhook;
-pub use webhook::{PLACEHOLDERS, Piece, Webhook, WebhookFormat, Worded, is_webhook_url};
+pub use webhook::{Piece, Webhook, WebhookFormat, Worded, is_webhook_url};
 
 /// The most channels of a cluster (SAFE-12): the hosts keep what each one has answered.
 const CHANNELS_MAX: usize = 8;

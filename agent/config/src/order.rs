@@ -1,9 +1,14 @@
 //! The orders of operators. `orders!` declares each order once: its names, how it is given, and the [`Request`] that the engine gets.
 
+mod request;
+
 use std::ops::Deref;
 
 use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
+
+use crate::BackupTask;
+pub use request::{CopyTask, Request, Statement};
 
 /// Everything about an order that does not change from one time to the next.
 #[derive(Debug)]
@@ -14,14 +19,25 @@ pub struct Declaration {
     pub path: &'static str,
     /// How the journal says it; `{}` is the host or the workload.
     pub words: &'static str,
-    /// Whether it can be signed and sent through a broker.
-    pub is_remote_allowed: bool,
+    /// From how far away it can be given.
+    pub reach: Reach,
     /// Whether it lasts for a time that the operator names.
     pub lasts: bool,
     /// The warning before the order. `{}` is the host, whose name must then be typed.
     pub warning: Option<&'static str>,
     /// The subject of the order, and how the order becomes a request.
     pub about: About,
+}
+
+/// From how far away an order can be given. Each includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// By root on a host.
+    Root,
+    /// With a token, on the page of a host.
+    Page,
+    /// With a signature, through the broker.
+    Broker,
 }
 
 /// The subject of an order, and how the order becomes a request.
@@ -52,6 +68,8 @@ pub enum Names {
     Plan,
     /// A site.
     Site,
+    /// A backup.
+    Backup,
 }
 
 impl Declaration {
@@ -89,7 +107,7 @@ pub struct Given {
 
 /// The usual: an order that may arrive through the broker, has no duration, and needs no warning.
 const fn plain(about: About) -> Declaration {
-    Declaration { name: "", path: "", words: "", is_remote_allowed: true, lasts: false, warning: None, about }
+    Declaration { name: "", path: "", words: "", reach: Reach::Broker, lasts: false, warning: None, about }
 }
 
 macro_rules! orders {
@@ -142,7 +160,7 @@ orders! {
         name: "confirm",
         path: "/v1/confirm",
         words: "confirm that {} is dead",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         warning: Some(
             "You state that host `{}` is dead: you have seen that it has no power, and it cannot get any.\n\
              Its workloads then start elsewhere, without any other check. If the host still runs, this destroys data.",
@@ -220,7 +238,7 @@ orders! {
         name: "workload-move",
         path: "/v1/workload/move",
         words: "move {}",
-        is_remote_allowed: false,
+        reach: Reach::Page,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
             Request::Move { workload, to, reason, by }
         }))
@@ -230,7 +248,7 @@ orders! {
         name: "workload-accept-loss",
         path: "/v1/workload/accept-loss",
         words: "start {} with a copy that may lack acknowledged writes",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| {
             Request::AcceptLoss { workload, loss: 0, reason, by }
         }))
@@ -240,7 +258,7 @@ orders! {
         name: "copy-rebuild",
         path: "/v1/copy/rebuild",
         words: "copy all data of {} again",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
             Request::RebuildCopy { workload, on: to, reason, by }
         }))
@@ -322,7 +340,7 @@ orders! {
         name: "drill-exempt",
         path: "/v1/drill/exempt",
         words: "do not count a fence of {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         lasts: true,
         ..plain(About::Host(|host, Given { length, reason, by, .. }| Request::Exempt { host, length, reason, by }))
     }
@@ -331,7 +349,7 @@ orders! {
         name: "drill-exempt-off",
         path: "/v1/drill/exempt-off",
         words: "count fences of {} again",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Host(|host, Given { reason, by, .. }| Request::Exempt { host, length: Duration(0), reason, by }))
     }
     /// Kill a workload, which then starts again. Not through the broker: it is the fault of a drill.
@@ -339,7 +357,7 @@ orders! {
         name: "workload-kill",
         path: "/v1/workload/kill",
         words: "kill {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| Request::Kill { workload, reason, by }))
     }
     /// Drain all hosts of a site at once.
@@ -361,7 +379,7 @@ orders! {
         name: "copy-restart",
         path: "/v1/copy/restart",
         words: "restart the database server of {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, given| CopyTask::Restart.request(workload, given)))
     }
     /// Have it read its configuration files.
@@ -369,7 +387,7 @@ orders! {
         name: "copy-reload",
         path: "/v1/copy/reload",
         words: "reload the database server of {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, given| CopyTask::Reload.request(workload, given)))
     }
     /// Have it write its changed pages, so that it stops quickly.
@@ -377,7 +395,7 @@ orders! {
         name: "copy-checkpoint",
         path: "/v1/copy/checkpoint",
         words: "make a checkpoint of {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, given| CopyTask::Checkpoint.request(workload, given)))
     }
     /// Have the primary go on without a standby that is about to restart.
@@ -385,7 +403,7 @@ orders! {
         name: "copy-release",
         path: "/v1/copy/release",
         words: "do not wait for the copy of {}",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::Workload(|workload, given| CopyTask::Release.request(workload, given)))
     }
     /// Move a workload, and restart its guest if the live migration fails.
@@ -393,7 +411,7 @@ orders! {
         name: "workload-move-or-restart",
         path: "/v1/workload/move-or-restart",
         words: "move {}",
-        is_remote_allowed: false,
+        reach: Reach::Page,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| Request::MoveOrRestart { workload, to, reason, by }))
     }
     /// Have this host stop its workloads before a shutdown. Not through the broker, like the next one: the plan `power-down` tells each host.
@@ -401,7 +419,7 @@ orders! {
         name: "host-power-down",
         path: "/v1/host/power-down",
         words: "stop the workloads of this host before its shutdown",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         lasts: true,
         ..plain(About::All(|Given { length, reason, by, .. }| Request::PowerDown { within: length, reason, by }))
     }
@@ -410,7 +428,7 @@ orders! {
         name: "host-power-down-off",
         path: "/v1/host/power-down-off",
         words: "end the power-down of this host",
-        is_remote_allowed: false,
+        reach: Reach::Root,
         ..plain(About::All(|Given { reason, by, .. }| Request::PowerDown { within: Duration(0), reason, by }))
     }
     /// Move the workloads of a site to the other one and back, as a drill.
@@ -445,35 +463,21 @@ orders! {
         words: "send notifications again",
         ..plain(About::Jobs(Names::Nothing))
     }
-}
-
-/// A step of `palisade copy restart` or `palisade copy reload`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CopyTask {
-    /// See [`Verb::RestartCopy`].
-    Restart,
-    /// See [`Verb::ReloadCopy`].
-    Reload,
-    /// See [`Verb::CheckpointCopy`].
-    Checkpoint,
-    /// See [`Verb::ReleaseCopy`].
-    Release,
-}
-
-impl CopyTask {
-    /// The order for it.
-    #[must_use]
-    pub fn verb(self) -> Verb {
-        match self {
-            Self::Restart => Verb::RestartCopy,
-            Self::Reload => Verb::ReloadCopy,
-            Self::Checkpoint => Verb::CheckpointCopy,
-            Self::Release => Verb::ReleaseCopy,
-        }
+    /// Make a backup now. Not through the broker, like the next one: the host that makes the backup has to carry it out.
+    BackUp {
+        name: "backup-run",
+        path: "/v1/backup/run",
+        words: "make the backup {}",
+        reach: Reach::Page,
+        ..plain(About::Jobs(Names::Backup))
     }
-
-    fn request(self, workload: WorkloadId, Given { to, reason, by, .. }: Given) -> Request {
-        Request::CopyTask { workload, on: to, task: self, reason, by }
+    /// Prove the newest backup by restoring it.
+    Prove {
+        name: "backup-prove",
+        path: "/v1/backup/prove",
+        words: "prove the backup {}",
+        reach: Reach::Page,
+        ..plain(About::Jobs(Names::Backup))
     }
 }
 
@@ -498,138 +502,17 @@ impl Verb {
         )
     }
 
-    /// The orders that may arrive through the broker, by their names.
+    /// The job that it starts.
     #[must_use]
-    pub fn allowed_remotely() -> Vec<(&'static str, Self)> {
-        Self::ALL.iter().filter(|verb| verb.is_remote_allowed).map(|verb| (verb.name, *verb)).collect()
-    }
-}
-
-/// A request to the engine. Recordings keep the variants by their position: a new variant comes last, and no variant gets another field.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(
-    missing_docs,
-    reason = "`reason` has the operator's words, and `by` the local user or the operators who signed"
-)]
-pub enum Request {
-    /// Fence a host now.
-    Fence { host: HostId, reason: String, by: String },
-    /// Stop a workload for good, or start it again.
-    Desire { workload: WorkloadId, run: bool, reason: String, by: String },
-    /// Have this host give a workload to another one. Without `to`, the coordinator places it.
-    Move { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
-    /// State that a host is dead. An error in `statement` says why the statement is not valid, as clock and signature tell.
-    Confirm { host: HostId, reason: String, by: String, statement: Result<Option<Statement>, String> },
-    /// Have a host give its workloads away and take none, or let it run some again.
-    Drain { host: HostId, drain: bool, reason: String, by: String },
-    /// Stop all automatic fencing for a while. After zero, it goes on.
-    Arm { disarmed: Duration, reason: String, by: String },
-    /// Let a host return that is kept out: give it its power and paths back, and end its quarantine.
-    Unfence { host: HostId, reason: String, by: String },
-    /// Have a host leave and stay out for about `length`. `None` ends that.
-    Maintain { host: HostId, length: Option<Duration>, reason: String, by: String },
-    /// Start a workload with this host's copy, which may lack acknowledged writes. `loss` is a new random number, which names their loss.
-    AcceptLoss { workload: WorkloadId, loss: u64, reason: String, by: String },
-    /// Remove the copy of a workload's data on a host, and make it anew. Without `on`, it is the host that takes the order.
-    RebuildCopy { workload: WorkloadId, on: Option<HostId>, reason: String, by: String },
-    /// For `length`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
-    Exempt { host: HostId, length: Duration, reason: String, by: String },
-    /// Kill a workload on this host. The coordinator places it anew.
-    Kill { workload: WorkloadId, reason: String, by: String },
-    /// Drain all hosts of a site, or let them run workloads again.
-    Site { site: String, away: bool, reason: String, by: String },
-    /// Do something with the database server of the copy on a host. Without `on`, it is the host that takes the order.
-    CopyTask { workload: WorkloadId, on: Option<HostId>, task: CopyTask, reason: String, by: String },
-    /// As [`Self::Move`]. A guest that cannot be migrated live is shut down, and starts on the other host.
-    MoveOrRestart { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
-    /// This host takes no workloads, and stops its own within this time. Zero ends that.
-    PowerDown { within: Duration, reason: String, by: String },
-}
-
-/// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Statement {
-    /// Word by word, with the signature under it if there is one: for the record.
-    pub text: String,
-    /// The evidence that the operator looked at.
-    pub checked: String,
-    /// Which of the configured operators has signed it.
-    pub signer: Option<String>,
-}
-
-impl Request {
-    /// The site that the order is about.
-    #[must_use]
-    pub fn site(&self) -> Option<&str> {
-        if let Self::Site { site, .. } = self { Some(site) } else { None }
+    pub fn task(self) -> Option<BackupTask> {
+        [(Self::BackUp, BackupTask::Save), (Self::Prove, BackupTask::Prove)]
+            .into_iter()
+            .find_map(|(verb, task)| (verb == self).then_some(task))
     }
 
-    /// The same for its record: which order it is, the host or the workload that it is about, and the rest.
+    /// The orders that can be given from so far away, by their names.
     #[must_use]
-    pub fn told(&self) -> (Verb, Option<HostId>, Option<WorkloadId>, Given) {
-        let given = |reason: &str, by: &str| {
-            let (reason, by) = (reason.to_owned(), by.to_owned());
-            Given { to: None, length: Duration(0), reason, by }
-        };
-        let host = |verb, host: &HostId, given| (verb, Some(*host), None, given);
-        let workload = |verb, workload: &WorkloadId, given| (verb, None, Some(*workload), given);
-        match self {
-            Self::Fence { host: id, reason, by } => host(Verb::Fence, id, given(reason, by)),
-            Self::Unfence { host: id, reason, by } => host(Verb::Unfence, id, given(reason, by)),
-            Self::Confirm { host: id, reason, by, statement: Ok(Some(stated)) } => {
-                let reason = format!("{reason}; checked: {}", stated.checked);
-                let signed = stated.signer.as_ref().map(|signer| format!("{signer} (signed) and {by}"));
-                host(Verb::Confirm, id, given(&reason, signed.as_ref().unwrap_or(by)))
-            }
-            Self::Confirm { host: id, reason, by, .. } => host(Verb::Confirm, id, given(reason, by)),
-            Self::Drain { host: id, drain: true, reason, by } => host(Verb::Drain, id, given(reason, by)),
-            Self::Drain { host: id, drain: false, reason, by } => host(Verb::Undrain, id, given(reason, by)),
-            Self::Maintain { host: id, length: Some(length), reason, by } => {
-                host(Verb::MaintenanceOn, id, Given { length: *length, ..given(reason, by) })
-            }
-            Self::Maintain { host: id, length: None, reason, by } => {
-                host(Verb::MaintenanceOff, id, given(reason, by))
-            }
-            Self::Arm { disarmed: Duration(0), reason, by } => (Verb::Arm, None, None, given(reason, by)),
-            Self::Arm { disarmed, reason, by } => {
-                (Verb::Disarm, None, None, Given { length: *disarmed, ..given(reason, by) })
-            }
-            Self::Desire { workload: id, run: true, reason, by } => {
-                workload(Verb::Start, id, given(reason, by))
-            }
-            Self::Desire { workload: id, run: false, reason, by } => {
-                workload(Verb::Stop, id, given(reason, by))
-            }
-            Self::Move { workload: id, to, reason, by } => {
-                workload(Verb::Move, id, Given { to: *to, ..given(reason, by) })
-            }
-            Self::MoveOrRestart { workload: id, to, reason, by } => {
-                workload(Verb::MoveOrRestart, id, Given { to: *to, ..given(reason, by) })
-            }
-            Self::AcceptLoss { workload: id, reason, by, .. } => {
-                workload(Verb::AcceptLoss, id, given(reason, by))
-            }
-            Self::Exempt { host: id, length: Duration(0), reason, by } => {
-                host(Verb::EndExempt, id, given(reason, by))
-            }
-            Self::Exempt { host: id, length, reason, by } => {
-                host(Verb::Exempt, id, Given { length: *length, ..given(reason, by) })
-            }
-            Self::PowerDown { within: Duration(0), reason, by } => {
-                (Verb::EndPowerDown, None, None, given(reason, by))
-            }
-            Self::PowerDown { within, reason, by } => {
-                (Verb::PowerDown, None, None, Given { length: *within, ..given(reason, by) })
-            }
-            Self::Site { away: true, reason, by, .. } => (Verb::SiteAway, None, None, given(reason, by)),
-            Self::Site { away: false, reason, by, .. } => (Verb::SiteBack, None, None, given(reason, by)),
-            Self::Kill { workload: id, reason, by } => workload(Verb::Kill, id, given(reason, by)),
-            Self::CopyTask { workload: id, on, task, reason, by } => {
-                workload(task.verb(), id, Given { to: *on, ..given(reason, by) })
-            }
-            Self::RebuildCopy { workload: id, on, reason, by } => {
-                workload(Verb::RebuildCopy, id, Given { to: *on, ..given(reason, by) })
-            }
-        }
+    pub fn within(reach: Reach) -> Vec<(&'static str, Self)> {
+        Self::ALL.iter().filter(|verb| verb.reach >= reach).map(|verb| (verb.name, *verb)).collect()
     }
 }

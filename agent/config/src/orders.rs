@@ -52,7 +52,7 @@ impl Source<'_> {
             let what = "[orders] needs an [[operator]], which is missing";
             return Err(self.error(raw.span(), what, "add an [[operator]], or remove [orders]"));
         }
-        let (two, known) = (raw.get_ref().two_operators.iter(), Verb::allowed_remotely());
+        let (two, known) = (raw.get_ref().two_operators.iter(), Verb::within(crate::order::Reach::Page));
         let two_operators = two.map(|name| self.choice(name, "order", &known)).collect::<Result<_, _>>()?;
         if let (Some(first), [only]) = (raw.get_ref().two_operators.first(), operators) {
             let what = format!("`two_operators` needs two operators, but `{}` is the only one", only.name);

@@ -187,6 +187,9 @@ pub struct HostStatus {
     /// For how long it has had this state; absent if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_for_ms: Option<u64>,
+    /// Whether its last word was that it leaves the cluster. Its state is `dead` once it is silent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_left: bool,
     /// Whether an operator wants it to run nothing.
     #[serde(default)]
     pub drained: bool,

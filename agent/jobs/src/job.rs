@@ -27,6 +27,11 @@ pub trait Job {
         None
     }
 
+    /// The workload that it looks after.
+    fn workload(&self) -> Option<&str> {
+        None
+    }
+
     /// Which other jobs it takes turns with.
     fn lane(&self) -> Lane {
         Lane::AtOnce

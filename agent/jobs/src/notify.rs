@@ -117,6 +117,18 @@ pub(crate) fn mute(length_ms: u64, by: &str, reason: &str) -> Result<String, Str
     })
 }
 
+/// The head of the note says that notifications are muted, until the coordinator writes it anew.
+fn end_mute(status: &Status) -> Result<(), String> {
+    let is_shown = status.notes.iter().any(|head| head.state == NoteState::Muted);
+    if is_shown
+        && status.coordinator.as_ref() == Some(&status.host)
+        && notes::read::<Notices>(NOTICES)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
+    {
+        change(|_| Ok(Some("the mute is over, and notifications are sent again".to_owned())))?;
+    }
+    Ok(())
+}
+
 /// `apply` returns what the journals say about the change.
 fn change(mut apply: impl FnMut(&mut Notices) -> Result<Option<String>, String>) -> Result<(), String> {
     notes::change(NOTICES, Needs::Nothing, |notices: Option<Notices>, _| {
@@ -134,6 +146,13 @@ impl Content for Notices {
         let waiting: Vec<String> =
             self.all.iter().filter(|notice| notice.waits()).map(|notice| notice.number.to_string()).collect();
         let (state, summary) = match waiting.as_slice() {
+            _ if let Some(Mute { until_ms, by, .. }) = self.mute_at(now_ms()) => (
+                NoteState::Muted,
+                format!(
+                    "notifications are muted until {} by {by}. To end this, run `palisade notify unmute`",
+                    shown_ms(*until_ms)
+                ),
+            ),
             [] => (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned()),
             numbers => (NoteState::Waiting, format!("not acknowledged yet: incident {}", numbers.join(", "))),
         };

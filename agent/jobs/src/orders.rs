@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use palisade_client::drills::{DrillKind, Fault};
@@ -13,7 +13,8 @@ use palisade_client::{Losses, Outcome, RestorePoint};
 use palisade_core::config::Verb;
 
 use crate::plan::answer::Answer;
-use crate::{Lane, agent, configuration, drill, jobs, notify, plan};
+use crate::start::start;
+use crate::{Lane, RunsHere, agent, configuration, drill, jobs, notify, plan};
 
 /// The longest request (SAFE-12): an order of the agent has less than 4 KiB.
 const REQUEST_MAX: u64 = 16 << 10;
@@ -78,6 +79,28 @@ fn saving() -> Result<Vec<String>, String> {
     Ok(saving.map(|job| job.name().to_owned()).collect())
 }
 
+/// Starts a job of a backup. Its result is in its files.
+fn begin(name: &str, backup: &str) -> Result<String, String> {
+    let status = agent::status()?;
+    let all = jobs(&configuration()?, &status);
+    let job = all.iter().find(|job| job.name() == name);
+    let job = job
+        .ok_or_else(|| format!("there is no job {name}. Check the [[backup]] `{backup}` in cluster.toml"))?;
+    match job.runs_here(&status) {
+        RunsHere::No(why) => return Err(format!("{} does not run {name}, because {why}", status.host)),
+        RunsHere::Unknown => {
+            return Err("the agent does not know yet what this host runs. Try again".to_owned());
+        }
+        RunsHere::Yes if JobFiles(name).runs() => {
+            return Err(format!("{name} is running already. Wait for its end"));
+        }
+        RunsHere::Yes => job.catch_up(),
+    }
+    let started = JobFiles(name).ask().and_then(|()| start(name, mpsc::channel().0));
+    started.map_err(|error| format!("{name} cannot start: {error}"))?;
+    Ok(format!("{name} begins on {}", status.host))
+}
+
 fn fault(order: &JobsOrder) -> Option<Fault> {
     let kind = DrillKind::ALL.into_iter().find(|kind| kind.verb() == order.verb)?;
     Some(Fault { kind, about: order.name.clone() })
@@ -95,6 +118,9 @@ fn carry_out(
     let JobsOrder { verb, name, reason, by, length_ms } = order;
     if let Some(fault) = fault(order) {
         return drill::order::begin(&configuration()?, fault, by, reason);
+    }
+    if let Some(task) = verb.task() {
+        return begin(&task.job(name), name);
     }
     let answer = |answer| plan::answer::give(name, answer, question, by);
     if let (Verb::PlanNext | Verb::PlanAgain, Some(point)) = (verb, point) {

@@ -105,6 +105,13 @@ impl Starter {
                     None => keep_plan(job.as_ref(), None, false),
                 },
                 RunsHere::No(why) => keep_plan(job.as_ref(), Some(why), false),
+                RunsHere::Unknown if matches!(JobFiles(job.name()).plan(), Ok(None)) => {
+                    keep_plan(
+                        job.as_ref(),
+                        Some("the agent does not know yet what this host runs".to_owned()),
+                        false,
+                    );
+                }
                 RunsHere::Unknown => {}
             }
         }
@@ -152,7 +159,15 @@ impl Starter {
 
 /// Tells other programs whether this host runs a job, and whether the job waits for its turn.
 fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
-    let (files, plan) = (JobFiles(job.name()), JobPlan { every_ms: ms(job.every()), not_here, is_queued });
+    let (files, plan) = (
+        JobFiles(job.name()),
+        JobPlan {
+            every_ms: ms(job.every()),
+            not_here,
+            is_queued,
+            workload: job.workload().map(str::to_owned),
+        },
+    );
     if files.plan().ok().flatten().as_ref() != Some(&plan)
         && let Err(error) = files.keep_plan(&plan)
     {

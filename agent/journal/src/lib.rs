@@ -6,6 +6,7 @@ pub mod excerpt;
 pub mod files;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+pub mod history;
 pub mod incident;
 pub mod line;
 mod marks;

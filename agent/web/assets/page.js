@@ -3,12 +3,17 @@
 
 // The server says something each second, and the page has to show a silence before the third one is over.
 const SILENCE_MS = 2400;
+// A browser opens only six connections to a server. So only three tabs keep one open, and the others ask once a second.
+const STREAMS = ["stream 1", "stream 2", "stream 3"];
+const ASK_MS = 1000;
 const root = document.documentElement;
 let source;
 let parts = [];
 let heard = performance.now();
 let lastVerdict;
 let isLeaving = false;
+let mayStream = !navigator.locks;
+let pause;
 
 // Changes only what differs, so that the focus, a selection, typed text and an open list stay.
 function adopt(old, fresh) {
@@ -37,10 +42,17 @@ function adopt(old, fresh) {
 function connect() {
   isLeaving = false;
   source?.close();
+  // A hidden tab is woken late, which is no silence of the server.
+  if (pause && !root.classList.contains("lost")) heard = performance.now();
+  pause = clearTimeout(pause);
   source = new EventSource(location.href);
   source.onmessage = ({ data }) => {
     const { title, count, changed } = JSON.parse(data);
     heard = performance.now();
+    if (!mayStream) {
+      source.close();
+      pause = setTimeout(connect, ASK_MS);
+    }
     if (count === parts.length && Object.keys(changed).length === 0 && !root.classList.contains("lost")) return;
     Object.assign(parts, changed).length = count;
     const fresh = document.createElement("template");
@@ -49,8 +61,29 @@ function connect() {
     document.title = title;
     root.classList.remove("lost");
   };
-  // The browser connects again by itself, unless the server has refused. Then the server's own page says why.
-  source.onerror = () => source.readyState === EventSource.CLOSED && !isLeaving && location.reload();
+  // The browser connects again by itself, unless it was refused.
+  source.onerror = () => source.readyState === EventSource.CLOSED && !isLeaving && afterRefusal();
+}
+
+// The server's own page says why it refuses. That of a proxy, while the server restarts, would stay for ever.
+async function afterRefusal() {
+  const answer = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
+  if (answer?.status >= 400 && answer.status < 500) location.reload();
+  else setTimeout(connect, ASK_MS);
+}
+
+// Waits for one of the places, and keeps it for as long as this page is open.
+function awaitStream() {
+  const others = new AbortController();
+  for (const name of navigator.locks ? STREAMS : []) {
+    const keep = () => {
+      if (mayStream) return undefined;
+      mayStream = true;
+      others.abort();
+      return new Promise(() => {});
+    };
+    navigator.locks.request(name, { signal: others.signal }, keep).catch(() => {});
+  }
 }
 
 function element(name, className, text) {
@@ -59,7 +92,7 @@ function element(name, className, text) {
 
 function showSilence() {
   const silentMs = performance.now() - heard;
-  if (silentMs < SILENCE_MS) return;
+  if (silentMs < SILENCE_MS || pause) return;
   const verdict = document.querySelector(".verdict[data-now]");
   if (!root.classList.contains("lost")) {
     root.classList.add("lost");
@@ -79,6 +112,7 @@ function showSilence() {
 }
 
 root.classList.add("live");
+awaitStream();
 connect();
 setInterval(showSilence, 250);
 // A connection that has broken silently would never tell.

@@ -1,27 +1,24 @@
 //! Who asks: by a token, or by the session that a login with a token has begun.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::tokens::{Rejected, Role, Tokens, hash};
+use palisade_client::tokens::{Rejected, Role, Tokens};
 use palisade_core::config::Verb;
 use zeroize::Zeroizing;
 
-use crate::random_id;
 use crate::refusal::{Reason, Refusal};
 use crate::server::Client;
+use crate::sessions::Sessions;
 
 /// The length of a session that can only read: a shift.
 const SESSION_TO_READ: Duration = Duration::from_secs(8 * 3600);
 /// The length of a session that can act.
 const SESSION_TO_ACT: Duration = Duration::from_secs(3600);
-/// Sessions of one token. Another login ends the oldest one.
-const SESSIONS_OF_TOKEN: usize = 16;
-/// Forms of one session that may be open at once.
-const FORMS: usize = 16;
-/// A client that has shown so many wrong tokens has to wait for the end of [`FAILURE_PERIOD`].
+/// A client that has shown so many wrong tokens is told to wait for the end of [`FAILURE_PERIOD`]. A valid token still counts, because
+/// all clients behind a proxy have one address.
 pub(crate) const FAILURES_MAX: u32 = 10;
 pub(crate) const FAILURE_PERIOD: Duration = Duration::from_secs(60);
 /// Clients whose failures are remembered. A token cannot be guessed anyway.
@@ -34,8 +31,8 @@ pub(crate) struct Visitor {
     pub(crate) role: Role,
     /// The agent checks it again before it carries out an order.
     pub(crate) token: Zeroizing<String>,
-    /// The value of the cookie. A program has none.
-    pub(crate) session: Option<String>,
+    /// The value of the cookie. It is empty for a program.
+    pub(crate) session: String,
 }
 
 impl Visitor {
@@ -58,92 +55,61 @@ impl Visitor {
     }
 }
 
-struct Session {
-    token: Zeroizing<String>,
-    ends: Instant,
-    /// The ids of the forms that were shown and not sent yet.
-    forms: VecDeque<String>,
-}
-
 pub(crate) struct Access {
     file: PathBuf,
     /// The inode, the size and the time of the last change of the file when it was read.
     version: Option<(u64, u64, i64, i64)>,
     tokens: Tokens,
-    /// By the hash of their cookie, so that the time of a search tells nothing about a cookie.
-    sessions: BTreeMap<String, Session>,
+    pub(crate) sessions: Sessions,
     /// When the first failure of a client was, and how many there were.
     failures: BTreeMap<Client, (Instant, u32)>,
 }
 
 impl Access {
-    pub(crate) fn new(file: PathBuf) -> Self {
-        let (sessions, failures) = Default::default();
-        Self { file, version: None, tokens: Tokens::default(), sessions, failures }
+    pub(crate) fn new(file: PathBuf, kept: &Path) -> Self {
+        Self {
+            file,
+            version: None,
+            tokens: Tokens::default(),
+            sessions: Sessions::load(kept),
+            failures: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn by_token(&mut self, token: &str, client: Client, now: Instant) -> Result<Visitor, Refusal> {
-        self.failures.retain(|_, (first, _)| now.duration_since(*first) < FAILURE_PERIOD);
-        if self.failures.get(&client).is_some_and(|(_, count)| *count >= FAILURES_MAX) {
-            return Err(Reason::TooManyLogins.because("too many wrong tokens. Try again in a minute"));
-        }
-        self.holder(token).inspect_err(|_| {
-            if self.failures.len() < CLIENTS_MAX || self.failures.contains_key(&client) {
-                self.failures.entry(client).or_insert((now, 0)).1 += 1;
+        self.holder(token).map_err(|wrong| {
+            self.failures.retain(|_, (first, _)| now.duration_since(*first) < FAILURE_PERIOD);
+            if self.failures.len() >= CLIENTS_MAX && !self.failures.contains_key(&client) {
+                return wrong;
+            }
+            let (_, count) = self.failures.entry(client).or_insert((now, 0));
+            *count = count.saturating_add(1);
+            if *count <= FAILURES_MAX {
+                wrong
+            } else {
+                Reason::TooManyLogins
+                    .because(format!("{}. This address has sent many wrong tokens", wrong.detail))
             }
         })
     }
 
     /// Begins a session. Returns the value of its cookie, and its length.
-    pub(crate) fn log_in(&mut self, visitor: Visitor, now: Instant) -> Result<(String, Duration), Refusal> {
-        self.sessions.retain(|_, session| session.ends > now);
-        let own = || self.sessions.iter().filter(|(_, session)| hash(&session.token) == hash(&visitor.token));
-        if own().count() >= SESSIONS_OF_TOKEN
-            && let Some(oldest) = own().min_by_key(|(_, session)| session.ends).map(|(key, _)| key.clone())
-        {
-            self.sessions.remove(&oldest);
-        }
+    pub(crate) fn log_in(
+        &mut self,
+        visitor: &Visitor,
+        now: SystemTime,
+    ) -> Result<(String, Duration), Refusal> {
         let length = if visitor.role == Role::View { SESSION_TO_READ } else { SESSION_TO_ACT };
-        let cookie = random_id()?;
-        let session = Session { token: visitor.token, ends: now + length, forms: VecDeque::new() };
-        self.sessions.insert(hash(&cookie), session);
-        Ok((cookie, length))
-    }
-
-    pub(crate) fn log_out(&mut self, visitor: &Visitor) {
-        if let Some(cookie) = &visitor.session {
-            self.sessions.remove(&hash(cookie));
-        }
+        Ok((self.sessions.begin(&visitor.token, length, now)?, length))
     }
 
     /// A session ends at once when its token is revoked.
-    pub(crate) fn by_session(&mut self, cookie: &str, now: Instant) -> Result<Visitor, Refusal> {
-        let session = self.sessions.get(&hash(cookie)).filter(|session| session.ends > now);
-        let token = session.ok_or_else(|| Reason::Expired.because("the session has ended"))?.token.clone();
-        Ok(Visitor { session: Some(cookie.to_owned()), ..self.holder(&token)? })
-    }
-
-    /// The id of a form that can be sent once.
-    pub(crate) fn open_form(&mut self, visitor: &Visitor) -> Result<String, Refusal> {
-        let id = random_id()?;
-        if let Some(forms) = self.forms(visitor) {
-            forms.truncate(FORMS - 1);
-            forms.push_front(id.clone());
-        }
-        Ok(id)
-    }
-
-    pub(crate) fn close_form(&mut self, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
-        let closed =
-            self.forms(visitor).and_then(|forms| forms.remove(forms.iter().position(|open| open == id)?));
-        closed.map(drop).ok_or_else(|| {
-            Reason::Replayed
-                .because("this form was sent before, or is too old. Look at the orders before you repeat it")
-        })
-    }
-
-    fn forms(&mut self, visitor: &Visitor) -> Option<&mut VecDeque<String>> {
-        Some(&mut self.sessions.get_mut(&hash(visitor.session.as_ref()?))?.forms)
+    pub(crate) fn by_session(&mut self, cookie: &str, now: SystemTime) -> Result<Visitor, Refusal> {
+        let token = self
+            .sessions
+            .token(cookie, now)
+            .ok_or_else(|| Reason::Expired.because("the session has ended"))?;
+        Ok(Visitor { session: cookie.to_owned(), ..self.holder(&token)? })
     }
 
     fn holder(&mut self, token: &str) -> Result<Visitor, Refusal> {
@@ -161,6 +127,6 @@ impl Access {
             Rejected::Expired { .. } => Reason::Expired.because(rejected.to_string()),
         })?;
         let token = Zeroizing::new(token.to_owned());
-        Ok(Visitor { name: found.name.clone(), role: found.role, token, session: None })
+        Ok(Visitor { name: found.name.clone(), role: found.role, token, session: String::new() })
     }
 }

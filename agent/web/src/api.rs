@@ -1,5 +1,7 @@
 //! The HTTP API, which `openapi.yaml` describes.
 
+mod parts;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,7 +18,7 @@ use serde_json::{Value, json};
 use crate::access::Visitor;
 use crate::orders::{self, NewOrder, Order, Stage};
 use crate::refusal::{Reason, Refusal};
-use crate::view::{self, View};
+use crate::view::{self, Part, View};
 use crate::{App, gate, locked};
 
 /// The longest `Idempotency-Key`.
@@ -45,6 +47,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
         .route("/v1/clusters", get(clusters))
         .route("/v1/status", get(status))
+        .route("/v1/hosts/{id}", get(parts::host))
+        .route("/v1/workloads/{id}", get(parts::workload))
         .route("/v1/incidents", get(incidents))
         .route("/v1/incidents/{id}", get(incident))
         .route("/v1/backups", get(backups))
@@ -54,7 +58,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/v1/plans/{id}", get(plan))
         .route("/v1/notifications", get(notifications))
         .route("/v1/orders", get(all_orders).post(give))
-        .route("/v1/orders/{id}", get(one_order))
+        .route("/v1/orders/{id}", get(one_order).delete(withdraw))
+        .route("/v1/previews", post(preview))
         .route("/v1/orders/{id}/approvals", post(approve))
         .route(
             "/v1/openapi.yaml",
@@ -106,19 +111,7 @@ async fn incident(State(app): Shared, Path(id): Path<String>, Query(which): Quer
 }
 
 async fn backups(State(app): Shared, Query(which): Query<Which>) -> Answer {
-    about(&app, &which, |view| {
-        let all = view.backups().into_iter().map(|backup| {
-            json!({
-                "name": backup.name,
-                "host": backup.report.status.host,
-                "fresh": backup.report.is_fresh(view.now),
-                "age_ms": backup.report.age_ms(view.now),
-                "backup": backup.save,
-                "prove": backup.prove,
-            })
-        });
-        Ok(json!({ "backups": all.collect::<Vec<_>>() }))
-    })
+    about(&app, &which, |view| Ok(json!({ "backups": parts::backups(view, Part::All) })))
 }
 
 async fn drills(State(app): Shared, Query(which): Query<Which>) -> Answer {
@@ -160,6 +153,7 @@ fn described(order: &Order) -> Value {
         "cluster": order.cluster,
         "order": order.wanted.verb.name,
         "about": order.wanted.name,
+        "to": order.wanted.to,
         "length_ms": order.wanted.length_ms,
         "at": order.wanted.at,
         "question": order.wanted.question,
@@ -168,6 +162,9 @@ fn described(order: &Order) -> Value {
         "time": humantime::format_rfc3339_seconds(order.time).to_string(),
         "state": order.stage,
         "message": order.message,
+        "result": order.ending,
+        "reading": order.reading,
+        "progress": order.share,
     })
 }
 
@@ -182,7 +179,7 @@ async fn one_order(State(app): Shared, Path(id): Path<String>) -> Answer {
     let order = locked(&app.orders).find(&id)?.clone();
     let mut answer = described(&order);
     if let Some(fields) = answer.as_object_mut() {
-        fields.insert("steps".to_owned(), json!(order.steps(&app)));
+        fields.insert("steps".to_owned(), json!(orders::steps(&app, &order)));
     }
     Ok(Json(answer))
 }
@@ -210,6 +207,26 @@ async fn approve(
 ) -> Result<Response, Refusal> {
     orders::approve(&app, &visitor, &id).await?;
     taken(&app, &id)
+}
+
+async fn withdraw(
+    State(app): Shared,
+    Extension(visitor): Extension<Visitor>,
+    Path(id): Path<String>,
+) -> Answer {
+    orders::withdraw(&app, &visitor, &id).await?;
+    Ok(Json(described(locked(&app.orders).find(&id)?)))
+}
+
+async fn preview(
+    State(app): Shared,
+    Extension(visitor): Extension<Visitor>,
+    Query(which): Query<Which>,
+    Json(new): Json<NewOrder>,
+) -> Answer {
+    visitor.may_order()?;
+    let wanted = orders::wanted(&app, &visitor, NewOrder { reason: "a question".to_owned(), ..new })?;
+    Ok(Json(json!(orders::preview(&app, &visitor, which.cluster.as_deref(), &wanted).await?)))
 }
 
 fn taken(app: &App, id: &str) -> Result<Response, Refusal> {

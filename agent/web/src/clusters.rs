@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
+use palisade_client::backups::Listing;
 use palisade_client::drills::Drill;
 use palisade_client::notices::Notices;
 use palisade_client::plans::{PlanRun, PlanText};
 use palisade_client::status::Prediction;
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 
+use crate::history::History;
 use crate::records::Records;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{State, View};
@@ -72,9 +74,8 @@ impl Problems {
     fn of(Verdict { problems, .. }: Verdict) -> Self {
         let state = |problem: &Problem| match problem.condition {
             Condition::Down => State::Down,
-            Condition::Alarm if problem.is_planned() => State::Planned,
-            Condition::Alarm => State::Alarm,
-            Condition::Well => State::Well,
+            _ if problem.planned => State::Planned,
+            Condition::Alarm | Condition::Well => State::Alarm,
         };
         let down = problems
             .iter()
@@ -91,12 +92,14 @@ pub(crate) struct Cluster {
     /// By the name of the host.
     pub(crate) reports: BTreeMap<String, Report>,
     pub(crate) records: Records,
+    /// Only the agent's socket tells it.
+    pub(crate) history: History,
     pub(crate) notes: Notes,
     /// What the crash of each member would lead to. Only the agent's socket tells it.
     pub(crate) predictions: Vec<Prediction>,
 }
 
-/// The drills, plans and notifications of a cluster. Only the agent's socket tells them. The broker has just the heads in the reports.
+/// The drills, plans, notifications and backups of a cluster. Only the agent's socket tells them. The broker has just the heads in the reports.
 #[derive(Default)]
 pub(crate) struct Notes {
     pub(crate) drills: BTreeMap<u32, Drill>,
@@ -104,12 +107,16 @@ pub(crate) struct Notes {
     /// The last run of each plan.
     pub(crate) runs: BTreeMap<String, PlanRun>,
     pub(crate) notices: Notices,
+    /// By the name of the backup.
+    pub(crate) listings: BTreeMap<String, Listing>,
 }
 
 #[derive(Default)]
 pub(crate) struct Clusters {
     /// By their names.
     pub(crate) all: BTreeMap<String, Cluster>,
+    /// The host whose agent is asked.
+    pub(crate) here: Option<String>,
     /// Why no reports arrive, or not all.
     pub(crate) trouble: Option<String>,
 }

@@ -3,7 +3,7 @@
 //! The API knows only tokens, and the page only its cookie. So another site cannot use the API in the name of a browser's user.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -15,21 +15,21 @@ use serde_json::json;
 
 use crate::access::{FAILURE_PERIOD, Visitor};
 use crate::refusal::{Reason, Refusal};
-use crate::server::{Client, PATIENCE};
+use crate::server::{Client, Known, PATIENCE};
 use crate::{App, api, locked, page};
 
-/// With this prefix, browsers accept the cookie only over TLS, and only for exactly this host.
-pub(crate) const COOKIE: &str = "__Host-session";
 /// The body of a request. A signed order has at most 6 KiB, and a form triples some characters.
 pub(crate) const BODY_MAX: usize = 16 * 1024;
 
 /// The headers of every answer.
-const HEADERS: [(&str, &str); 5] = [
+const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     ("cache-control", "no-store"),
+    // Otherwise nginx holds the updates of a page back. It removes this header.
+    ("x-accel-buffering", "no"),
     ("x-content-type-options", "nosniff"),
     // With `no-referrer`, browsers would not tell the origin of a form either.
     ("referrer-policy", "same-origin"),
@@ -51,14 +51,21 @@ async fn pass(
     next: Next,
 ) -> Response {
     let is_api = api::has_path(request.uri().path());
+    let (address, mut is_known) = (page::Address::of(request.method(), request.uri()), false);
     let mut response = match admit(&app, client, is_api, request).await {
-        Ok(request) => next.run(request).await,
+        Ok(request) => {
+            is_known = request.extensions().get::<Visitor>().is_some();
+            next.run(request).await
+        }
         Err(refusal) => refusal.into_response(),
     };
     if response.status().is_client_error() || response.status().is_server_error() {
         let refusal = refusal_of(response).await;
         locked(&app.refusals).note(client, &refusal);
-        response = refuse(&refusal, is_api);
+        response = refuse(&refusal, Some(&address).filter(|_| !is_api));
+    }
+    if is_known {
+        response.extensions_mut().insert(Known);
     }
     let headers =
         HEADERS.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
@@ -101,13 +108,19 @@ fn by_token(app: &App, client: Client, headers: &HeaderMap) -> Result<Visitor, R
 }
 
 fn by_cookie(app: &App, headers: &HeaderMap) -> Result<Visitor, Refusal> {
-    let mut cookies = text(headers, "cookie").into_iter().flat_map(|cookies| cookies.split(';'));
-    let cookie = cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='));
+    let mut access = locked(&app.access);
+    // The cookies of other programs on this host may have any bytes.
+    let cookies =
+        headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
+    let name = &access.sessions.cookie_name;
+    let cookie = cookies
+        .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(name)?.strip_prefix('='))
+        .next();
     let cookie = cookie.ok_or_else(|| Reason::NoToken.because("the browser has not logged in"))?;
-    locked(&app.access).by_session(cookie, Instant::now())
+    access.by_session(cookie, SystemTime::now())
 }
 
-/// The cookie is `SameSite=Strict`, but another port of this host is the same site. Browsers since 2023 send `Sec-Fetch-Site`, and older
+/// The cookie is not sent with the forms of other sites, but another port of this host is the same site. Browsers since 2023 send `Sec-Fetch-Site`, and older
 /// ones `Origin`.
 fn is_from_own_page(headers: &HeaderMap) -> bool {
     match (text(headers, "sec-fetch-site"), text(headers, "origin"), text(headers, "host")) {
@@ -129,9 +142,11 @@ async fn refusal_of(mut response: Response) -> Refusal {
     Reason::NotValid.because(String::from_utf8_lossy(&body))
 }
 
-fn refuse(refusal: &Refusal, is_api: bool) -> Response {
+/// `page` is absent for the API.
+fn refuse(refusal: &Refusal, page: Option<&page::Address>) -> Response {
     let status = refusal.reason.status();
-    let mut response = if is_api { problem_details(refusal) } else { page::refused(refusal) };
+    let mut response =
+        page.map_or_else(|| problem_details(refusal), |address| page::refused(refusal, address));
     *response.status_mut() = status;
     if status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

@@ -1,7 +1,7 @@
 //! The incidents of a cluster, as `palisade why` tells them, and how long their parts took.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use palisade_client::{Status, all_of};
 use palisade_core::record::{Event, Workload, WorkloadReason, WorkloadState};
@@ -11,19 +11,25 @@ use serde::Serialize;
 use crate::refusal::{Reason, Refusal};
 use crate::view::View;
 
-/// The most incidents that are shown, the newest.
+/// The most incidents that the newest records tell, and as many without planned work.
 const INCIDENTS_MAX: usize = 20;
+/// The beginning of an incident moves by less when the journals of more hosts arrive.
+const MOVES: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Incident {
     /// The host or the workload, and the time of the first record.
     pub(crate) id: String,
+    /// Whether operators did this on purpose.
+    pub(crate) planned: bool,
     #[serde(flatten)]
     pub(crate) account: Account,
     pub(crate) milestones: Vec<Milestone>,
     /// The time of the last record, by the clock of its host.
     #[serde(skip)]
     pub(crate) last: Option<SystemTime>,
+    #[serde(skip)]
+    workloads: BTreeSet<String>,
 }
 
 /// The end of one part of a recovery.
@@ -40,28 +46,78 @@ impl Incident {
     pub(crate) fn subject(&self) -> &str {
         self.account.workload.as_ref().unwrap_or(&self.account.host)
     }
+
+    pub(crate) fn began(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(self.account.since.as_ref()?).ok()
+    }
+
+    /// Whether it tells of this workload, also as one of several on a host.
+    pub(crate) fn concerns(&self, workload: &str) -> bool {
+        self.workloads.contains(workload)
+    }
+
+    /// Whether both tell the same, perhaps by other records.
+    fn is(&self, other: &Self) -> bool {
+        let has = |step: &Step| {
+            other.account.steps.iter().any(|its| step.n.is_some() && (its.n, &its.by) == (step.n, &step.by))
+        };
+        self.id == other.id
+            || (self.subject() == other.subject()
+                && self.account.cause == other.account.cause
+                && self.account.steps.iter().any(has))
+    }
 }
 
 impl<'a> View<'a> {
-    /// The newest first.
-    pub(crate) fn incidents(&self) -> &'a [Incident] {
+    /// The newest first. Those of the newest records are told at once, and the history adds older ones.
+    pub(crate) fn incidents(&self) -> Vec<&'a Incident> {
         let records = &self.cluster.records;
-        records.incidents.get_or_init(|| {
-            let moments = incident::merge(records.after(0));
-            let names = self.report.map(|report| names(&report.status)).unwrap_or_default();
-            let accounts = incident::newest(&moments, &names, INCIDENTS_MAX).into_iter().rev();
-            accounts
-                .map(|account| told(account, &moments, self.report.map(|report| &report.status)))
-                .collect()
-        })
+        let newest = records.incidents.get_or_init(|| {
+            let (moments, status) = (records.after(0).moments(), self.report.map(|report| &report.status));
+            let planned =
+                of(incident::newest, &moments, status, INCIDENTS_MAX).into_iter().filter(|one| one.planned);
+            planned.chain(of(incident::newest_unplanned, &moments, status, INCIDENTS_MAX)).collect()
+        });
+        let mut all: Vec<&Incident> = newest.iter().collect();
+        for old in &self.cluster.history.digest.incidents {
+            match all.iter_mut().take(newest.len()).find(|known| known.is(old)) {
+                // The newest records may begin in the middle of an incident.
+                Some(known) if known.last <= old.last && known.account.since > old.account.since => {
+                    *known = old
+                }
+                Some(_) => {}
+                None => all.push(old),
+            }
+        }
+        all.sort_by(|one, other| other.account.since.cmp(&one.account.since));
+        all
     }
 
+    /// A link that was sent during an incident leads to it afterwards too.
     pub(crate) fn incident(&self, id: &str) -> Result<&'a Incident, Refusal> {
-        self.incidents().iter().find(|incident| incident.id == id).ok_or_else(|| {
-            Reason::NotFound
-                .because("this incident is not among the newest ones. Run `palisade why` on a host")
+        let (subject, digits) = id.rsplit_once('-').unwrap_or_default();
+        let apart = |incident: &Incident| {
+            let meant = crate::time_of_digits(digits)?;
+            Some(incident.began()?.duration_since(meant).unwrap_or_else(|earlier| earlier.duration()))
+        };
+        let near = self.incidents().into_iter().filter(|one| {
+            one.id == id || (one.subject() == subject && apart(one).is_some_and(|apart| apart < MOVES))
+        });
+        near.min_by_key(|one| (one.id != id, apart(one))).ok_or_else(|| {
+            Reason::NotFound.because("this server does not know this incident. Run `palisade why` on a host")
         })
     }
+}
+
+/// The incidents that `find` finds.
+pub(crate) fn of(
+    find: fn(&[Moment], &Names, usize) -> Vec<Account>,
+    moments: &[Moment],
+    status: Option<&Status>,
+    most: usize,
+) -> Vec<Incident> {
+    let accounts = find(moments, &status.map(names).unwrap_or_default(), most);
+    accounts.into_iter().map(|account| told(account, moments, status)).collect()
 }
 
 fn names(status: &Status) -> Names {
@@ -83,6 +139,12 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
         account.since.iter().flat_map(|time| time.chars().take(19)).filter(char::is_ascii_digit).collect();
     Incident {
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
+        planned: account.cause.is_planned(),
+        workloads: own
+            .iter()
+            .filter_map(|moment| Some(moment.event()?.workload()?.name.clone()))
+            .chain(account.workload.clone())
+            .collect(),
         milestones: milestones(&account, &own, status),
         last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.entry.time).ok()),
         account,

@@ -3,21 +3,25 @@
 //! It runs without privileges, and no other program waits for it. It cannot give an order by itself: the agent checks the operator's token or
 //! signature again.
 //!
-//! A `source` puts what hosts report into `clusters`. `view` and `incidents` say what that means, and `page` and `api` show it. Each request
+//! A `source` puts what hosts report into `clusters`. `view`, `incidents` and `history` say what that means, and `page` and `api` show it. Each request
 //! passes `server` and `gate` first.
 
 mod access;
+mod actions;
 mod api;
 pub mod certificate;
 mod clusters;
 mod gate;
+mod history;
 mod incidents;
+mod kept;
 mod orders;
 mod page;
 pub mod paper;
 mod records;
 mod refusal;
 mod server;
+mod sessions;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -39,12 +43,17 @@ use access::Access;
 use clusters::Clusters;
 use orders::Orders;
 use refusal::{Reason, Refusal, Refusals};
-use source::Source;
+use source::{Reader, Source};
 
 /// The settings.
 pub const SETTINGS: &str = "/etc/palisade/web/web.toml";
 /// The user that the program runs as.
 pub const USER: &str = "palisade-web";
+/// The option with which the program only finds out whether it could serve.
+pub const CHECK: &str = "--check";
+/// Its exit status if only the login to the broker has failed.
+pub const NO_BROKER: u8 = 3;
+const NOT_SET_UP: &str = "the page is not set up. Run `palisade web`";
 
 /// The data that all requests share. No lock is held while another one is taken, or while a task waits.
 struct App {
@@ -56,12 +65,12 @@ struct App {
 }
 
 impl App {
-    fn new(source: Source, tokens: PathBuf) -> Arc<Self> {
-        let access = Mutex::new(Access::new(tokens));
+    fn new(source: Source, tokens: PathBuf, kept: &Path) -> Arc<Self> {
+        let access = Mutex::new(Access::new(tokens, kept));
         Arc::new(Self {
             source,
             clusters: Mutex::default(),
-            orders: Mutex::default(),
+            orders: Mutex::new(Orders::load(kept)),
             access,
             refusals: Mutex::default(),
         })
@@ -80,40 +89,68 @@ fn random_id() -> Result<String, Refusal> {
     Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
 }
 
+/// The time in UTC that begins with the digits `YYYYMMDDhhmmss`.
+fn time_of_digits(digits: &str) -> Option<std::time::SystemTime> {
+    let [year, month, day, hour, minute, second] =
+        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|part| digits.get(part).unwrap_or_default());
+    humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z")).ok()
+}
+
 /// Serves until the process is ended.
 #[must_use]
 pub fn main() -> ExitCode {
-    if std::env::args_os().len() > 1 {
-        eprintln!("palisade-web: this program has no options. To set it up, run `palisade web`");
+    let options: Vec<_> = std::env::args_os().skip(1).collect();
+    if !options.is_empty() && options != [CHECK] {
+        eprintln!("palisade-web: the only option is {CHECK}. To set the page up, run `palisade web`");
         return ExitCode::from(2);
     }
     tracing_subscriber::fmt().without_time().with_target(false).with_writer(std::io::stderr).init();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let Err(why) = runtime.map_err(|error| error.to_string()).and_then(|runtime| runtime.block_on(serve()));
-    eprintln!("palisade-web: {why}");
-    ExitCode::FAILURE
+    let ended = runtime.map_err(|error| error.to_string()).and_then(|runtime| match options.is_empty() {
+        true => runtime.block_on(serve()),
+        false => runtime.block_on(check()),
+    });
+    ended.unwrap_or_else(|why| {
+        eprintln!("palisade-web: {why}");
+        ExitCode::FAILURE
+    })
 }
 
-async fn serve() -> Result<std::convert::Infallible, String> {
-    give_up_root()?;
-    palisade_os::keep_memory_to_ourselves();
-    let Web { listen, telemetry, .. } = settings()?.ok_or("the page is not set up. Run `palisade web`")?;
-    let tls = certificate::load()?;
-    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?;
+async fn serve() -> Result<ExitCode, String> {
+    let Web { listen, telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         format!(
             "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
         )
     })?;
+    give_up_root()?;
+    let tls = certificate::load()?;
+    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?;
     // The program also runs without systemd, so a failure does not matter.
     drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]));
     tracing::info!("listening on {listen}");
-    let app = App::new(source, PathBuf::from(tokens::FILE));
+    let app = App::new(source, PathBuf::from(tokens::FILE), Path::new(kept::FOLDER));
     tokio::select! {
         () = reader.run(Arc::clone(&app)) => {}
-        () = server::serve(listener, tls, app) => {}
+        () = orders::follow(&app) => {}
+        () = server::serve(listener, tls, Arc::clone(&app)) => {}
     }
     Err("the server has ended unexpectedly".to_owned())
+}
+
+/// Reads all that a start reads, as the same user, and logs in to the broker.
+async fn check() -> Result<ExitCode, String> {
+    give_up_root()?;
+    let Web { telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
+    certificate::load()?;
+    let (_, Reader::Broker(broker, _)) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?
+    else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    // The connection has a time limit of its own.
+    let Err(why) = broker.log_in().await else { return Ok(ExitCode::SUCCESS) };
+    eprintln!("palisade-web: cannot log in to the broker {}: {why}", broker.broker);
+    Ok(ExitCode::from(NO_BROKER))
 }
 
 /// The settings. `None`: the page is not set up.
@@ -142,13 +179,16 @@ pub fn user() -> Result<User, String> {
 
 /// The unit starts the program as its user. Another service manager may start it as root.
 fn give_up_root() -> Result<(), String> {
-    if !unistd::geteuid().is_root() {
-        return Ok(());
+    if unistd::geteuid().is_root() {
+        let user = user()?;
+        let name = CString::new(USER).map_err(|error| error.to_string())?;
+        kept::make_folder(&user);
+        unistd::initgroups(&name, user.gid)
+            .and_then(|()| unistd::setgid(user.gid))
+            .and_then(|()| unistd::setuid(user.uid))
+            .map_err(|error| format!("cannot become the user {USER}: {error}"))?;
     }
-    let user = user()?;
-    let name = CString::new(USER).map_err(|error| error.to_string())?;
-    unistd::initgroups(&name, user.gid)
-        .and_then(|()| unistd::setgid(user.gid))
-        .and_then(|()| unistd::setuid(user.uid))
-        .map_err(|error| format!("cannot become the user {USER}: {error}"))
+    // A change of the user resets this.
+    palisade_os::keep_memory_to_ourselves();
+    Ok(())
 }

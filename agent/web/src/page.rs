@@ -2,9 +2,13 @@
 //!
 //! The templates escape every value, so names and the texts of devices stay text.
 
+mod address;
+mod ask;
+mod chart;
 mod cluster;
 pub(crate) mod drill;
 mod fleet;
+mod host;
 mod incident;
 mod live;
 mod login;
@@ -13,6 +17,7 @@ mod parts;
 pub(crate) mod plan;
 mod restore_point;
 mod tables;
+mod workload;
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -27,10 +32,13 @@ use maud::{DOCTYPE, Markup, html};
 use palisade_core::config::Verb;
 
 use crate::access::Visitor;
+use crate::actions::Action;
 use crate::api::Which;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{State, View};
 use crate::{App, gate, locked};
+pub(crate) use address::Address;
+use address::escaped;
 pub(crate) use parts::rfc3339;
 use parts::{clock, prose};
 
@@ -41,15 +49,18 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     let file = |kind: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
     Router::new()
         .route("/", get(home))
+        .route("/hosts/{name}", get(host::one))
+        .route("/workloads/{name}", get(workload::one))
         .route("/incidents", get(incident::list))
         .route("/incidents/{id}", get(incident::one))
         .route("/drills", get(drill::list))
         .route("/drills/{number}", get(drill::one))
         .route("/plans", get(plan::list))
         .route("/plans/{name}", get(plan::one))
-        .route("/orders", get(order::list).post(order::give))
-        .route("/orders/new", get(order::ask))
+        .route("/orders", get(order::list).post(ask::give))
+        .route("/orders/new", get(ask::ask))
         .route("/orders/{id}", get(order::one).post(order::approve))
+        .route("/orders/{id}/withdrawal", post(order::withdraw))
         .route("/login", get(login::ask).post(login::log_in))
         .route("/logout", post(login::log_out))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("../assets/page.css")))
@@ -60,6 +71,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
 struct Visit {
     app: Arc<App>,
     visitor: Visitor,
+    address: Address,
     /// The cluster that the address names.
     cluster: Option<String>,
     /// The script of a page asks for its updates.
@@ -75,6 +87,7 @@ impl FromRequestParts<Arc<App>> for Visit {
         Ok(Self {
             app: Arc::clone(app),
             visitor: visitor.clone(),
+            address: Address::of(&head.method, &head.uri),
             cluster: which.map_err(|error| Reason::NotValid.because(error.body_text()))?.0.cluster,
             wants_updates: gate::text(&head.headers, "accept") == Some("text/event-stream"),
         })
@@ -84,6 +97,8 @@ impl FromRequestParts<Arc<App>> for Visit {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tab {
     Now,
+    /// A host or a workload.
+    Part,
     Incidents,
     Drills,
     Plans,
@@ -124,7 +139,7 @@ impl Visit {
             (Tab::Orders, "/orders", "Orders"),
         ];
         let top = html! {
-            @if self.app.source.is_fleet() { a href="/" { "All clusters" } " " span.quiet { "/" } " " }
+            @if self.app.source.is_fleet() { a href=(self.address.to("/")) { "All clusters" } " " span.quiet { "/" } " " }
             strong { (view.name) }
             nav aria-label=(view.name) {
                 @for (each, path, name) in tabs { a href=(self.link(path)) aria-current=[(each == tab).then_some("page")] { (name) } }
@@ -141,15 +156,37 @@ impl Visit {
         Ok(Page { title: format!("{title} · {}", view.name), top, main })
     }
 
-    /// An address of this cluster. The name of a cluster that has reported needs no escape.
+    /// A link to a page of this cluster.
     fn link(&self, path: &str) -> String {
-        let joint = if path.contains('?') { '&' } else { '?' };
-        self.cluster.as_ref().map_or_else(|| path.to_owned(), |name| format!("{path}{joint}cluster={name}"))
+        let (link, joint) = (self.address.to(path), if path.contains('?') { '&' } else { '?' });
+        self.cluster
+            .as_ref()
+            .map_or_else(|| link.clone(), |name| format!("{link}{joint}cluster={}", escaped(name)))
     }
 
-    /// A link to the page that asks before an order, if the visitor may give it.
+    fn host_link(&self, name: &str) -> Markup {
+        html! { a href=(self.link(&format!("/hosts/{}", escaped(name)))) { (name) } }
+    }
+
+    fn workload_link(&self, name: &str) -> Markup {
+        html! { a href=(self.link(&format!("/workloads/{}", escaped(name)))) { (name) } }
+    }
+
+    fn may_give(&self, verb: Verb) -> bool {
+        self.visitor.role.may_give(verb) && verb.reach >= self.app.source.reach()
+    }
+
+    /// A link to the page that asks before an order, if the visitor may give it. `about` is a name, and may go on with the query.
     fn order_link(&self, verb: Verb, about: &str, words: &str) -> Markup {
-        html! { @if self.visitor.role.may_give(verb) { a href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
+        html! { @if self.may_give(verb) { a href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
+    }
+
+    fn actions(&self, all: &[Action]) -> Markup {
+        let about = |Action { about, to, .. }: &Action| match to.is_empty() {
+            true => escaped(about),
+            false => format!("{}&to={}", escaped(about), escaped(to)),
+        };
+        html! { p.act.offers { @for action in all { (self.order_link(action.verb, &about(action), &action.words)) } } }
     }
 
     fn body(&self, page: &Page, is_live: bool) -> Markup {
@@ -157,7 +194,7 @@ impl Visit {
             header.top { a.skip href="#main" { "Skip to the content" } (page.top) }
             main #main { (page.main) }
             footer.foot {
-                form method="post" action="/logout" {
+                form method="post" action=(self.address.to("/logout")) {
                     "Logged in as " (self.visitor.name) ", with the role " (self.visitor.role) "." button { "Log out" }
                 }
             }
@@ -167,11 +204,11 @@ impl Visit {
 
     /// A page that does not change while it is read.
     fn still(&self, page: &Page) -> Response {
-        document(&page.title, &self.body(page, false), false)
+        document(&self.address, &page.title, &self.body(page, false), false)
     }
 }
 
-fn document(title: &str, body: &Markup, is_live: bool) -> Response {
+fn document(address: &Address, title: &str, body: &Markup, is_live: bool) -> Response {
     let whole = html! {
         (DOCTYPE)
         html lang="en" {
@@ -180,9 +217,9 @@ fn document(title: &str, body: &Markup, is_live: bool) -> Response {
                 meta name="viewport" content="width=device-width";
                 title { (title) }
                 link rel="icon" href="data:,";
-                link rel="stylesheet" href="/page.css";
+                link rel="stylesheet" href=(address.to("/page.css"));
                 @if is_live {
-                    script src="/page.js" defer {}
+                    script src=(address.to("/page.js")) defer {}
                     noscript { meta http-equiv="refresh" content="10"; }
                 }
             }
@@ -193,20 +230,20 @@ fn document(title: &str, body: &Markup, is_live: bool) -> Response {
 }
 
 /// The page for a refusal. Its reader may be a stranger.
-pub(crate) fn refused(refusal: &Refusal) -> Response {
+pub(crate) fn refused(refusal: &Refusal, address: &Address) -> Response {
     let Refusal { reason, detail } = refusal;
     if *reason == Reason::NoToken {
-        return login::form(None);
+        return login::form(address, None);
     }
     if [Reason::WrongToken, Reason::Expired, Reason::TooManyLogins].contains(reason) {
-        return login::form(Some(detail));
+        return login::form(address, Some(detail));
     }
     let title = reason.status().canonical_reason().unwrap_or("Refused");
     let body = html! {
-        header.top { a href="/" { "To the start page" } }
+        header.top { a href=(address.to("/")) { "To the start page" } }
         main { section.verdict { h1 { (title) } p { (prose(detail)) } } }
     };
-    document(title, &body, false)
+    document(address, title, &body, false)
 }
 
 /// The time since a moment by another host's clock.

@@ -1,9 +1,11 @@
-//! The newest journal records of the hosts of one cluster.
+//! Journal records of the hosts of one cluster, the newest that fit into a limit.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use palisade_journal::Line;
+use palisade_journal::incident::{self, Moment};
 
 use crate::incidents::Incident;
 
@@ -21,7 +23,7 @@ pub(crate) struct Records {
 #[derive(Default)]
 struct Journal {
     /// The oldest first, each with its place among all arrivals.
-    lines: VecDeque<(u64, Box<str>)>,
+    lines: VecDeque<(u64, Arc<str>)>,
     bytes: usize,
 }
 
@@ -53,11 +55,28 @@ impl Records {
     }
 
     /// The records of each host that came after the first `arrived` ones.
-    pub(crate) fn after(&self, arrived: u64) -> Vec<Vec<Line>> {
-        let parsed = |journal: &Journal| {
-            let wanted = journal.lines.iter().filter(|(place, _)| *place > arrived);
-            wanted.filter_map(|(_, text)| serde_json::from_str(text).ok()).collect()
+    pub(crate) fn after(&self, arrived: u64) -> Texts {
+        let of = |journal: &Journal| {
+            journal
+                .lines
+                .iter()
+                .filter(|(place, _)| *place > arrived)
+                .map(|(_, text)| Arc::clone(text))
+                .collect()
         };
-        self.journals.values().map(parsed).collect()
+        Texts(self.journals.values().map(of).collect())
+    }
+}
+
+/// Records that can be parsed without a lock.
+#[derive(Default)]
+pub(crate) struct Texts(Vec<Vec<Arc<str>>>);
+
+impl Texts {
+    pub(crate) fn moments(&self) -> Vec<Moment> {
+        let parsed = |journal: &Vec<Arc<str>>| {
+            journal.iter().filter_map(|text| serde_json::from_str(text).ok()).collect()
+        };
+        incident::merge(self.0.iter().map(parsed).collect())
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::TryFutureExt as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -22,14 +23,14 @@ use crate::{App, gate, locked};
 
 /// Connections at once. Each takes up to 100 KiB.
 const CONNECTIONS: usize = 128;
-/// Connections of one client. A browser opens up to six, and several people may share an address.
+/// Connections of one client that have shown no token yet. All people behind a proxy share an address.
 pub(crate) const CONNECTIONS_OF_CLIENT: usize = 24;
 /// For the TLS handshake, for the head of a request, and for its body.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// The end of a connection, also if its client reads nothing. A live page connects again.
 const LIFETIME: Duration = Duration::from_secs(600);
-/// The head of a request.
-const HEAD_MAX: usize = 16 * 1024;
+/// The head of a request, which also has the cookies of all other programs of the domain.
+const HEAD_MAX: usize = 32 * 1024;
 /// After a failed accept: no file descriptor is free, and none becomes free by asking.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
@@ -48,29 +49,40 @@ impl Client {
     }
 }
 
+/// Marks the answer to a request with a valid token or login.
+#[derive(Clone, Copy)]
+pub(crate) struct Known;
+
+/// The open connections of each stranger, and without a client those of all known visitors.
+type Open = Arc<Mutex<BTreeMap<Option<Client>, usize>>>;
+
 /// An open connection, which is counted until it is dropped.
 struct Place {
-    client: Client,
-    open: Arc<Mutex<BTreeMap<Client, usize>>>,
+    stranger: Option<Client>,
+    open: Open,
 }
 
 impl Place {
-    fn take(client: Client, open: &Arc<Mutex<BTreeMap<Client, usize>>>) -> Option<Self> {
-        let mut counts = locked(open);
-        let own = counts.get(&client).copied().unwrap_or(0);
-        if own >= CONNECTIONS_OF_CLIENT || counts.values().sum::<usize>() >= CONNECTIONS {
-            return None;
-        }
-        counts.insert(client, own + 1);
-        Some(Self { client, open: Arc::clone(open) })
+    fn take(client: Client, open: &Open) -> Option<Self> {
+        let is_full = {
+            let counts = locked(open);
+            counts.get(&Some(client)) >= Some(&CONNECTIONS_OF_CLIENT)
+                || counts.values().sum::<usize>() >= CONNECTIONS
+        };
+        (!is_full).then(|| Self::of(Some(client), open))
+    }
+
+    fn of(stranger: Option<Client>, open: &Open) -> Self {
+        *locked(open).entry(stranger).or_default() += 1;
+        Self { stranger, open: Arc::clone(open) }
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
         let mut counts = locked(&self.open);
-        if let Some(own) = counts.remove(&self.client).filter(|own| *own > 1) {
-            counts.insert(self.client, own - 1);
+        if let Some(own) = counts.remove(&self.stranger).filter(|own| *own > 1) {
+            counts.insert(self.stranger, own - 1);
         }
     }
 }
@@ -91,19 +103,24 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Ar
             locked(&app.refusals).note(client, &Reason::TooManyConnections.because("too many connections"));
             continue;
         };
-        let (conversation, app) = (converse(stream, client, tls.clone(), routes.clone()), Arc::clone(&app));
+        let (conversation, app) =
+            (converse(stream, (client, place), tls.clone(), routes.clone()), Arc::clone(&app));
         tokio::spawn(async move {
             if let Ok(Err(reason)) = timeout(LIFETIME, conversation).await {
                 locked(&app.refusals)
                     .note(client, &reason.because("the connection was closed without an answer"));
             }
-            drop(place);
         });
     }
 }
 
 /// Answers the requests of one connection. A client that goes away, or does not trust the certificate, is not an error.
-async fn converse(stream: TcpStream, client: Client, tls: TlsAcceptor, routes: Router) -> Result<(), Reason> {
+async fn converse(
+    stream: TcpStream,
+    (client, place): (Client, Place),
+    tls: TlsAcceptor,
+    routes: Router,
+) -> Result<(), Reason> {
     let handshake = async {
         let mut first = [0];
         stream.set_nodelay(true)?;
@@ -115,11 +132,16 @@ async fn converse(stream: TcpStream, client: Client, tls: TlsAcceptor, routes: R
     let Ok(Some(stream)) = timeout(PATIENCE, handshake).await.map_err(|_| Reason::TooSlow)? else {
         return Ok(());
     };
-    let has_asked = AtomicBool::new(false);
+    let (has_asked, place) = (AtomicBool::new(false), &Mutex::new(place));
     let service = service_fn(|mut request| {
         has_asked.store(true, Ordering::Relaxed);
         request.extensions_mut().insert(client);
-        routes.clone().call(request)
+        routes.clone().call(request).inspect_ok(move |answer| {
+            if answer.extensions().get::<Known>().is_some() {
+                let mut place = locked(place);
+                *place = Place::of(None, &place.open);
+            }
+        })
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).max_buf_size(HEAD_MAX);

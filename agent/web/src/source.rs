@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use palisade_broker::Settings;
 use palisade_core::config::Telemetry;
+use palisade_core::config::order::Reach;
 use tokio::sync::mpsc;
 
 use crate::App;
@@ -35,6 +36,11 @@ impl Source {
         };
         let (orders, outbox) = mpsc::channel(OUTBOX);
         Ok((Self::Broker(orders), Reader::Broker(Box::new(broker::settings(telemetry)?), outbox)))
+    }
+
+    /// How far an order has to reach from here.
+    pub(crate) fn reach(&self) -> Reach {
+        if self.is_fleet() { Reach::Broker } else { Reach::Page }
     }
 
     pub(crate) fn is_fleet(&self) -> bool {

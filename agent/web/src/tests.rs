@@ -91,7 +91,7 @@ impl Server {
         let identity = Identity::self_signed(&["127.0.0.1".to_owned()]).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, app) =
-            (listener.local_addr().unwrap(), App::new(source, dir.path().join("tokens.json")));
+            (listener.local_addr().unwrap(), App::new(source, dir.path().join("tokens.json"), dir.path()));
         tokio::spawn(crate::server::serve(listener, identity.server().unwrap(), Arc::clone(&app)));
         let tls = TlsConnector::from(palisade_broker::tls::of_ca(&identity.certificate).unwrap());
         Self { dir, app, address, tls }
@@ -137,8 +137,8 @@ impl Server {
     async fn log_in(&self, token: &str) -> String {
         let answer = self.ask("POST /login", &[FORM, OWN], &format!("token={token}")).await;
         let cookie = between(&answer.text, "set-cookie: ", "\r\n");
-        assert!(cookie.ends_with("; Path=/; Secure; HttpOnly; SameSite=Strict"), "{cookie}");
-        format!("cookie: other=1; {}", between(cookie, "", ";"))
+        assert!(cookie.ends_with("; Path=/; Secure; HttpOnly; SameSite=Lax"), "{cookie}");
+        format!("cookie: name=Jürgen; {}", between(cookie, "", ";"))
     }
 
     async fn refused(&self, reason: &str) -> usize {

@@ -7,13 +7,14 @@ use std::time::Instant;
 use palisade_client::drills::Drill;
 use palisade_client::plans::PlanText;
 use palisade_client::span;
-use palisade_client::status::{NoteHead, Status};
-use palisade_client::verdict::{Condition, Problem, Topic};
+use palisade_client::status::{HostStatus, NoteHead, Status, WorkloadStatus};
+use palisade_client::verdict::{Problem, Topic};
 use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
 
 use crate::clusters::{Cluster, Problems, Report};
+use crate::incidents::Incident;
 use crate::refusal::{Reason, Refusal};
 
 /// The worst comes last.
@@ -51,12 +52,64 @@ pub(crate) struct View<'a> {
     pub(crate) down: Vec<&'a str>,
 }
 
+/// The part of a cluster that a page or an answer is about.
+#[derive(Clone, Copy)]
+pub(crate) enum Part<'a> {
+    All,
+    Host(&'a str),
+    Workload(&'a str),
+}
+
+impl Part<'_> {
+    /// Whether it has something that belongs to these hosts, and to this workload.
+    pub(crate) fn has<'n>(
+        self,
+        hosts: impl IntoIterator<Item = &'n String>,
+        workload: Option<&String>,
+    ) -> bool {
+        match self {
+            Self::All => true,
+            Self::Host(name) => hosts.into_iter().any(|host| host == name),
+            Self::Workload(name) => workload.is_some_and(|workload| workload == name),
+        }
+    }
+
+    pub(crate) fn has_finding(self, Finding { problem, reported_by, .. }: &Finding<'_>) -> bool {
+        let has_topic = |problem: &Problem| match &problem.topic {
+            Topic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
+            Topic::Missing(host) => self.has([host], None),
+            Topic::Alarm(_, about) if about.host.is_some() => self.has(&about.host, about.workload.as_ref()),
+            Topic::Alarm(_, about) if self.has(None, about.workload.as_ref()) => true,
+            Topic::Alarm(..) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => {
+                matches!(self, Self::Host(name) if !problem.planned && reported_by.contains(&name))
+            }
+        };
+        matches!(self, Self::All)
+            || has_topic(problem)
+            || (matches!(self, Self::Workload(_)) && problem.follows.iter().any(has_topic))
+    }
+
+    pub(crate) fn has_incident(self, incident: &Incident) -> bool {
+        match self {
+            Self::All => true,
+            Self::Host(name) => incident.account.host == name,
+            Self::Workload(name) => incident.concerns(name),
+        }
+    }
+
+    pub(crate) fn has_backup(self, backup: &Backup<'_>) -> bool {
+        self.has([&backup.report.status.host], backup.save.workload.as_ref())
+    }
+}
+
 /// A backup, as the host that makes it reports it.
 pub(crate) struct Backup<'a> {
     pub(crate) name: &'a str,
     pub(crate) report: &'a Report,
     pub(crate) save: &'a JobStatus,
     pub(crate) prove: Option<&'a JobStatus>,
+    /// Whether this host makes it now. The state of a job is up to a minute older than the report.
+    pub(crate) is_here: bool,
 }
 
 impl<'a> View<'a> {
@@ -129,13 +182,9 @@ impl<'a> View<'a> {
 
     fn add_silence(&mut self, member: &str) {
         let problem = Problem {
-            condition: Condition::Alarm,
-            what: format!("{member} is a member, but does not report, so its alarms are unknown"),
             for_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
-            why: None,
-            now: None,
             remedy: Some(format!("Run `palisade status` on {member}")),
-            topic: Topic::Other,
+            ..Problem::alarm(format!("{member} is a member, but does not report, so its alarms are unknown"))
         };
         self.findings.push(Finding { state: State::Alarm, problem, reported_by: Vec::new() });
     }
@@ -173,6 +222,16 @@ impl<'a> View<'a> {
         self.report.map_or(&[], |report| &report.status.notes)
     }
 
+    pub(crate) fn host(&self, name: &str) -> Result<(&'a Report, &'a HostStatus), Refusal> {
+        let found = self.report.and_then(|report| Some((report, report.status.host_named(name)?)));
+        found.ok_or_else(|| Reason::NotFound.because(format!("{} has no host `{name}`", self.name)))
+    }
+
+    pub(crate) fn workload(&self, name: &str) -> Result<(&'a Report, &'a WorkloadStatus), Refusal> {
+        let found = self.report.and_then(|report| Some((report, report.status.workload_named(name)?)));
+        found.ok_or_else(|| Reason::NotFound.because(format!("{} has no workload `{name}`", self.name)))
+    }
+
     pub(crate) fn drill(&self, number: &str) -> Result<&'a Drill, Refusal> {
         let drill = number.parse().ok().and_then(|number| self.cluster.notes.drills.get(&number));
         drill.ok_or_else(|| {
@@ -207,13 +266,15 @@ impl<'a> View<'a> {
             for save in &report.status.jobs {
                 let Some(name) = save.name.strip_prefix(&prefix) else { continue };
                 let prove = report.status.jobs.iter().find(|job| job.name == BackupTask::Prove.job(name));
-                all.push(Backup { name, report, save, prove });
+                let workload = save.workload.as_ref().and_then(|name| report.status.workload_named(name));
+                let is_here = workload
+                    .map_or(save.not_here.is_none(), |one| one.runs_on() == Some(&report.status.host));
+                all.push(Backup { name, report, save, prove, is_here });
             }
         }
-        let is_made =
-            |backup: &Backup<'_>| backup.save.not_here.is_none() && backup.report.is_fresh(self.now);
+        let is_made = |backup: &Backup<'_>| backup.is_here && backup.report.is_fresh(self.now);
         // After a failover, the report of the dead host still says that it makes the backup.
-        all.sort_by_key(|backup| (backup.name, !is_made(backup), backup.save.not_here.is_some()));
+        all.sort_by_key(|backup| (backup.name, !is_made(backup), !backup.is_here));
         all.dedup_by(|later, first| later.name == first.name && !is_made(later));
         all
     }

@@ -15,6 +15,7 @@ use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, PURPOSE, Written, split};
 use palisade_client::plans::Question;
 use palisade_core::config::Verb;
+use palisade_core::config::order::Reach;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
@@ -294,11 +295,11 @@ fn read(file: &Path) -> Result<(String, Written), Failure> {
 
 /// The names of the orders that can be signed.
 fn known() -> String {
-    Verb::allowed_remotely().iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+    Verb::within(Reach::Broker).iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
 }
 
 fn verb(name: &str) -> Result<Verb, Failure> {
-    let found = Verb::allowed_remotely().into_iter().find(|(known, _)| *known == name);
+    let found = Verb::within(Reach::Broker).into_iter().find(|(known, _)| *known == name);
     found.map(|(_, verb)| verb).ok_or_else(|| {
         Failure::usage(format!("`{name}` cannot be sent as a signed order. Valid orders: {}", known()))
     })
@@ -399,7 +400,7 @@ mod tests {
         let dir = TempDir::new();
         for (order, about, length, says) in [
             ("confirm", Some("h1"), None, "cannot be sent as a signed order"),
-            ("fence", None, None, "the name of the host, site, workload or plan must be"),
+            ("fence", None, None, "the name of the host, site, workload, backup or plan must be"),
             ("fence", Some("h1"), Some("1h"), "does not accept a length of time"),
             ("disarm", None, None, "needs a length of time"),
             ("disarm", None, Some("soon"), "not a valid length of time"),

@@ -12,7 +12,8 @@ use palisade_client::status::{
     CheckState, Departure, FencePathStatus, HostState, HostStatus, Prediction, Status, WorkloadStatus,
 };
 use palisade_client::verdict::{
-    Condition, Problem, Reboot, Verdict, could_start_on, outlook, unhealthy_probe_in_words,
+    Condition, Problem, Reboot, Verdict, ailing, could_start_on, outlook, unhealthy_probe_in_words,
+    without_watchdog,
 };
 use palisade_client::{SOCKET, routes};
 use palisade_core::health::Verdict as Grade;
@@ -31,13 +32,13 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
-/// The first line is the verdict: `All is well`, the number of alarms, or `DOWN` and what is down. Exit status 0: the agent has answered.
+/// The first line is the verdict: `All is well`, `Planned work`, the number of alarms, or `DOWN` and what is down. Exit status 0: the agent has answered.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.
     #[arg(long, conflicts_with = "watch")]
     json: bool,
-    /// Tell the verdict by the exit status too. 0: all is well. 1: an alarm. 2: something is down, or the agent does not answer.
+    /// Tell the verdict by the exit status too. 0: all is well. 1: an alarm, or a host is drained or away. 2: something is down, or the agent does not answer.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// Say whether a host (by default this one) can be taken away now, such as for a reboot. Exit status 0: it is safe. 3: it is not.
@@ -80,17 +81,23 @@ fn check(socket: &Path, json: bool) -> Ended {
 
 fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
     let (mut status, text) = socket::send(socket, &routes::status_with_json())?;
+    let others = ask_ailing(socket, &status);
     if json {
         print(&text);
     } else {
         copy::ask_others(socket, &mut status);
         palisade_client::guests::ask_their_hosts(socket, &mut status);
-        let is_well = Verdict::of(&status).condition == Condition::Well;
+        let is_well = Verdict::of_members(&status, &others).condition == Condition::Well;
         let predictions =
             if is_well { routes::outlook().send(socket).unwrap_or_default() } else { Vec::new() };
-        print(&render(&status, &predictions, SystemTime::now()));
+        print(&render(&status, &others, &predictions, SystemTime::now()));
     }
-    Ok(Verdict::of(&status))
+    Ok(Verdict::of_members(&status, &others))
+}
+
+/// A heartbeat only says that its host has a problem.
+fn ask_ailing(socket: &Path, status: &Status) -> Vec<Status> {
+    ailing(status).filter_map(|host| socket::status_at(socket, host).ok()).collect()
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
@@ -117,12 +124,12 @@ fn reboot_in_words(answer: &Reboot) -> String {
     first + &against.chain(notes).collect::<String>()
 }
 
-fn render(status: &Status, predictions: &[Prediction], now: SystemTime) -> String {
+fn render(status: &Status, others: &[Status], predictions: &[Prediction], now: SystemTime) -> String {
     let yes_no =
         |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
         "{}\n\ncluster `{}`, seen by host `{}` ({})\n{}, {}; coordinator {}\n",
-        verdict(status, predictions, now, usize::MAX).join("\n"),
+        verdict(status, others, predictions, now, usize::MAX).join("\n"),
         status.cluster,
         status.host,
         status.incarnation,
@@ -141,6 +148,7 @@ fn render(status: &Status, predictions: &[Prediction], now: SystemTime) -> Strin
     text.push_str(&copy::lines(status));
     text.push_str(&paths(status));
     text.push_str(&witness(status));
+    text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
     let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
@@ -149,24 +157,26 @@ fn render(status: &Status, predictions: &[Prediction], now: SystemTime) -> Strin
 }
 
 /// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
-fn verdict(status: &Status, predictions: &[Prediction], now: SystemTime, most: usize) -> Vec<String> {
-    let Verdict { condition, title, problems } = Verdict::of(status);
-    let about = match condition {
-        Condition::Well => vec![outlook(status, predictions)],
-        Condition::Alarm | Condition::Down => {
-            let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
-            let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
-            told.into_iter().flat_map(|told| told.into_iter().take(lines)).collect()
-        }
-    };
-    [vec![title], about].concat()
+fn verdict(
+    status: &Status,
+    others: &[Status],
+    predictions: &[Prediction],
+    now: SystemTime,
+    most: usize,
+) -> Vec<String> {
+    let Verdict { condition, title, problems } = Verdict::of_members(status, others);
+    let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
+    let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
+    let told = told.into_iter().flat_map(|told| told.into_iter().take(lines));
+    let outlook = (condition == Condition::Well).then(|| outlook(status, predictions));
+    [title].into_iter().chain(outlook).chain(told).collect()
 }
 
 fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, topic: _, what, for_ms, why, now: does, remedy } = problem;
+    let Problem { condition, planned, topic: _, what, for_ms, why, now: does, remedy, follows } = problem;
     let lasts = for_ms.map(|ms| lasting(ms, now));
     let more = [why, does, remedy].into_iter().flatten();
-    match condition {
+    let mut lines = match condition {
         Condition::Down => {
             let first = format!("{what}{}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
             [first].into_iter().chain(more.map(|line| format!("  {line}"))).collect()
@@ -174,9 +184,11 @@ fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
         Condition::Alarm | Condition::Well => {
             let lasts = lasts.map(|lasts| format!(" ({lasts})")).unwrap_or_default();
             let more: String = more.map(|sentence| format!(". {sentence}")).collect();
-            vec![format!("ALARM: {what}{more}{lasts}")]
+            vec![format!("{}: {what}{more}{lasts}", if *planned { "PLANNED" } else { "ALARM" })]
         }
-    }
+    };
+    lines.extend(follows.iter().map(|one| format!("  As a result: {}", one.what)));
+    lines
 }
 
 /// `for 6 min, since 13:57:01 UTC`.
@@ -360,7 +372,7 @@ mod tests {
         }));
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
         assert_eq!(
-            render(&status, &[], now),
+            render(&status, &[], &[], now),
             "\
 DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
@@ -376,7 +388,8 @@ ALARM: this host takes over no workloads: watchdog: /dev/watchdog0 is missing
 ALARM: the witness does not answer: check the witness, its broker and the network
 ALARM: wiki did not answer its last check: the tcp check failed: no answer
 ALARM: c and d report problems: run `palisade status` on these hosts
-ALARM: d is drained (for 2 days, since 2026-11-27 UTC)
+PLANNED: d is drained (for 2 days, since 2026-11-27 UTC)
+PLANNED: log is stopped. To start it, run `palisade workload start log --reason TEXT`
 
 cluster `edge-a`, seen by host `a` (0123456789abcdef)
 quorate, member; coordinator a
@@ -401,6 +414,7 @@ DEVICE  FENCES  LAST WORKED  ERROR
 bmc-b   b       12.3 s ago   no answer (9.0 s ago)
 
 witness: NO ANSWER for 1 min
+Note: No hardware watchdog is armed on a, c and d. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`
 "
         );
     }
@@ -469,7 +483,7 @@ witness: NO ANSWER for 1 min
                 condition(&spoilt),
                 expected,
                 "{at}: {}",
-                render(&read(spoilt), &[], SystemTime::now())
+                render(&read(spoilt), &[], &[], SystemTime::now())
             );
         }
     }

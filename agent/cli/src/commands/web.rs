@@ -1,8 +1,10 @@
 //! `palisade web`: sets up the page and the HTTP API on this machine.
 
 mod files;
+mod settings;
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -24,7 +26,6 @@ commands! {
     Off(off),
 }
 
-const LISTEN: &str = "0.0.0.0:9754";
 const BROKER_CA: &str = "/etc/palisade/web/broker-ca.pem";
 const BROKER_PASSWORD: &str = "/etc/palisade/web/broker.pass";
 /// The name of the first token.
@@ -42,16 +43,19 @@ pub(crate) struct Options {
     /// The address and port to listen on. At first, it is 0.0.0.0:9754.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
-    /// Make a new self-signed certificate for the name and the addresses of this machine.
+    /// Make a new self-signed certificate for the name and the addresses of this machine, and for the names of the previous one.
     #[arg(long)]
     new_certificate: bool,
     /// Make a new self-signed certificate that also has this name or address. May be repeated.
     #[arg(long)]
     name: Vec<String>,
-    /// Use a copy of this certificate in PEM format, followed by those that lead to its CA.
-    #[arg(long, value_name = "FILE", requires = "key", conflicts_with_all = ["new_certificate", "name"])]
+    /// Make a new self-signed certificate without this name or address. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    remove_name: Vec<String>,
+    /// Use a copy of this certificate in PEM format, with those that lead to its CA. The file may also have the key.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["new_certificate", "name", "remove_name"])]
     certificate: Option<PathBuf>,
-    /// The private key of --certificate.
+    /// The private key of --certificate, if it has a file of its own.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
     /// Show all clusters that report to this MQTT broker, such as mqtts://broker.lan.
@@ -72,12 +76,13 @@ pub(crate) fn run(options: &Options) -> Ended {
     options.command.as_ref().map_or_else(|| set_up(options), Command::run)
 }
 
-/// Everything is read and checked before anything is written.
+/// If the page does not work with the new files, the previous ones come back.
 fn set_up(options: &Options) -> Ended {
     let folder = Folder::open()?;
     let before = Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read(Path::new(SETTINGS)));
-    let text = settings(before.transpose().map_err(Failure::usage)?.as_deref(), options);
+    let text = settings::changed(before.transpose().map_err(Failure::usage)?.as_deref(), options);
     let web = Web::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
+    is_free(web.listen)?;
     let mut names = vec![this_host::host_name()?];
     names.extend(this_host::addresses()?.iter().map(|(address, _)| address.to_string()));
     names.extend(
@@ -88,18 +93,19 @@ fn set_up(options: &Options) -> Ended {
     let password = options.broker_password_file.as_deref().map(read).transpose()?;
     let tokens = folder.tokens()?;
 
-    if let Some(Identity { certificate, key }) = &identity {
-        folder.write_secret(KEY, key)?;
-        folder.write(CERTIFICATE, certificate)?;
-    }
-    broker_ca.map_or(Ok(()), |ca| folder.write(BROKER_CA, &ca))?;
-    password.map_or(Ok(()), |password| folder.write_secret(BROKER_PASSWORD, &password))?;
-    folder.write(SETTINGS, text.as_bytes())?;
+    let mut new: Vec<(&str, &[u8])> = vec![(SETTINGS, text.as_bytes())];
+    new.extend(
+        identity
+            .iter()
+            .flat_map(|Identity { certificate, key }| [(KEY, &***key), (CERTIFICATE, &**certificate)]),
+    );
+    new.extend(broker_ca.as_ref().map(|ca| (BROKER_CA, ca.as_slice())));
+    new.extend(password.as_ref().map(|password| (BROKER_PASSWORD, password.as_slice())));
+    let is_started = start_with(&folder, &new, options.broker.is_some())?;
     if tokens.tokens.is_empty() {
         token::make(&folder, FIRST, Role::View, token::VALID)?;
         print("For a token that may also give orders, run `palisade web token NAME --role operate`\n");
     }
-    let is_started = files::systemctl(&["enable"])? && files::systemctl(&["restart"])?;
     let hosts = if web.listen.ip().is_unspecified() { names } else { vec![web.listen.ip().to_string()] };
     for host in hosts {
         let host = if host.contains(':') { format!("[{host}]") } else { host };
@@ -115,82 +121,87 @@ fn set_up(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The page itself may be using the port that it has had so far.
+fn is_free(listen: SocketAddr) -> Result<(), Failure> {
+    let is_its_own = || {
+        palisade_web::settings().is_ok_and(|web| web.is_some_and(|web| web.listen.port() == listen.port()))
+    };
+    match TcpListener::bind(listen) {
+        Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(Failure::usage(format!(
+            "the page cannot listen on {listen}: {error}. Choose another address with --listen"
+        ))),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Writes these files, and starts the page. False: this machine has no systemd.
+fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Result<bool, Failure> {
+    let write = |path: &str, content: &[u8]| match [KEY, BROKER_PASSWORD].contains(&path) {
+        true => folder.write_secret(path, content),
+        false => folder.write(path, content),
+    };
+    let old = new
+        .iter()
+        .map(|(path, _)| Ok((*path, Path::new(path).exists().then(|| read(Path::new(path))).transpose()?)));
+    let old = old.collect::<Result<Vec<_>, Failure>>()?;
+    let mut is_restarted = false;
+    let written = new.iter().try_for_each(|(path, content)| write(path, content));
+    let started = written.and_then(|()| files::check(needs_broker)).and_then(|()| {
+        is_restarted = true;
+        Ok(files::systemctl(&["restart"])? && files::systemctl(&["enable"])?)
+    });
+    let Err(failure) = started else { return started };
+    for (path, content) in old {
+        match content {
+            Some(content) => write(path, &content)?,
+            None => drop(std::fs::remove_file(path)),
+        }
+    }
+    if is_restarted {
+        // The first failure is the one to report.
+        drop(files::systemctl(&[if Path::new(SETTINGS).exists() { "restart" } else { "stop" }]));
+    }
+    Err(Failure { message: format!("{}. The previous settings stay", failure.message), ..failure })
+}
+
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     std::fs::read(path).map(Zeroizing::new).map_err(|error| failed(path.display(), &error))
 }
 
 /// The new certificate. `None`: the present one stays.
 fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>, Failure> {
-    if let (Some(certificate), Some(key)) = (&options.certificate, &options.key) {
-        let identity = Identity { certificate: read(certificate)?.to_vec(), key: read(key)? };
-        let files = format!("{} and {}", certificate.display(), key.display());
-        identity.server().map_err(|why| Failure::usage(format!("{files}: {why}")))?;
-        return Ok(Some(identity));
+    if let Some(certificate) = &options.certificate {
+        let key = options.key.as_ref().unwrap_or(certificate);
+        let files = if key == certificate {
+            key.display().to_string()
+        } else {
+            format!("{} and {}", certificate.display(), key.display())
+        };
+        return Identity::given(&read(certificate)?, &read(key)?)
+            .map(Some)
+            .map_err(|why| Failure::usage(format!("{files}: {why}")));
     }
-    let is_wanted = options.new_certificate || !options.name.is_empty() || !Path::new(CERTIFICATE).exists();
-    is_wanted
-        .then(|| Identity::self_signed(&[own_names, &options.name].concat()))
-        .transpose()
-        .map_err(Failure::usage)
-}
-
-/// The text of the settings, with the lines of the old one that no option replaces.
-fn settings(before: Option<&str>, options: &Options) -> String {
-    // A JSON string is a TOML string too.
-    let quoted = |text: &str| serde_json::Value::from(text).to_string();
-    let mut lines: Vec<String> = before.unwrap_or_default().lines().map(str::to_owned).collect();
-    let listen = options
-        .listen
-        .map(|address| address.to_string())
-        .or_else(|| before.is_none().then(|| LISTEN.to_owned()));
-    if let Some(listen) = listen {
-        lines.retain(|line| line.split('=').next().map(str::trim) != Some("listen"));
-        lines.insert(0, format!("listen = {}", quoted(&listen)));
+    let present = Path::new(CERTIFICATE).exists().then(|| read(Path::new(CERTIFICATE))).transpose()?;
+    if present.is_some()
+        && !options.new_certificate
+        && options.name.is_empty()
+        && options.remove_name.is_empty()
+    {
+        return Ok(None);
     }
-    if let Some(broker) = &options.broker {
-        lines
-            .truncate(lines.iter().position(|line| line.trim_start().starts_with('[')).unwrap_or(usize::MAX));
-        lines.extend(["[telemetry]".to_owned(), format!("broker = {}", quoted(broker))]);
-        lines.extend(options.broker_ca.as_ref().map(|_| format!("ca = {}", quoted(BROKER_CA))));
-        if let Some(user) = &options.broker_user {
-            lines.push(format!("username = {}", quoted(user)));
-            lines.push(format!("password = {{ file = {} }}", quoted(BROKER_PASSWORD)));
+    let earlier = match present.map(|pem| certificate::own_names(&pem)) {
+        Some(None) if !options.new_certificate => {
+            return Err(Failure::usage(
+                "the page has your own certificate. To replace it by a self-signed one, add --new-certificate",
+            ));
+        }
+        earlier => earlier.flatten().unwrap_or_default(),
+    };
+    let mut names: Vec<String> = Vec::new();
+    for name in [own_names, &earlier, &options.name].concat() {
+        if !names.iter().chain(&options.remove_name).any(|known| known.eq_ignore_ascii_case(&name)) {
+            names.push(name);
         }
     }
-    lines.join("\n") + "\n"
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[test]
-    fn a_later_run_changes_only_what_it_names() {
-        #[derive(Parser)]
-        struct Line {
-            #[command(flatten)]
-            options: Options,
-        }
-        let fleet = "# ours\r\nlisten=\"10.0.0.1:443\"\r\n[telemetry]\r\nbroker = \"mqtt://old\"\r\n";
-        for (before, line, listen, broker) in [
-            (None, "web", "0.0.0.0:9754", None),
-            (None, "web --broker mqtts://new --broker-ca /x", "0.0.0.0:9754", Some("mqtts://new:8883")),
-            (Some(fleet), "web", "10.0.0.1:443", Some("mqtt://old:1883")),
-            (Some(fleet), "web --listen [::]:1", "[::]:1", Some("mqtt://old:1883")),
-            (
-                Some(fleet),
-                "web --broker mqtt://new --broker-user a\"b --broker-password-file /x",
-                "10.0.0.1:443",
-                Some("mqtt://new:1883"),
-            ),
-        ] {
-            let text = settings(before, &Line::parse_from(line.split(' ')).options);
-            let web = Web::parse(&text, line).unwrap_or_else(|error| panic!("{error}"));
-            let found = web.telemetry.map(|telemetry| telemetry.broker.to_string());
-            assert_eq!((&*web.listen.to_string(), found.as_deref()), (listen, broker), "{line}");
-            assert_eq!(text.contains("# ours"), before.is_some());
-        }
-    }
+    Identity::self_signed(&names).map(Some).map_err(Failure::usage)
 }

@@ -9,6 +9,7 @@
 use std::time::{Duration, SystemTime};
 
 use palisade_core::config::Verb;
+use palisade_core::config::order::Reach;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
@@ -84,7 +85,7 @@ impl Written {
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
         let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
         let (_, verb) =
-            Verb::allowed_remotely().into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
+            Verb::within(Reach::Broker).into_iter().find(|(name, _)| *name == verb).ok_or(4_usize)?;
         let length_ms = match length.as_str() {
             NONE => 0,
             length => humantime::parse_duration(length)

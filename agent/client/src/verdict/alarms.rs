@@ -1,21 +1,22 @@
 //! What works, and needs a person all the same.
 
-use palisade_core::config::Policy;
+use palisade_core::config::{ClusterProbe, Policy};
 use palisade_core::health::{NOT_A_MEMBER, Verdict as Grade};
 use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
-use super::{Problem, Topic};
+use super::{Condition, Problem, Topic, causes};
 use crate::status::{
-    ActiveAlarm, CheckState, HostHealth, HostState, HostStatus, Status, UnhealthyProbeStatus,
+    ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
+    UnhealthyProbeStatus,
 };
 use crate::words::{all_of, span};
 
-/// All that no outage tells already. What operators wanted comes last.
-pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
+/// All that no outage tells already. `status` is `whole`, or a part of it.
+pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let has = |code: AlarmCode| status.alarm(code).is_some();
     let is_told = |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.alarms.contains(alarm));
-    let (mut problems, mut wanted) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
     for alarm in status.active_alarms().filter(|alarm| !is_told(alarm)) {
         let probe = alarm.about.probe.as_ref();
         if alarm.code == AlarmCode::ProbeFailed
@@ -32,7 +33,11 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
         if alarm.code == AlarmCode::FencingDisarmed {
             problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
         }
-        if problem.is_planned() { wanted.push(problem) } else { problems.push(problem) }
+        let host = alarm.about.host.as_ref().and_then(|host| whole.host_named(host));
+        problem.planned = alarm.code == AlarmCode::HostDrained
+            || (alarm.code == AlarmCode::HostInMaintenance
+                && host.is_none_or(|host| host.maintenance_ms != Some(0)));
+        problems.push(problem);
     }
     problems.extend(without_alarm(status, &has).into_iter().map(|(name, what)| Problem::named(name, what)));
     problems.extend(silent(status, &has));
@@ -40,21 +45,58 @@ pub(super) fn all(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     // A single failed look at a probe does not count as a problem: the next one may succeed.
     let unhealthy_probes =
         status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict != Grade::Healthy);
-    // A host that is not a member cannot answer questions about the cluster, and says that it is not one.
-    let unhealthy_probes =
-        unhealthy_probes.filter(|unhealthy| status.admitted || unhealthy.why != NOT_A_MEMBER);
+    let unhealthy_probes = unhealthy_probes.filter_map(|unhealthy| up_to_date(unhealthy, whole));
     problems.extend(unhealthy_probes.map(|unhealthy| Problem {
         topic: Topic::Probe(unhealthy.probe.clone()),
-        ..Problem::alarm(unhealthy_probe_in_words(unhealthy))
+        ..Problem::alarm(unhealthy_probe_in_words(&unhealthy))
     }));
     let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
-    if let Some(itself) = itself.filter(|_| problems.is_empty() && outages.is_empty()) {
+    if let Some(itself) =
+        itself.filter(|_| problems.is_empty() && outages.is_empty() && status.unhealthy_probes.is_empty())
+    {
         // Its own probes and alarms say why. Without any of them its agent was held up.
         let what = format!("{} is degraded: its agent got too little CPU time", itself.name);
         problems.push(Problem::named(format!("degraded {}", itself.name), what));
     }
-    problems.append(&mut wanted);
+    problems.extend(wanted(status));
     problems
+}
+
+/// A probe about the cluster looks seldom, and the status has its present answer. `None`: it has nothing to add.
+fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<UnhealthyProbeStatus> {
+    let Some(asked) = ClusterProbe::ALL.into_iter().find(|asked| asked.label() == unhealthy.probe) else {
+        return (unhealthy.why != NOT_A_MEMBER).then(|| unhealthy.clone());
+    };
+    let now = status.answer(asked);
+    // The outage tells of a missing quorum.
+    let is_told = !status.admitted || (asked == ClusterProbe::Quorum && !status.quorate);
+    let is_over = now.grade == Grade::Healthy || unhealthy.why == NOT_A_MEMBER;
+    (!is_told && !is_over).then(|| UnhealthyProbeStatus {
+        verdict: now.grade,
+        last: Some(now.grade),
+        why: now.why,
+        ..unhealthy.clone()
+    })
+}
+
+/// What operators have switched off, and may forget.
+fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
+    let planned =
+        |name, what| Problem { condition: Condition::Well, planned: true, ..Problem::named(name, what) };
+    let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
+    let stopped = match stopped.map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
+        [] => None,
+        [one] => {
+            Some(format!("{one} is stopped. To start it, run `palisade workload start {one} --reason TEXT`"))
+        }
+        several => Some(format!(
+            "{} are stopped. To start one, run `palisade workload start NAME --reason TEXT`",
+            all_of(several)
+        )),
+    };
+    let muted = status.notes.iter().find(|head| head.state == NoteState::Muted);
+    let muted = muted.map(|head| planned("muted", head.summary.clone()));
+    stopped.map(|what| planned("stopped", what)).into_iter().chain(muted)
 }
 
 /// States for which an agent has an alarm too, but not each release and not at once. Each has a name and a sentence.
@@ -107,7 +149,7 @@ fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Itera
     })
 }
 
-fn is_ill(host: &HostStatus) -> bool {
+pub(super) fn is_ill(host: &HostStatus) -> bool {
     host.health.as_ref().is_some_and(|health| *health != HostHealth::Healthy)
 }
 
@@ -123,14 +165,14 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             || status.lost_site().is_some_and(|(_, site)| host.site.as_deref() == Some(site))
     };
     let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
-        let mut problem =
-            Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state));
+        let mut problem = match causes::plan_of(host, status) {
+            Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
+            None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
+        };
         (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));
         problem
     });
-    let ailing =
-        others().filter(|host| host.state == HostState::Member && (host.needs_attention || is_ill(host)));
-    let ailing: Vec<&str> = ailing.map(|host| host.name.as_str()).collect();
+    let ailing: Vec<&str> = super::ailing(status).collect();
     let ailing = match ailing.as_slice() {
         [] => None,
         [one] => Some(format!("{one} reports a problem: run `palisade status` on {one}")),

@@ -54,6 +54,32 @@ fn alarm(status: &mut Status, code: AlarmCode, about: Subject, what: &str) {
     status.alarm_codes.push(AlarmStatus { code, about, for_ms: Some(2 * MINUTE) });
 }
 
+#[test]
+fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
+    for (has_left, minutes, title) in
+        [(true, 1, "Planned work"), (true, 11, "1 alarm"), (false, 1, "1 alarm")]
+    {
+        let mut status = well();
+        status.view = names(&["b", "c"]);
+        status.host = "b".to_owned();
+        status.hosts[0] = HostStatus {
+            state: "dead".into(),
+            has_left,
+            heard_ms: Some(minutes * MINUTE),
+            ..status.hosts[0].clone()
+        };
+        alarm(
+            &mut status,
+            AlarmCode::LinkSilent,
+            Subject { host: Some("a".to_owned()), ..Subject::default() },
+            "link",
+        );
+        let verdict = Verdict::of(&status);
+        assert_eq!(verdict.title, title, "{verdict:?}");
+        assert_eq!(verdict.problems[0].follows[0].what, "link");
+    }
+}
+
 /// Host b was lost six minutes ago, with db.
 fn lost() -> Status {
     let mut status = well();

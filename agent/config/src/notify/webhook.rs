@@ -11,7 +11,7 @@ use crate::secret::SecretRef;
 use crate::source::{Source, Text, shown};
 
 /// The fields of a message that a template can name.
-pub const PLACEHOLDERS: [&str; 6] = ["id", "cluster", "state", "event", "subject", "text"];
+const PLACEHOLDERS: [&str; 6] = ["id", "cluster", "state", "event", "subject", "text"];
 
 const FORMATS: [(&str, WebhookFormat); 8] = [
     ("json", WebhookFormat::Json),
@@ -57,7 +57,7 @@ pub enum Worded {
 pub enum Piece {
     /// It is sent as it is.
     Text(String),
-    /// One of [`PLACEHOLDERS`].
+    /// A placeholder, such as `subject`.
     Field(&'static str),
 }
 

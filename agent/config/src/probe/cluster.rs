@@ -23,6 +23,12 @@ impl ClusterProbe {
     pub const ALL: [Self; 5] =
         [Self::Fit, Self::Quorum, Self::FencePaths, Self::Witness, Self::Configuration];
 
+    /// The name of the probe that every host has.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        Self::NAMES.get(self as usize).copied().unwrap_or_default()
+    }
+
     /// Whether the engine sounds an alarm of its own for what makes this one fail, with more in it.
     #[must_use]
     pub fn has_alarm_of_engine(self) -> bool {

@@ -346,6 +346,7 @@ impl Engine {
             id: id.number(),
             site: host.site.clone(),
             state,
+            has_left: accepted.is_some_and(|last| last.heartbeat.presence == Presence::Left),
             drained: self.is_drained(id),
             maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
             // Since when is not the engine's to say.

@@ -216,6 +216,8 @@ states! {
         Unscheduled = "none",
         /// No notification waits for an acknowledgement.
         Quiet = "quiet",
+        /// An operator has muted the notifications.
+        Muted = "muted",
         /// No old backup is removed until an operator accepts that the backups have shrunk.
         Held = "held",
         /// Old backups are removed as configured.

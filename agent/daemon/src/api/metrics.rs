@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use palisade_core::health::Anomaly;
-use palisade_core::status::{AlarmStatus, CheckState, FencePathStatus, LocalState, Status, WitnessStatus};
+use palisade_core::status::{
+    AlarmStatus, CheckState, FencePathStatus, LocalState, NoteState, Status, WitnessStatus,
+};
 use serde::Serialize;
 
 use crate::counters::Counters;
 use crate::health::Health;
 use crate::telemetry::SCHEMA;
 use palisade_client::readiness::Readiness;
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 
 /// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
 #[derive(Serialize)]
@@ -159,11 +162,12 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
             let answers = match workload.check.as_ref()?.state {
                 CheckState::Answers | CheckState::Failing => 1,
                 CheckState::Waiting | CheckState::Hangs => 0,
-CheckState::Unknown | CheckState::Other(_) => return None,
+                CheckState::Unknown | CheckState::Other(_) => return None,
             };
             Some((labels(&[("workload", &workload.name)]), answers))
         }),
     );
+    verdict(&mut text, status);
     copies(&mut text, status);
     jobs(&mut text, status);
     let witness = status.witness.proven_ms.map(|age| ("", seconds(age)));
@@ -260,6 +264,41 @@ CheckState::Unknown | CheckState::Other(_) => return None,
         [("", board.warnings().count())],
     );
     text.0
+}
+
+/// What `palisade status` says first, and the last drill.
+fn verdict(text: &mut Text, status: &Status) {
+    // Each of the other hosts is scraped by itself.
+    let problems = Verdict::of_cluster(status, |_| true).problems;
+    let kind = |problem: &Problem| match problem.condition {
+        _ if problem.planned => "planned",
+        Condition::Down => "down",
+        Condition::Alarm | Condition::Well => "alarm",
+    };
+    let count = |name| problems.iter().filter(|problem| kind(problem) == name).count();
+    text.gauge(
+        "problems",
+        "The problems that this host sees, without their consequences. The label `kind` is `down`, `alarm` or `planned`.",
+        ["down", "alarm", "planned"].map(|name| (labels(&[("kind", name)]), count(name))),
+    );
+    let is_down = |name: &String| {
+        problems.iter().any(|problem| matches!(&problem.topic, Topic::Down(names) if names.contains(name)))
+    };
+    let workloads = status.workloads.iter().filter(|_| status.quorate);
+    text.gauge(
+        "workload_down",
+        "Whether a workload that should run does not, is paused, or does not answer. A host without a quorum leaves this out.",
+        workloads.map(|workload| (labels(&[("workload", &workload.name)]), u8::from(is_down(&workload.name)))),
+    );
+    let drill = status.notes.iter().filter(|head| head.is_complete_drill()).max_by_key(|head| head.drill());
+    let passed = drill.map(|head| ("", u8::from(head.state == NoteState::Passed)));
+    text.gauge("drill_passed", "Whether the last complete drill has passed.", passed);
+    let ended = drill.map(|head| ("", head.time_ms / 1000));
+    text.gauge(
+        "drill_timestamp_seconds",
+        "When the report of that drill was last changed, since 1970.",
+        ended,
+    );
 }
 
 /// The copies of workloads' data.

@@ -15,6 +15,7 @@ mod orders;
 pub(crate) mod peers;
 mod routes;
 mod server;
+mod waiting;
 pub(crate) mod why;
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use palisade_client::order::operators_needed;
 use palisade_client::tokens::Tokens;
 use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
 use palisade_core::config::Verb;
+use palisade_core::config::order::Reach;
 
 use super::Caller;
 use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
@@ -29,10 +30,7 @@ pub(super) async fn by_tokens(
         .as_ref()
         .filter(|_| is_given)
         .map_or(1, |orders| operators_needed(orders, verb, at));
-    let tokens = shared
-        .on_disk(Disk::Settings, READ_TIMEOUT, || Tokens::read(palisade_client::tokens::FILE.as_ref()))
-        .await?
-        .map_err(unavailable)?;
+    let tokens = read_tokens(shared).await?;
     match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
         Ok(names) => Ok(Caller { uid: 0, operators: Some(names.into()), ..caller }),
         Err(refusal) => {
@@ -42,8 +40,14 @@ pub(super) async fn by_tokens(
     }
 }
 
-/// The same rules as for signed orders: which orders, and how many operators.
-fn operators(
+pub(super) async fn read_tokens(shared: &Shared) -> Result<Tokens, Refusal> {
+    let read = || Tokens::read(palisade_client::tokens::FILE.as_ref());
+    let tokens = shared.on_disk(Disk::Settings, READ_TIMEOUT, read).await?;
+    tokens.map_err(|why| Refusal(StatusCode::SERVICE_UNAVAILABLE, why))
+}
+
+/// Which orders a token may give, and how many operators an order needs.
+pub(super) fn operators(
     tokens: &Tokens,
     secrets: &[String],
     verb: Verb,
@@ -51,7 +55,7 @@ fn operators(
     now: SystemTime,
 ) -> Result<String, Refusal> {
     let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
-    if !verb.is_remote_allowed {
+    if verb.reach < Reach::Page {
         return Err(forbidden(format!("only root on a host may give the order `{}`", verb.name)));
     }
     let mut names: Vec<&str> = Vec::new();
@@ -63,7 +67,7 @@ fn operators(
                 token.name, token.role
             )));
         }
-        if !names.contains(&token.name.as_str()) {
+        if !names.iter().any(|name| name.eq_ignore_ascii_case(&token.name)) {
             names.push(&token.name);
         }
     }
@@ -109,6 +113,7 @@ mod tests {
             (&["driller"], Verb::Fence, 1, Err(403)),
             (&["driller"], Verb::PlanRun, 1, Err(403)),
             (&["anna"], Verb::Exempt, 1, Err(403)),
+            (&["anna"], Verb::Move, 1, Ok("anna")),
             (&["old"], Verb::Fence, 1, Err(403)),
             (&[&*hash("anna")], Verb::Fence, 1, Err(403)),
             (&["anna", "bert"], Verb::Confirm, 1, Err(403)),

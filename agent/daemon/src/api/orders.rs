@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::{Request, StatusCode};
 use palisade_client::order::{Wanted, one_line};
-use palisade_client::{Losses, OrderBody};
+use palisade_client::{LOSSES, Losses, OrderBody};
 use palisade_core::config::Verb;
 use palisade_proto::Time;
 use serde::Deserialize;
@@ -15,9 +15,13 @@ use super::{ApiRequest, Caller, Order, Outcome, Stated, forecast, forward, jobs,
 use crate::identity::boottime_ms;
 
 /// The longest body of an order (SAFE-12).
-const BODY_MAX: usize = 4096;
+pub(super) const BODY_MAX: usize = 4096;
 /// For reading the configuration with all that it names; shorter than the command line waits.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn bad(what: String) -> Refusal {
+    Refusal(StatusCode::BAD_REQUEST, what)
+}
 
 fn code(outcome: &Outcome) -> StatusCode {
     match outcome {
@@ -36,8 +40,6 @@ pub(super) async fn order(
     at: Option<String>,
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
-    let path = request.uri().path().to_owned();
-    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
     let mut body = body_of(request, BODY_MAX).await.and_then(|bytes| {
         serde_json::from_slice::<OrderBody>(&bytes).map_err(|error| {
             bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
@@ -51,7 +53,19 @@ pub(super) async fn order(
         operators::by_tokens(tokens, verb, at, !asks_losses, by, shared).await?
     };
     is_root(&by)?;
-    let body = body?;
+    carry_out(verb, body?, asks_losses, by, at, shared).await
+}
+
+/// The same for a caller that may give the order.
+pub(super) async fn carry_out(
+    verb: Verb,
+    body: OrderBody,
+    asks_losses: bool,
+    by: Caller,
+    at: Option<String>,
+    shared: &Shared,
+) -> Result<Reply, Refusal> {
+    let path = format!("{}{}", verb.path, if asks_losses { LOSSES } else { "" });
     // Without the tokens, which count only on this host.
     let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
     let OrderBody { host: name, reason, to, length_ms, at: point, question, statement, signature, tokens: _ } =
@@ -63,6 +77,9 @@ pub(super) async fn order(
     if verb.is_for_jobs() {
         if asks_losses {
             return Ok(json(StatusCode::OK, &jobs::preview(wanted).await));
+        }
+        if by.from.is_none() && !wanted.to.is_empty() && !shared.peers.is_me(&wanted.to) {
+            return forward::order(&wanted.to, path, by, &bytes, shared).await;
         }
         let outcome = jobs::order(wanted, by.to_string(), None, &shared.requests).await;
         return Ok(json(code(&outcome), &outcome));

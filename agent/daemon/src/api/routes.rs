@@ -9,10 +9,12 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
+use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{NOTE_MAX, NOTES};
 use palisade_client::order::is_name;
+use palisade_client::order::waiting::{WAITING, WaitingOrders};
 use palisade_client::plans::{PLANS, PlanText};
-use palisade_client::routes::{MARKS, RECORDS, RELOAD, SAVING, STATUS, WHY};
+use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, WHY};
 use palisade_client::verdict::Verdict;
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION};
 use palisade_core::config::Verb;
@@ -23,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, forecast, forward, jobs, metrics, notes, orders, why};
+use super::{ApiRequest, Caller, forecast, forward, jobs, metrics, notes, orders, waiting, why};
 use crate::counters::Counters;
 use crate::fences::neighbour::{self, POWER};
 use crate::health::Health;
@@ -43,8 +45,9 @@ const SHORT_USES: usize = 1;
 const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capacity", "/metrics/global"];
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
-/// The routes that another host may read. Beside these, it may pass on orders, and read and store notes.
-const BETWEEN_HOSTS: [&str; 9] = [STATUS, WHY, MARKS, RECORDS, NOTES, PREDICTION, LACKS, SAVING, POWER];
+/// The routes that another host may read. Beside these, it may pass on orders, change those that wait, and read and store notes.
+const BETWEEN_HOSTS: [&str; 12] =
+    [STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
 
@@ -58,7 +61,11 @@ pub(crate) struct Shared {
     pub(super) journal: PathBuf,
     /// The other hosts, which answer what this host cannot.
     pub(super) peers: Peers,
+    /// The orders that wait for a second operator.
+    pub(super) waiting: Mutex<WaitingOrders>,
     stories: Arc<Semaphore>,
+    /// A page that reads the whole history must not keep `palisade why` out.
+    histories: Arc<Semaphore>,
     settings_disk: Arc<Semaphore>,
     state_disk: Arc<Semaphore>,
     /// Absent for monitoring.
@@ -83,15 +90,17 @@ impl Shared {
         requests: mpsc::Sender<ApiRequest>,
         journal: PathBuf,
     ) -> Self {
-        let [stories, settings_disk, state_disk] =
-            [STORIES, SHORT_USES, SHORT_USES].map(|places| Arc::new(Semaphore::new(places)));
+        let [stories, histories, settings_disk, state_disk] =
+            [STORIES, STORIES, SHORT_USES, SHORT_USES].map(|places| Arc::new(Semaphore::new(places)));
         Self {
             counters,
             health,
             requests,
             journal,
             peers: Peers::default(),
+            waiting: Mutex::default(),
             stories,
+            histories,
             settings_disk,
             state_disk,
             notes: None,
@@ -170,7 +179,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let note = path.strip_prefix(NOTES).and_then(|rest| rest.strip_prefix('/'));
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
-        _ if note.is_some() && request.method() == Method::POST => Method::POST,
+        _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
         path if is_between_hosts || path == PLANS || path == OUTLOOK || is_for_monitoring(path) => {
             Method::GET
         }
@@ -194,6 +203,9 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         let at = at.filter(|_| [Verb::Exempt, Verb::EndExempt].contains(&verb));
         return orders::order(request, verb, asks_losses, caller, at, shared).await;
     }
+    if path == WAITING && allowed == Method::POST {
+        return waiting::change(request, caller, at, shared).await;
+    }
     if let Some(name) = note.filter(|_| allowed == Method::POST) {
         is_root(&caller)?;
         let (_, body) = (query?, body_of(request, NOTE_MAX).await?);
@@ -215,6 +227,15 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         WHY => read_why(query?, shared).await,
         MARKS => read_marks(query?, shared).await,
         RECORDS => read_records(query?, shared).await,
+        HISTORY => {
+            let from = query?.from;
+            let read = move |journal: &Path| {
+                Ok(json(StatusCode::OK, &palisade_journal::history::read(journal, from)?))
+            };
+            long_read(&shared.histories, shared, Box::new(read)).await
+        }
+        LAST_RUN => read_last_run(query?, shared).await,
+        WAITING => Ok(waiting::list(shared)),
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
         LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
@@ -375,7 +396,7 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let read = move |journal: &Path| {
         Ok(json(StatusCode::OK, &why::read(journal, host.as_deref(), before, why::ENTRIES_MAX)?))
     };
-    long_read(shared, Box::new(read)).await
+    long_read(&shared.stories, shared, Box::new(read)).await
 }
 
 async fn read_marks(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
@@ -383,15 +404,15 @@ async fn read_marks(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let read = move |journal: &Path| {
         Ok(json(StatusCode::OK, &palisade_journal::marks(journal, &names, before.unwrap_or(u64::MAX))?))
     };
-    long_read(shared, Box::new(read)).await
+    long_read(&shared.stories, shared, Box::new(read)).await
 }
 
 /// One type for all callers: the agent is locked in memory, with each copy of the code that starts a thread.
 type LongRead = Box<dyn FnOnce(&Path) -> io::Result<Reply> + Send>;
 
 /// A read that may pass over the whole journal, in a thread that may hang.
-async fn long_read(shared: &Shared, read: LongRead) -> Result<Reply, Refusal> {
-    let Ok(place) = Arc::clone(&shared.stories).try_acquire_owned() else {
+async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> Result<Reply, Refusal> {
+    let Ok(place) = Arc::clone(places).try_acquire_owned() else {
         let what =
             "another request is reading the journal. Try again. If this persists, check the journal's disk";
         return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, what.to_owned()));
@@ -423,6 +444,15 @@ async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let unreadable =
         |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the journal cannot be read: {error}"));
     Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))
+}
+
+async fn read_last_run(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+    let job = query.names.concat();
+    let run = shared.on_disk(Disk::State, READ_TIMEOUT, move || JobFiles(&job).last_run()).await?;
+    Ok(json(
+        StatusCode::OK,
+        &run.map_err(|error| Refusal(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?,
+    ))
 }
 
 /// SAFE-7: the kernel says who asks; only root may order.

@@ -15,11 +15,11 @@ use crate::run::Run;
 use crate::time;
 use crate::trouble::Trouble;
 
-/// `all` are the backups of the repository. An error is a warning of a backup that has succeeded.
+/// `all` are the backups of the repository, and lose those that are deleted. An error is a warning of a backup that has succeeded.
 pub(super) fn run(
     backup: &BackupHere,
     tool: &dyn Tool,
-    all: &[Snapshot],
+    all: &mut Vec<Snapshot>,
     ledger: &Ledger,
     run: &Run<'_>,
 ) -> Result<(), Stopped> {
@@ -31,7 +31,11 @@ pub(super) fn run(
         let outdated = keep::outdated(all, &keep, &series, SystemTime::now());
         tool.delete(&outdated, run).map_err(|why| why.beginning_with("old backups were not deleted"))?;
         if !outdated.is_empty() && !tool.repository().append_only {
-            compare(all, &outdated, &tool.snapshots(run)?)?;
+            let after = tool.snapshots(run)?;
+            let compared = compare(all, &outdated, &after);
+            let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
+            all.retain(|one| after.contains(&one.id));
+            compared?;
         }
     }
     Ok(())

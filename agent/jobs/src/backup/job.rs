@@ -47,6 +47,10 @@ impl Job for BackupJob {
         }
     }
 
+    fn workload(&self) -> Option<&str> {
+        self.backup.workload.as_deref()
+    }
+
     fn lane(&self) -> Lane {
         match self.task {
             BackupTask::Save => {

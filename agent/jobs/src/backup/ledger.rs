@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use palisade_client::backups::{LEDGER, Listed};
 use palisade_client::format;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
@@ -15,14 +16,14 @@ use super::shrink::Sizes;
 use super::{BackupHere, Owner, Snapshot};
 use crate::notes::{self, Change, Content, Needs, Unchanged};
 
-/// Begins the name of the note, before the name of the backup.
-const NOTE: &str = "backup-";
 /// Where the agent keeps the notes.
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
 /// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay small.
 const TIMES_MAX: usize = 53;
 /// The same for the backups of a tool that cannot name the cluster. Further ones are kept.
 const CLAIMED_MAX: usize = 2000;
+/// The same for the backups that the page offers to restore.
+const LISTED_MAX: usize = 100;
 /// The same for the machines that the cluster has had.
 const MACHINES_MAX: usize = 256;
 
@@ -35,6 +36,8 @@ pub(super) struct Ledger {
     series: BTreeMap<String, Series>,
     /// The last runs of the jobs that follow the workload, by their names.
     jobs: BTreeMap<String, JobRecord>,
+    /// See [`palisade_client::backups::Listing`].
+    listed: BTreeMap<String, Vec<Listed>>,
     /// Why the note cannot be read, if a later release has written it.
     #[serde(skip)]
     newer: Option<String>,
@@ -159,8 +162,22 @@ impl Ledger {
         snapshots
     }
 
+    /// `all` are the backups in the repository at `place`, the oldest first.
+    pub(super) fn note_listed(&mut self, backup: &BackupHere, place: &str, all: &[Snapshot]) {
+        let usable = all.iter().rev().filter(|one| one.complete && one.owner != Owner::OtherCluster);
+        let listed = |one: &Snapshot| Listed {
+            id: one.short_id().to_owned(),
+            time_ms: one.time_ms(),
+            proven: one.proven,
+        };
+        self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
+        self.listed.insert(place.to_owned(), usable.take(LISTED_MAX).map(listed).collect());
+    }
+
     pub(super) fn note_proven(&mut self, backup: &BackupHere, snapshot: &Snapshot) {
         add_time(&mut self.stored_mut(backup, &snapshot.repository).proven_ms, snapshot);
+        let listed = self.listed.get_mut(&snapshot.repository).into_iter().flatten();
+        listed.for_each(|one| one.proven |= one.time_ms == snapshot.time_ms());
     }
 
     pub(super) fn note_incomplete(&mut self, backup: &BackupHere, snapshot: &Snapshot) {
@@ -198,7 +215,7 @@ impl Ledger {
 
 /// The name of the note.
 pub(super) fn note(backup: &Backup) -> String {
-    format!("{NOTE}{}", backup.name)
+    format!("{LEDGER}{}", backup.name)
 }
 
 fn add_time(times: &mut BTreeSet<u64>, snapshot: &Snapshot) {

@@ -196,6 +196,12 @@ impl Saving<'_> {
             let deletes = !self.unknown.contains_key(&tool.repository().place);
             let deleted =
                 deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, self.run));
+            if self.backup.workload.is_some() {
+                // Only the page reads this list, and the next backup writes it anew.
+                drop(Ledger::change(self.backup, None, |ledger| {
+                    ledger.note_listed(self.backup, &tool.repository().place, all)
+                }));
+            }
             let warning = deleted
                 .and_then(Result::err)
                 .map(Stopped::into_trouble)

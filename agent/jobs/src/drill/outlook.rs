@@ -7,7 +7,7 @@ use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::forecast::{Going, predict};
 use palisade_client::jobs::ms;
 use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
-use palisade_client::verdict::{Problem, Topic, Verdict};
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 use palisade_client::{SOCKET, Status, routes, seconds};
 use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
 use palisade_core::record::AlarmCode;
@@ -163,7 +163,8 @@ impl Facts<'_> {
             self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored(&probe.kind))
         };
         let is_harmless = |problem: &Problem| match &problem.topic {
-            Topic::Alarm(code, _) => codes.contains(code) || problem.is_planned(),
+            _ if problem.condition == Condition::Well => true,
+            Topic::Alarm(code, _) => codes.contains(code) || problem.planned,
             Topic::Probe(name) => {
                 is_ignored(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
             }
@@ -174,6 +175,7 @@ impl Facts<'_> {
             for problem in Verdict::of_cluster(member, |_| true)
                 .problems
                 .into_iter()
+                .flat_map(|problem| [problem.follows.clone(), vec![problem]].concat())
                 .filter(|problem| !is_harmless(problem))
             {
                 if problems.iter().all(|(_, known)| *known != problem.what) {

@@ -135,9 +135,18 @@ impl Curl {
         );
         file.write_all(text.replace('\n', "\r\n").as_bytes()).map_err(failed)?;
         curl.set("upload-file", &format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
-        // One wrong address must not keep the mail from the others.
-        curl.settings += "max-time = 45\nmail-rcpt-allowfails\nwrite-out = \"%{response_code}\"\n";
-        Ok(format!("the relay has accepted the mail with {}", curl.run(run)?.concat()))
+        // One wrong address must not keep the mail from the others. The answers of the relay count as headers.
+        curl.settings += "max-time = 45\nmail-rcpt-allowfails\ndump-header = \"-\"\n";
+        let answers = curl.run(run)?;
+        let last =
+            answers.iter().rfind(|answer| answer.starts_with("250")).map_or("", |answer| answer.trim());
+        Ok(match rejected(&answers, &mail.to).as_slice() {
+            [] => format!("the relay has accepted the mail with {}", curl.hide(last)),
+            some => format!(
+                "the relay has accepted the mail for the other addresses, but has rejected {}",
+                curl.hide(&some.join(", "))
+            ),
+        })
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Vec<String>, Stopped> {
@@ -155,7 +164,9 @@ impl Curl {
         let (ended, lines) = run.within(LIMIT, &mut command, self.settings.as_bytes())?;
         let is_unreachable = ended.status.code().is_some_and(|status| UNREACHABLE.contains(&status));
         let cause = if is_unreachable { Cause::Unreachable } else { Cause::Other };
-        ended.succeeded().map_err(|why| Stopped::failed(cause, self.hide(&why)))?;
+        ended
+            .succeeded()
+            .map_err(|why| Stopped::failed(cause, self.hide(&why.replace("curl: curl:", "curl:"))))?;
         Ok(lines)
     }
 
@@ -176,9 +187,37 @@ impl Curl {
     }
 }
 
+/// The addresses that a relay has rejected, each with its answer. Their answers come last before the 354 that invites the text, and the last
+/// line of an answer has no hyphen after its code (RFC 5321, sections 3.3 and 4.2.1).
+fn rejected(answers: &[String], addresses: &[String]) -> Vec<String> {
+    let whole = answers.iter().map(|line| line.trim()).filter(|line| line.as_bytes().get(3) != Some(&b'-'));
+    let before: Vec<&str> = whole.take_while(|line| !line.starts_with("354")).collect();
+    let each = addresses.iter().zip(before.iter().skip(before.len().saturating_sub(addresses.len())));
+    each.filter(|(_, answer)| !answer.starts_with('2'))
+        .map(|(to, answer)| format!("{to} ({answer})"))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rejected_address_is_named() {
+        let answers = [
+            "220 relay",
+            "250-relay",
+            "250 HELP",
+            "250 OK",
+            "550-no",
+            "550 unknown",
+            "250 OK",
+            "354 go",
+            "250 OK",
+        ];
+        let found = rejected(&answers.map(str::to_owned), &["x@lan", "y@lan"].map(str::to_owned));
+        assert_eq!(found, ["x@lan (550 unknown)"]);
+    }
 
     #[test]
     fn safe_6_no_answer_repeats_a_secret() {

@@ -3,8 +3,9 @@
 //! The messages about an incident become rarer, unless something goes down that the last message has not called down.
 
 use palisade_client::notices::{Delivery, Item, Notice, Notices};
-use palisade_core::config::{Channel, SentBy, WebhookFormat};
+use palisade_core::config::{Channel, SentBy, WebhookFormat, Worded};
 
+use super::formats::format_of;
 use super::incidents::is_urgent;
 
 /// The pause before the first update. It doubles with each message, up to [`PAUSE_MAX_MS`].
@@ -55,8 +56,10 @@ fn is_due(notice: &Notice, channel: &Channel, now_ms: u64) -> bool {
     let has_news = changed.max(acknowledged.filter(|_| is_open).unwrap_or(0)) > sent.revision;
     let pause_ms = (PAUSE_MS << sent.count.saturating_sub(1).min(16)).min(PAUSE_MAX_MS);
     // Alertmanager forgets an alert that is not repeated, and has silences of its own.
-    let forgets =
-        channel.webhook().is_some_and(|webhook| webhook.format == Some(WebhookFormat::Alertmanager));
+    let forgets = channel.webhook().is_some_and(|webhook| match (webhook.format, &webhook.url) {
+        (None, Worded::Plain(url)) => format_of(url) == WebhookFormat::Alertmanager,
+        (format, _) => format == Some(WebhookFormat::Alertmanager),
+    });
     let repeats = is_open
         && (acknowledged.is_none() || forgets)
         && channel.repeat.is_some_and(|repeat| since_ms >= repeat.0);

@@ -81,7 +81,7 @@ pub(super) fn own_json(message: &Message) -> Result<String, String> {
 }
 
 /// The service that a URL belongs to. Only URLs at which Palisade's own JSON shows nothing are known here: Slack, Telegram and ntfy take it.
-fn format_of(url: &str) -> WebhookFormat {
+pub(super) fn format_of(url: &str) -> WebhookFormat {
     let url = url.to_ascii_lowercase();
     let (place, _) = url.split_once('?').unwrap_or((&url, ""));
     let host = place.split('/').nth(2).unwrap_or_default().split(':').next().unwrap_or_default();

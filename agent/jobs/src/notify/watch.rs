@@ -68,6 +68,7 @@ struct Line {
 impl Watch {
     /// Returns whether a job was asked for.
     pub(crate) fn look(&mut self, cluster: &Cluster, status: &Status) -> Result<bool, String> {
+        super::end_mute(status)?;
         if cluster.channels.is_empty() {
             return Ok(false);
         }
@@ -201,10 +202,7 @@ fn problems(status: &Status, rank: usize) -> Vec<(Seen, u64)> {
         [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
     let mut all: Vec<(Seen, u64)> = Vec::new();
     for (reporter, verdict) in verdicts {
-        let unplanned = verdict
-            .problems
-            .iter()
-            .filter(|problem| !problem.is_planned() && !follows_from_maintenance(problem, reporter, status));
+        let unplanned = verdict.problems.iter().filter(|problem| !problem.planned);
         for (seen, hold) in unplanned.map(|problem| seen(problem, reporter)) {
             if all.iter().all(|(known, _)| known.key != seen.key) && (rank == 0 || !seen.workloads.is_empty())
             {
@@ -216,35 +214,20 @@ fn problems(status: &Status, rank: usize) -> Vec<(Seen, u64)> {
     all
 }
 
-/// Whether it is only a consequence of a host's maintenance. A maintenance that lasts too long has an alarm of its own.
-fn follows_from_maintenance(problem: &Problem, reporter: &Status, status: &Status) -> bool {
-    let is_away = |name: &str| {
-        status.host_named(name).is_some_and(|host| host.maintenance_ms.is_some_and(|left| left > 0))
-    };
-    let is_its_device = |device: &String| {
-        reporter.fence_paths.iter().any(|path| path.device == *device && is_away(&path.fences))
-    };
-    match &problem.topic {
-        Topic::Alarm(AlarmCode::CopyMissing, about) => {
-            let workload = about.workload.as_ref().and_then(|name| status.workload_named(name));
-            let copies = workload.and_then(|workload| workload.copies.as_ref());
-            status.hosts.iter().any(|host| {
-                is_away(&host.name) && copies.is_some_and(|copies| copies.of(&host.name).is_some())
-            })
-        }
-        Topic::Alarm(_, about) => about.device.as_ref().is_some_and(is_its_device),
-        Topic::Probe(name) => {
-            name == "quorum"
-                && status.quorum_margin() == 0
-                && status.hosts.iter().any(|host| is_away(&host.name))
-        }
-        Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
-    }
+/// Whether a member has just come back, so that its copies may still catch up.
+fn has_just_rebooted(status: &Status) -> bool {
+    status.hosts.iter().any(|host| {
+        host.state == HostState::Member
+            && status.former_lives.contains(&host.name)
+            && host.state_for_ms.is_some_and(|since| since < ms(UNDER_WAY))
+    })
 }
 
 fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
     // A long text is cut at its end, so the remedy comes first.
-    let more: Vec<&str> = [&problem.remedy, &problem.why].into_iter().flatten().map(String::as_str).collect();
+    let more = [&problem.remedy, &problem.why].into_iter().flatten();
+    let more: Vec<&str> =
+        more.chain(problem.follows.iter().map(|one| &one.what)).map(String::as_str).collect();
     let (more, host, what) = (more.join(". "), &status.host, &problem.what);
     // The drill tells its result by itself.
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
@@ -291,7 +274,9 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
             let about =
                 [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
-            one(format!("{} {}", code.key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), ALARM)
+            let hold =
+                if *code == AlarmCode::CopyMissing && has_just_rebooted(status) { UNDER_WAY } else { ALARM };
+            one(format!("{} {}", code.key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
         }
         // A server needs minutes to boot.
         Topic::Missing(name) => one(

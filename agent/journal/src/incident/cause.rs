@@ -70,6 +70,13 @@ pub enum Cause {
 }
 
 impl Cause {
+    /// Whether it is what operators do on purpose and without harm.
+    #[must_use]
+    pub fn is_planned(self) -> bool {
+        use Cause::{Drained, Left, LetReturn, Ordered, Refused, Restarted, Started};
+        matches!(self, Left | Drained | Restarted | LetReturn | Refused | Ordered | Started)
+    }
+
     /// Whether it is known that something happened, and not how.
     pub(super) fn is_open(self) -> bool {
         matches!(self, Self::Nothing | Self::EndedUnsaid | Self::Lost | Self::ToldDead | Self::Alarm)

@@ -12,6 +12,7 @@ mod facts;
 #[cfg(test)]
 mod golden;
 mod moment;
+pub mod outages;
 mod places;
 mod records;
 mod site;
@@ -161,14 +162,25 @@ fn around(moments: &[Moment], at: usize, names: &Names) -> Option<Account> {
 
 /// The newest incidents in which something happened to a host or a workload, at most `most`, by their beginning.
 pub fn newest(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
+    newest_of(moments, names, most, false)
+}
+
+/// The same without planned work, however much of it there was since.
+pub fn newest_unplanned(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
+    newest_of(moments, names, most, true)
+}
+
+fn newest_of(moments: &[Moment], names: &Names, most: usize, only_unplanned: bool) -> Vec<Account> {
     let mut hosts = extent::hosts(moments);
     hosts.extend(names.hosts.iter().cloned());
     let mut found: Vec<Incident> = hosts.iter().flat_map(|host| extent::find(moments, host, names)).collect();
     found.retain(|incident| incident.grave);
     found.sort_by_key(|incident| incident.began);
-    let older = found.len().saturating_sub(most);
-    let hosts = found.iter().skip(older).map(|incident| (incident.began, account(moments, incident, names)));
-    let mut newest: Vec<(usize, Account)> = hosts.chain(Search::new(moments, names).newest(most)).collect();
+    let hosts = found.iter().rev().map(|incident| (incident.began, account(moments, incident, names)));
+    let hosts = hosts.filter(|(_, account)| !only_unplanned || !account.cause.is_planned()).take(most);
+    let mut newest: Vec<(usize, Account)> = hosts.collect();
+    newest.reverse();
+    newest.extend(Search::new(moments, names).newest(most, only_unplanned));
     newest.sort_by_key(|(began, _)| *began);
     let older = newest.len().saturating_sub(most);
     newest.into_iter().skip(older).map(|(_, account)| account).collect()

@@ -24,6 +24,12 @@ impl Moment {
         Self { ms: clock.ms(&entry), event: event(&entry), entry }
     }
 
+    /// Its event. `None`: it is of a later version.
+    #[must_use]
+    pub fn event(&self) -> Option<&Event> {
+        self.event.as_ref()
+    }
+
     /// The host that wrote it.
     pub(crate) fn writer(&self) -> &str {
         &self.entry.host

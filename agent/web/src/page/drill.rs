@@ -21,7 +21,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                     h1 { "Drills" }
                     @for head in view.heads().iter().filter(is_told) { p { (prose(&head.summary)) } }
                     @if visit.app.source.is_fleet() { p { (prose("For all reports, run `palisade drill report` on a host.")) } }
-                    @if visit.visitor.role.may_give(Verb::DrillHost) { p { a href=(visit.link("/orders")) { "Begin a drill" } } }
+                    @if visit.visitor.role.may_give(Verb::DrillHost) { p { "A drill begins on the page of its host or workload." } }
                 }
                 @if !visit.app.source.is_fleet() { (all(&drills, |drill| Some(visit.link(&format!("/drills/{}", drill.number))))) }
             };

@@ -67,7 +67,7 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
                     @for view in unhealthy.iter().take(LINES_MAX) {
                         li {
                             span { (value(true, &label(view.state, word(view.state)))) }
-                            a href={ "/?cluster=" (view.name) } { (view.name) }
+                            a href={ "?cluster=" (view.name) } { (view.name) }
                             span { (summary(view)) }
                             span { (view.for_ms().map(length).unwrap_or_default()) }
                         }
@@ -79,7 +79,7 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
         @if !well.is_empty() {
             details open[!filter.name.is_empty()] {
                 summary { (value(true, &html! { "well: " (well.len()) })) }
-                ul.names { @for view in well.iter().take(NAMES_MAX) { li { a href={ "/?cluster=" (view.name) } { (view.name) } } } }
+                ul.names { @for view in well.iter().take(NAMES_MAX) { li { a href={ "?cluster=" (view.name) } { (view.name) } } } }
                 @if well.len() > NAMES_MAX { p { "To find one of the others, type a part of its name." } }
             }
         }

@@ -10,6 +10,7 @@ use super::parts::{date, prose, seconds, table, text};
 use super::{Tab, Visit, live};
 use crate::incidents::{Incident, Milestone};
 use crate::refusal::Refusal;
+use crate::view::{Part, View};
 
 /// The most steps on the page of a cluster. Those that say least are left out.
 const STEPS_MAX: usize = 12;
@@ -19,11 +20,15 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
         visit.page(Tab::Incidents, |view, _| {
             let known = match visit.app.source.is_fleet() {
                 true => "This server knows the newest incidents that have happened while it was connected to the broker.",
-                false => "This server knows the newest incidents in the journals of the hosts.",
+                false => "These are the newest incidents in the journals of the hosts.",
             };
+            let (planned, others): (Vec<_>, Vec<_>) = view.incidents().into_iter().partition(|one| one.planned);
             let main = html! {
                 section.verdict { h1 { "Incidents" } p { (known) " " (prose("For older ones, run `palisade why` on a host.")) } }
-                section { (links(visit, view.incidents().iter())) }
+                div.grid {
+                    section { (links(visit, &others)) }
+                    section { h2 { "Planned work " small { "the newest" } } (links(visit, &planned)) }
+                }
             };
             Ok(("Incidents".to_owned(), main))
         })
@@ -117,14 +122,20 @@ pub(super) fn steps(account: &Account, now: Option<&str>) -> Markup {
 
 pub(super) fn link(visit: &Visit, incident: &Incident) -> Markup {
     let since = incident.account.since.as_deref().map_or_else(|| "time unknown".to_owned(), date);
-    html! { a href=(visit.link(&format!("/incidents/{}", incident.id))) { (since) } " " (prose(&incident.account.headline)) }
+    html! { a href=(visit.link(&format!("/incidents/{}", super::escaped(&incident.id)))) { (since) } " " (prose(&incident.account.headline)) }
 }
 
-pub(super) fn links<'a>(visit: &Visit, incidents: impl ExactSizeIterator<Item = &'a Incident>) -> Markup {
+pub(super) fn links(visit: &Visit, incidents: &[&Incident]) -> Markup {
     html! {
         ul.list {
-            @if incidents.len() == 0 { li.quiet { "None is known" } }
+            @if incidents.is_empty() { li.quiet { "None is known" } }
             @for incident in incidents { li { (link(visit, incident)) } }
         }
     }
+}
+
+/// The newest incidents of a part of the cluster, without planned work.
+pub(super) fn section(visit: &Visit, view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
+    let own = view.incidents().into_iter().filter(|one| !one.planned && part.has_incident(one));
+    html! { section { h2 { "Incidents" } (links(visit, &own.take(most).collect::<Vec<_>>())) } }
 }

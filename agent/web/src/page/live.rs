@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
@@ -27,7 +27,7 @@ where
 {
     let page = make(&visit)?;
     if !visit.wants_updates {
-        return Ok(document(&page.title, &visit.body(&page, true), true));
+        return Ok(document(&visit.address, &page.title, &visit.body(&page, true), true));
     }
     let updates =
         Updates { visit, every, make, first: Some(page), sent: Vec::new(), sent_at: Instant::now() };
@@ -56,8 +56,9 @@ impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
                 Some(page) => page,
                 None => {
                     tokio::time::sleep(self.every).await;
-                    let cookie = self.visit.visitor.session.as_ref()?;
-                    locked(&self.visit.app.access).by_session(cookie, Instant::now()).ok()?;
+                    locked(&self.visit.app.access)
+                        .by_session(&self.visit.visitor.session, SystemTime::now())
+                        .ok()?;
                     (self.make)(&self.visit).ok()?
                 }
             };

@@ -1,17 +1,16 @@
 //! Logging in and out.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::extract::{Extension, Form, State};
-use axum::http::header;
+use axum::http::{Method, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
 use serde::Deserialize;
 
 use super::parts::prose;
-use super::{Visit, document};
-use crate::gate::COOKIE;
+use super::{Address, Visit, document, escaped};
 use crate::refusal::Refusal;
 use crate::server::Client;
 use crate::{App, locked};
@@ -21,17 +20,17 @@ pub(super) struct Login {
     token: String,
 }
 
-pub(super) async fn ask() -> Response {
-    form(None)
+pub(super) async fn ask(uri: Uri) -> Response {
+    form(&Address::of(&Method::GET, &uri), None)
 }
 
 /// It tells a stranger nothing, not even the name of the cluster.
-pub(super) fn form(trouble: Option<&str>) -> Response {
+pub(super) fn form(address: &Address, trouble: Option<&str>) -> Response {
     let body = html! {
         header.top { strong { "Palisade" } span {} }
         main {
             section.verdict { h1 { "Log in" } @if let Some(trouble) = trouble { p role="alert" { (prose(trouble)) } } }
-            form method="post" action="/login" {
+            form method="post" action=(address.to(&format!("/login?next={}", escaped(&address.after_login)))) {
                 label for="token" { "Token" }
                 p.hint #hint { (prose("Root makes a token with `palisade web token NAME`")) }
                 input #token name="token" type="password" required autofocus autocomplete="current-password" aria-describedby="hint";
@@ -39,28 +38,32 @@ pub(super) fn form(trouble: Option<&str>) -> Response {
             }
         }
     };
-    document("Log in", &body, false)
+    document(address, "Log in", &body, false)
 }
 
 pub(super) async fn log_in(
     State(app): State<Arc<App>>,
     Extension(client): Extension<Client>,
+    uri: Uri,
     Form(login): Form<Login>,
 ) -> Result<Response, Refusal> {
     let mut access = locked(&app.access);
     let visitor = access.by_token(&login.token, client, Instant::now())?;
     tracing::info!("{} has logged in from {}", visitor.name, client.0);
-    let (cookie, length) = access.log_in(visitor, Instant::now())?;
-    Ok(with_cookie(&cookie, length))
+    let (cookie, length) = access.log_in(&visitor, SystemTime::now())?;
+    let address = Address::of(&Method::POST, &uri);
+    Ok(with_cookie(&access.sessions.cookie_name, &cookie, length, &address.to(&address.after_login)))
 }
 
 pub(super) async fn log_out(visit: Visit) -> Response {
-    locked(&visit.app.access).log_out(&visit.visitor);
-    with_cookie("", Duration::ZERO)
+    let sessions = &mut locked(&visit.app.access).sessions;
+    sessions.end(&visit.visitor.session);
+    with_cookie(&sessions.cookie_name, "", Duration::ZERO, &visit.address.to("/"))
 }
 
-fn with_cookie(value: &str, length: Duration) -> Response {
+/// With `Lax`, a link in a chat opens the page. No GET changes anything.
+fn with_cookie(name: &str, value: &str, length: Duration, next: &str) -> Response {
     let cookie =
-        format!("{COOKIE}={value}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Strict", length.as_secs());
-    ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
+        format!("{name}={value}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Lax", length.as_secs());
+    ([(header::SET_COOKIE, cookie)], Redirect::to(next)).into_response()
 }

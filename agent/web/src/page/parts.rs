@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use maud::{Markup, html};
 use palisade_client::span;
+use palisade_jobs::backup::size;
 
+use crate::orders::Share;
 use crate::view::State;
 
 const DAY_MS: u64 = 86_400_000;
@@ -118,6 +120,20 @@ pub(super) fn table(name: &str, style: &str, columns: &[(&str, &str)], rows: &[V
             }
         }
     }
+}
+
+/// How far a migration or a backup is.
+pub(super) fn share(Share { done_bytes, total_bytes }: Share) -> Markup {
+    html! {
+        @if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
+            progress max="100" value=(percent.min(100)) aria-label="Progress" {} " " (percent.min(100)) " % of " (size(total_bytes))
+        }
+    }
+}
+
+pub(super) fn capital(words: &str) -> String {
+    let mut letters = words.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
 
 pub(super) fn text(text: impl AsRef<str>) -> Markup {

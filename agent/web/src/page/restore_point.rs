@@ -39,7 +39,7 @@ pub(super) fn question(
             p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE." }
         }
         div.grid {
-            form method="get" action="/orders/new" {
+            form method="get" action=(visit.address.to("/orders/new")) {
                 @if let Some(cluster) = &visit.cluster { input type="hidden" name="cluster" value=(cluster); }
                 input type="hidden" name="order" value=(order);
                 @if let Some(question) = question { input type="hidden" name="question" value=(question); }

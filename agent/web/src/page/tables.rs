@@ -5,29 +5,44 @@ use palisade_client::copy_words;
 use palisade_client::readiness::Readiness;
 use palisade_client::status::{
     AddressStatus, CheckState, CopyRole, CopyStatus, FencePathStatus, HostHealth, HostState, HostStatus,
-    SiteState, SiteStatus, Takeover, WorkloadStatus,
+    MigrationStatus, SiteState, SiteStatus, Takeover, WorkloadStatus,
 };
-use palisade_client::verdict::could_start_on;
+use palisade_client::verdict::{could_start_on, without_watchdog};
 use palisade_client::{all_of, span};
 
-use super::parts::{ago, label, length, moment, names, prose, seen, table, text, value};
+use super::Visit;
+use super::parts::{ago, label, length, moment, names, prose, seen, share, table, text, value};
 use crate::clusters::Report;
-use crate::view::{Backup, State, View};
+use crate::orders::Share;
+use crate::view::{Backup, Part, State, View};
 
 /// What a host has said about itself is unknown after so long without a heartbeat.
 const HEARD_MS: u64 = 3000;
 
+/// The workloads of a host that its row names.
+const RUNS_MAX: usize = 12;
+
 /// The report that counts, at the time of the view.
-struct Shown<'a> {
+pub(super) struct Tables<'a> {
+    visit: &'a Visit,
+    /// The rows that are shown.
+    part: Part<'a>,
     view: &'a View<'a>,
     report: &'a Report,
     is_fresh: bool,
     age_ms: u64,
 }
 
-impl<'a> Shown<'a> {
-    fn new(view: &'a View<'a>, report: &'a Report) -> Self {
-        Self { view, report, is_fresh: view.state != State::Unknown, age_ms: report.age_ms(view.now) }
+impl<'a> Tables<'a> {
+    pub(super) fn new(visit: &'a Visit, view: &'a View<'a>, report: &'a Report, part: Part<'a>) -> Self {
+        Self {
+            visit,
+            part,
+            view,
+            report,
+            is_fresh: view.state != State::Unknown,
+            age_ms: report.age_ms(view.now),
+        }
     }
 
     /// A length of time in the report, which has grown since.
@@ -98,7 +113,10 @@ impl<'a> Shown<'a> {
         let is_awaited = status.workloads.iter().any(|one| one.waits_for.contains(&host.name));
         let runs = match is_awaited && !host.last_ran.is_empty() {
             true => format!("{}, perhaps", all_of(&host.last_ran)),
-            false => names(&runs, "nothing"),
+            false => match runs.split_at_checked(RUNS_MAX) {
+                Some((first, more @ [_, _, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+                Some(_) | None => names(&runs, "nothing"),
+            },
         };
         let health = host.health.as_ref().map_or_else(
             || label(State::Unknown, "unknown"),
@@ -113,10 +131,10 @@ impl<'a> Shown<'a> {
             },
         );
         let (state, runs) = (value(self.is_fresh, &state), value(self.is_fresh, &text(runs)));
-        vec![text(&host.name), state, runs, health, seen(self.now(self.heard_ms(&host.name)))]
+        vec![self.visit.host_link(&host.name), state, runs, health, seen(self.now(self.heard_ms(&host.name)))]
     }
 
-    fn workload(&self, workload: &WorkloadStatus) -> Vec<Markup> {
+    fn workload(&self, workload: &'a WorkloadStatus) -> Vec<Markup> {
         let status = &self.report.status;
         let running: Vec<&String> =
             workload.on.iter().filter(|host| !workload.not_yet_on.contains(host)).collect();
@@ -131,6 +149,10 @@ impl<'a> Shown<'a> {
             .is_some_and(|check| check.state == CheckState::Hangs);
         let state = html! {
             @if hangs { (label(State::Down, "does not answer")) " on " (all_of(&running)) }
+            @else if let Some((host, migration)) = self.migration(workload) {
+                "migrates from " (host) " to " (migration.to) " "
+                (share(Share { done_bytes: migration.total.saturating_sub(migration.remaining), total_bytes: migration.total }))
+            }
             @else if !running.is_empty() { "running on " (all_of(&running)) }
             @else if !workload.is_wanted() { (label(State::Planned, "stopped")) }
             // A host without a quorum may be the one that is cut off.
@@ -164,13 +186,30 @@ impl<'a> Shown<'a> {
             .or(workload.waits_for.first())
             .map_or(Some(0), |host| self.heard_ms(host));
         vec![
-            text(&workload.name),
+            self.visit.workload_link(&workload.name),
             value(self.is_fresh, &state),
             value(self.is_fresh, &others),
             text(names(&addresses, "none")),
             text(self.now(lasts).map(length).unwrap_or_default()),
             seen(self.now(heard)),
         ]
+    }
+
+    /// Only the host that a guest leaves knows of its migration.
+    fn migration(&self, workload: &'a WorkloadStatus) -> Option<(&'a String, &'a MigrationStatus)> {
+        workload.on.iter().filter(|_| workload.guest.is_some()).find_map(|host| {
+            Some((
+                host,
+                self.view
+                    .fresh(host)?
+                    .status
+                    .workload_named(&workload.name)?
+                    .guest
+                    .as_ref()?
+                    .migration
+                    .as_ref()?,
+            ))
+        })
     }
 
     fn copy(&self, workload: &str, copy: &CopyStatus) -> Vec<Markup> {
@@ -195,13 +234,13 @@ impl<'a> Shown<'a> {
     }
 
     fn backup(&self, backup: &Backup<'_>) -> Vec<Markup> {
-        let Backup { name, report, save, prove } = backup;
+        let Backup { name, report, save, prove, is_here } = backup;
         let (is_fresh, age_ms) = (report.is_fresh(self.view.now), report.age_ms(self.view.now));
         let now = |ms: Option<u64>| ms.map(|ms| ms.saturating_add(age_ms));
         let jobs = || [Some(save), prove.as_ref()].into_iter().flatten();
         let trouble = jobs().find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
         let state = html! {
-            @if let Some(why) = &save.not_here { (label(State::Planned, "not made")) " " (why) }
+            @if !is_here { (label(State::Planned, "not made")) " " (save.not_here.as_deref().unwrap_or_default()) }
             @else if let Some(trouble) = trouble { (label(State::Alarm, "alarm")) " " (prose(trouble)) }
             @else if let Some(progress) = &save.progress { (progress.step) " on " (report.status.host) }
             @else { "made on " (report.status.host) }
@@ -238,97 +277,133 @@ impl<'a> Shown<'a> {
             }
         }
     }
-}
 
-pub(super) fn all(view: &View<'_>, report: &Report) -> Markup {
-    let (shown, status) = (Shown::new(view, report), &report.status);
-    let hosts: Vec<_> = status.hosts.iter().map(|host| shown.host(host)).collect();
-    let workloads: Vec<_> = status.workloads.iter().map(|workload| shown.workload(workload)).collect();
-    let copied = view.with_copies(status).workloads;
-    let copies = copied
-        .iter()
-        .flat_map(|one| one.copies.iter().flat_map(|all| &all.hosts).map(move |copy| (&one.name, copy)));
-    let copies: Vec<_> = copies.map(|(name, copy)| shown.copy(name, copy)).collect();
-    let backups: Vec<_> = view.backups().iter().map(|backup| shown.backup(backup)).collect();
-    let paths: Vec<_> = status.fence_paths.iter().map(|path| shown.path(path)).collect();
-    let members = status.hosts.iter().filter(|host| host.state == HostState::Member).count();
-    let running = status
-        .workloads
-        .iter()
-        .filter(|one| one.on.iter().any(|host| !one.not_yet_on.contains(host)))
-        .count();
-    let failing = status.fence_paths.iter().filter(|path| path.error.is_some()).count();
-    let sites: Vec<_> = status.sites.iter().map(|site| shown.site(site)).collect();
-    html! {
-        (shown.section("Sites", "", &[("Site", ""), ("State", ""), ("Hosts", ""), ("Runs", ""), ("Seen", "n")], &sites))
-        (shown.section(
-            "Hosts",
-            &format!("members: {members} of {}", hosts.len()),
-            &[("Host", ""), ("State", ""), ("Runs", ""), ("Health", ""), ("Seen", "n")],
-            &hosts,
-        ))
-        (shown.section(
-            "Workloads",
-            &format!("running: {running} of {}", workloads.len()),
-            &[("Workload", ""), ("State", ""), ("Can also run on", ""), ("Address", "w"), ("For", "n"), ("Seen", "n")],
-            &workloads,
-        ))
-        (shown.section(
-            "Data copies",
+    pub(super) fn sites(&self) -> Markup {
+        let rows: Vec<_> = self.report.status.sites.iter().map(|site| self.site(site)).collect();
+        self.section(
+            "Sites",
             "",
-            &[("Data", ""), ("Copy", ""), ("Has all data", ""), ("Behind", ""), ("Remarks", "w"), ("Seen", "n")],
-            &copies,
-        ))
-        (shown.section(
-            "Backups",
-            "",
-            &[("Backup of", ""), ("Last proven restore", ""), ("It took", ""), ("State", ""), ("Newest", "n")],
-            &backups,
-        ))
-        (shown.section(
-            "Fence paths",
-            &format!("failing: {failing} of {}", paths.len()),
-            &[("Fences", ""), ("Device", ""), ("Last answer", ""), ("Tested", "n")],
-            &paths,
-        ))
+            &[("Site", ""), ("State", ""), ("Hosts", ""), ("Runs", ""), ("Seen", "n")],
+            &rows,
+        )
     }
-}
 
-pub(super) fn quorum(view: &View<'_>, report: &Report) -> Markup {
-    let (shown, status) = (Shown::new(view, report), &report.status);
-    let votes = html! {
-        @if !status.quorate { (label(State::Down, "no quorum")) " " }
-        (status.view.len()) " of " (status.electorate.len()) " votes"
-        @if status.witness.granting { " and the witness" }
-        @match status.quorum_margin() {
-            ..0 => {}
-            0 => { ". The cluster cannot lose another host" }
-            1 => { ". The cluster can lose 1 more host" }
-            more => { ". The cluster can lose " (more) " more hosts" }
+    pub(super) fn hosts(&self) -> Markup {
+        let hosts = || self.report.status.hosts.iter().filter(|host| self.part.has([&host.name], None));
+        let rows: Vec<_> = hosts().map(|host| self.host(host)).collect();
+        let members = hosts().filter(|host| host.state == HostState::Member).count();
+        let columns = [("Host", ""), ("State", ""), ("Runs", ""), ("Health", ""), ("Seen", "n")];
+        self.section("Hosts", &format!("members: {members} of {}", rows.len()), &columns, &rows)
+    }
+
+    pub(super) fn workloads(&self) -> Markup {
+        let all = || {
+            self.report
+                .status
+                .workloads
+                .iter()
+                .filter(|one| self.part.has(one.on.iter().chain(&one.waits_for), Some(&one.name)))
+        };
+        let rows: Vec<_> = all().map(|workload| self.workload(workload)).collect();
+        let running = all().filter(|one| one.runs_on().is_some()).count();
+        let columns = [
+            ("Workload", ""),
+            ("State", ""),
+            ("Can also run on", ""),
+            ("Address", "w"),
+            ("For", "n"),
+            ("Seen", "n"),
+        ];
+        self.section("Workloads", &format!("running: {running} of {}", rows.len()), &columns, &rows)
+    }
+
+    pub(super) fn copies(&self) -> Markup {
+        if self.report.status.workloads.iter().all(|one| one.copies.is_none()) {
+            return html! {};
         }
-    };
-    let witness = html! {
-        @if !status.witness.configured { "none" }
-        @else if status.witness.is_silent() { (label(State::Alarm, "does not answer")) }
-        @else if status.witness.proven_ms.is_some() { "answered " (ago(shown.now(status.witness.proven_ms))) }
-        @else { "no answer yet" }
-    };
-    let Readiness { score, parts, last_drill, .. } = Readiness::of(status);
-    let drill =
-        text(last_drill.map_or_else(
+        let copied = self.view.with_copies(&self.report.status).workloads;
+        let copies = copied
+            .iter()
+            .flat_map(|one| one.copies.iter().flat_map(|all| &all.hosts).map(move |copy| (&one.name, copy)));
+        let copies = copies.filter(|(name, copy)| self.part.has([&copy.host], Some(name)));
+        let rows: Vec<_> = copies.map(|(name, copy)| self.copy(name, copy)).collect();
+        let columns = [
+            ("Data", ""),
+            ("Copy", ""),
+            ("Has all data", ""),
+            ("Behind", ""),
+            ("Remarks", "w"),
+            ("Seen", "n"),
+        ];
+        self.section("Data copies", "", &columns, &rows)
+    }
+
+    /// The page of a host or a workload also offers their orders.
+    pub(super) fn backups(&self) -> Markup {
+        let all = self.view.backups();
+        let rows: Vec<_> = all
+            .iter()
+            .filter(|backup| self.part.has_backup(backup))
+            .map(|backup| self.backup(backup))
+            .collect();
+        let columns =
+            [("Backup of", ""), ("Last proven restore", ""), ("It took", ""), ("State", ""), ("Newest", "n")];
+        html! {
+            @if !rows.is_empty() {
+                section {
+                    h2 { "Backups" }
+                    (table("Backups", "fold", &columns, &rows))
+                    @if !matches!(self.part, Part::All) { (self.visit.actions(&crate::actions::of_backups(self.view, self.part))) }
+                }
+            }
+        }
+    }
+
+    pub(super) fn paths(&self) -> Markup {
+        let paths =
+            || self.report.status.fence_paths.iter().filter(|path| self.part.has([&path.fences], None));
+        let rows: Vec<_> = paths().map(|path| self.path(path)).collect();
+        let failing = paths().filter(|path| path.error.is_some()).count();
+        let columns = [("Fences", ""), ("Device", ""), ("Last answer", ""), ("Tested", "n")];
+        self.section("Fence paths", &format!("failing: {failing} of {}", rows.len()), &columns, &rows)
+    }
+
+    pub(super) fn quorum(&self) -> Markup {
+        let status = &self.report.status;
+        let votes = html! {
+            @if !status.quorate { (label(State::Down, "no quorum")) " " }
+            (status.view.len()) " of " (status.electorate.len()) " votes"
+            @if status.witness.granting { " and the witness" }
+            @match status.quorum_margin() {
+                ..0 => {}
+                0 => { ". The cluster cannot lose another host" }
+                1 => { ". The cluster can lose 1 more host" }
+                more => { ". The cluster can lose " (more) " more hosts" }
+            }
+        };
+        let witness = html! {
+            @if !status.witness.configured { "none" }
+            @else if status.witness.is_silent() { (label(State::Alarm, "does not answer")) }
+            @else if status.witness.proven_ms.is_some() { "answered " (ago(self.now(status.witness.proven_ms))) }
+            @else { "no answer yet" }
+        };
+        let Readiness { score, parts, last_drill, .. } = Readiness::of(status);
+        let drill = text(last_drill.map_or_else(
             || "never".to_owned(),
             |drill| format!("{}, {}", moment(drill.time_ms), drill.verdict),
         ));
-    let readiness = html! {
-        (score) " of 100, as host " (status.host) " sees it"
-        @for (at, why) in parts.iter().filter_map(|part| part.why.as_ref()).enumerate() { (if at == 0 { ": " } else { "; " }) (why) }
-    };
-    html! {
-        section {
-            h2 { "Quorum and readiness" }
-            dl.facts {
-                @for (name, fact) in [("Quorum", votes), ("Witness", witness), ("Readiness", readiness), ("Last drill", drill)] {
-                    dt { (name) } dd { (value(shown.is_fresh, &fact)) }
+        let readiness = html! {
+            (score) " of 100, as host " (status.host) " sees it"
+            @for (at, why) in parts.iter().filter_map(|part| part.why.as_ref()).enumerate() { (if at == 0 { ": " } else { "; " }) (why) }
+        };
+        html! {
+            section {
+                h2 { "Quorum and readiness" }
+                dl.facts {
+                    @for (name, fact) in [("Quorum", votes), ("Witness", witness), ("Readiness", readiness), ("Last drill", drill)] {
+                        dt { (name) } dd { (value(self.is_fresh, &fact)) }
+                    }
+                    @if let Some(note) = without_watchdog(status) { dt { "Watchdog" } dd { (prose(&note)) } }
                 }
             }
         }

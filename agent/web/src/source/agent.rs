@@ -1,15 +1,17 @@
 //! One cluster, by the socket of this host's agent. The agent passes on the questions for the other hosts.
 
+mod journals;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use palisade_client::backups::LEDGER;
 use palisade_client::notes::{Note, NoteHead};
 use palisade_client::notices::NOTICES;
 use palisade_client::routes::{self, AgentError, Request};
 use palisade_client::{ClientError, Status};
-use palisade_journal::incident::story::Story;
 use serde_json::{Value, from_value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -40,8 +42,6 @@ const FORWARDED: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(12);
 /// The longest answer that is read.
 const ANSWER_MAX: u64 = 8 << 20;
-/// The records of all hosts that are kept: more than a thousand.
-const RECORD_BYTES: usize = 512 * 1024;
 
 /// The data that the tasks of all hosts share.
 struct Asker {
@@ -63,7 +63,7 @@ struct Own {
 }
 
 /// The state and the journal of a host are read by separate tasks, because a disk may hang.
-struct Tasks([JoinHandle<()>; 2]);
+struct Tasks([JoinHandle<()>; 3]);
 
 impl Drop for Tasks {
     fn drop(&mut self) {
@@ -74,6 +74,8 @@ impl Drop for Tasks {
 pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
     tokio::spawn(Arc::clone(&asker).follow_journal(None));
+    tokio::spawn(Arc::clone(&asker).follow_waiting(None));
+    tokio::spawn(Arc::clone(&asker).digest_history());
     tokio::spawn(Arc::clone(&asker).follow_notes());
     tokio::spawn(Arc::clone(&asker).follow_forecast());
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
@@ -87,7 +89,12 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 for name in names() {
                     others.entry(name.clone()).or_insert_with(|| {
                         let state = tokio::spawn(Arc::clone(&asker).follow_state(name.clone()));
-                        Tasks([state, tokio::spawn(Arc::clone(&asker).follow_journal(Some(name.clone())))])
+                        let waiting = tokio::spawn(Arc::clone(&asker).follow_waiting(Some(name.clone())));
+                        Tasks([
+                            state,
+                            waiting,
+                            tokio::spawn(Arc::clone(&asker).follow_journal(Some(name.clone()))),
+                        ])
                     });
                 }
                 asker.take_own(status, asked);
@@ -108,7 +115,7 @@ impl Asker {
             own.notes.clone_from(&status.notes);
         }
         let mut clusters = locked(&self.app.clusters);
-        clusters.trouble = None;
+        (clusters.trouble, clusters.here) = (None, Some(status.host.clone()));
         clusters.all.retain(|name, _| *name == status.cluster);
         let reports = &mut clusters.all.entry(status.cluster.clone()).or_default().reports;
         reports.retain(|name, _| status.hosts.iter().any(|host| host.name == *name));
@@ -146,6 +153,26 @@ impl Asker {
             {
                 cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
             }
+        }
+    }
+
+    /// The names of the cluster, and of this host or the other one.
+    fn names(&self, host: Option<&str>) -> Option<(String, String)> {
+        let cluster = locked(&self.own).cluster.clone()?;
+        Some((cluster, host.map(str::to_owned).or_else(|| locked(&self.app.clusters).here.clone())?))
+    }
+
+    /// Asks for the orders that wait for a second operator.
+    async fn follow_waiting(self: Arc<Self>, host: Option<String>) {
+        loop {
+            self.pause(host.as_deref(), None).await;
+            let asked = SystemTime::now();
+            if let Some(held) = self.get_at(host.as_deref(), routes::waiting()).await
+                && let Some((cluster, host)) = self.names(host.as_deref())
+            {
+                locked(&self.app.orders).take_held(&cluster, &host, held, asked);
+            }
+            sleep(OTHER_INTERVAL - POLL).await;
         }
     }
 
@@ -207,7 +234,10 @@ impl Asker {
                 (None, None) if head.name == NOTICES => {
                     notes.notices = from_value(content).unwrap_or_default()
                 }
-                (None, None) => {}
+                (None, None) => {
+                    let backup = head.name.strip_prefix(LEDGER).map(str::to_owned);
+                    notes.listings.extend(backup.zip(from_value(content).ok()));
+                }
             });
             known.push(head);
         }
@@ -217,35 +247,6 @@ impl Asker {
     fn change_notes(&self, change: impl FnOnce(&mut Notes)) {
         if let Some(cluster) = locked(&self.app.clusters).all.values_mut().next() {
             change(&mut cluster.notes);
-        }
-    }
-
-    async fn follow_journal(self: Arc<Self>, host: Option<String>) {
-        let (mut asked, mut last) = (None, None::<palisade_journal::Line>);
-        loop {
-            self.pause(host.as_deref(), asked).await;
-            asked = Some(Instant::now());
-            let request = routes::records(last.as_ref().map_or(0, |last| last.n));
-            let Some(Story { mut entries, .. }) = self.get_at(host.as_deref(), request).await else {
-                continue;
-            };
-            let Some(name) = locked(&self.own).cluster.clone() else { continue };
-            // The answer begins with the last known record, unless more have followed it than one answer has.
-            let is_another_journal = last
-                .as_ref()
-                .is_some_and(|last| entries.first().is_none_or(|first| first.n == last.n && first != last));
-            entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
-            if !entries.is_empty() {
-                locked(&self.own).last_record = Some(Instant::now());
-            }
-            let mut clusters = locked(&self.app.clusters);
-            let Some(cluster) = clusters.all.get_mut(&name) else { continue };
-            if let Some(old) = last.take_if(|_| is_another_journal) {
-                cluster.records.forget(&old.host);
-                continue;
-            }
-            entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
-            last = entries.pop().or(last);
         }
     }
 }

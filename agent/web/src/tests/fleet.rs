@@ -26,7 +26,7 @@ fn publish(listener: &mut Listener<'_>, cluster: &str, host: &str, payload: &str
 
 #[test]
 fn only_a_recent_report_on_its_own_topic_counts() {
-    let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into());
+    let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), "/nonexistent".as_ref());
     let mut listener = Listener::new(&app);
     let alone = |cluster: &str| Status { view: vec!["a".to_owned()], ..well(cluster, "a") };
     let report = |cluster: &str, age_s| state_message(&alone(cluster), age_s);

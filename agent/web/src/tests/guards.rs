@@ -1,9 +1,12 @@
 //! Requests that must be refused, and texts that must stay text.
 
+use std::time::SystemTime;
+
 use palisade_testing::run;
 
 use super::*;
 use crate::access::{Access, FAILURE_PERIOD, FAILURES_MAX};
+use crate::certificate::{fingerprint, own_names};
 use crate::gate::BODY_MAX;
 use crate::server::{CONNECTIONS_OF_CLIENT, Client};
 
@@ -17,13 +20,14 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
         let page = server.ask("GET /orders/new?order=fence+b", &[&anna], "").await.text;
         let order =
             format!("order=fence&about=b&reason=x&form={}", between(&page, "name=\"form\" value=\"", "\""));
+        let guess = format!("cookie: {}=guess", locked(&server.app.access).sessions.cookie_name);
         let large = "x".repeat(BODY_MAX + 1);
         let cases: [(&str, &[&str], &str, u16, &str); 21] = [
             ("GET /", &[], "", 401, "no_token"),
             ("GET /nothing", &[], "", 401, "no_token"),
             ("GET /", &[VIEWER], "", 401, "no_token"),
             ("GET /v1/status", &[&anna], "", 401, "no_token"),
-            ("GET /", &["cookie: __Host-session=guess"], "", 401, "expired"),
+            ("GET /", &[&guess], "", 401, "expired"),
             ("GET /v1/status", &["authorization: Bearer guess"], "", 401, "wrong_token"),
             ("GET /v1/status", &["authorization: Bearer old"], "", 401, "expired"),
             ("POST /login", &[FORM, OWN], "token=old", 401, "expired"),
@@ -89,27 +93,51 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
 fn logins_are_limited_and_sessions_end() {
     let dir = TempDir::new();
     write_tokens(&dir, &["anna"]);
-    let (mut access, now) = (Access::new(dir.path().join("tokens.json")), Instant::now());
-    let [one, other] = [1, 2].map(|last| Client([10, 0, 0, last].into()));
-    let mut code =
-        |token, client, now| access.by_token(token, client, now).err().map(|refusal| refusal.reason.code());
+    let open = || Access::new(dir.path().join("tokens.json"), dir.path());
+    let (mut access, now) = (open(), Instant::now());
+    let proxy = Client([10, 0, 0, 1].into());
+    let mut code = |token, now| access.by_token(token, proxy, now).err().map(|refusal| refusal.reason.code());
     for _ in 0..FAILURES_MAX {
-        assert_eq!(code("guess", one, now), Some("wrong_token"));
+        assert_eq!(code("guess", now), Some("wrong_token"));
     }
-    assert_eq!(code("anna", one, now), Some("too_many_logins"));
-    assert_eq!((code("anna", other, now), code("anna", one, now + FAILURE_PERIOD)), (None, None));
+    assert_eq!((code("guess", now), code("anna", now)), (Some("too_many_logins"), None));
+    assert_eq!(code("guess", now + FAILURE_PERIOD), Some("wrong_token"));
 
-    let anna = access.by_token("anna", one, now).unwrap();
-    let (cookie, length) = access.log_in(anna.clone(), now).unwrap();
+    let (anna, now) = (access.by_token("anna", proxy, now).unwrap(), SystemTime::now());
+    let (cookie, length) = access.log_in(&anna, now).unwrap();
     assert_eq!(length, Duration::from_secs(3600));
+    // After a restart.
+    let mut access = open();
+    assert_eq!(access.by_session(&cookie, now + length / 2).unwrap().token, anna.token);
+    assert!(access.by_session(&cookie, now + length).is_err());
+    let file = std::fs::read_to_string(dir.path().join("sessions.json")).unwrap();
     assert!(
-        access.by_session(&cookie, now + length / 2).is_ok()
-            && access.by_session(&cookie, now + length).is_err()
+        !file.contains(&cookie) && !file.contains("anna") && !file.contains("97,110,110,97"),
+        "SAFE-6: {file}"
     );
     for _ in 0..16 {
-        access.log_in(anna.clone(), now + length / 2).unwrap();
+        access.log_in(&anna, now + length / 2).unwrap();
     }
     assert!(access.by_session(&cookie, now + length / 2).is_err(), "the oldest of too many sessions");
+}
+
+#[test]
+fn a_login_leads_to_the_link_that_was_asked_for_and_to_no_other_server() {
+    run(async {
+        let server = Server::with(well("edge", "a")).await;
+        let form = server.ask("GET /orders/7?cluster=edge", &[], "").await.text;
+        assert_eq!(between(&form, "action=\"", "\""), "../login?next=%2Forders%2F7%3Fcluster%3Dedge");
+        for (next, place) in [
+            ("%2Forders%2F7%3Fcluster%3Dedge", "./orders/7?cluster=edge"),
+            ("//other.example/", "./other.example/"),
+            ("https://other.example/", "./"),
+            ("/../other", "./"),
+            ("/%0D%0Ax:+y", "./"),
+        ] {
+            let answer = server.ask(&format!("POST /login?next={next}"), &[FORM, OWN], "token=anna").await;
+            assert_eq!(between(&answer.text, "location: ", "\r\n"), place);
+        }
+    });
 }
 
 #[test]
@@ -154,7 +182,7 @@ fn names_and_the_texts_of_devices_stay_text() {
         status.alarms.push("run `palisade <x-bad>`".to_owned());
         let server = Server::with(status).await;
         let anna = server.log_in("anna").await;
-        for path in ["/", "/orders", "/orders/new?order=fence+b", "/?cluster=%3Cx-bad%3E"] {
+        for path in ["/", "/hosts/b", "/orders/new?order=fence+b", "/?cluster=%3Cx-bad%3E"] {
             let page = server.ask(&format!("GET {path}"), &[&anna], "").await.text;
             assert!(page.contains("&lt;x-bad&gt;") && !page.contains("<x-bad"), "{path}: {page}");
         }
@@ -169,9 +197,19 @@ fn a_certificate_and_its_key_must_belong_together() {
     for (certificate, key, expected) in [
         (saved(&one.certificate), saved(&one.key), ""),
         (one.certificate.clone(), other.key.to_vec(), "the key does not belong to the certificate"),
-        (one.key.to_vec(), one.certificate.clone(), "the certificate is not in PEM format"),
+        (one.key.to_vec(), one.key.to_vec(), "the certificate is not in PEM format"),
         (one.certificate.clone(), Vec::new(), "the key is not in PEM format, or has a passphrase"),
     ] {
-        assert_eq!(Identity { certificate, key: key.into() }.server().err().unwrap_or_default(), expected);
+        assert_eq!(Identity::given(&certificate, &key).err().unwrap_or_default(), expected);
     }
+    // As `openssl pkcs12 -nodes` writes it, but with the CA first.
+    let all = [b"Bag Attributes\n", &*other.certificate, &*one.key, &*one.certificate].concat();
+    let given = Identity::given(&all, &all).unwrap();
+    assert_eq!(fingerprint(&given.certificate), fingerprint(&one.certificate));
+    assert!(
+        !String::from_utf8_lossy(&given.certificate).contains("KEY")
+            && !String::from_utf8_lossy(&given.key).contains("CERT")
+    );
+    let names = ["a", "ha.example.org", "10.0.0.1", "fd00::1"].map(str::to_owned);
+    assert_eq!(own_names(&Identity::self_signed(&names).unwrap().certificate).unwrap(), names);
 }

@@ -152,6 +152,8 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     let save = JobStatus {
         name: backup.name.clone(),
         every_ms: backup.schedule.longest().0,
+        // The row has this field already.
+        workload: None,
         ..status(BackupTask::Save)?
     };
     let jobs =

@@ -37,7 +37,7 @@ const VERDICT_MIN: usize = 2;
 const FORECAST_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The answer of the agent, which a thread of its own asks.
-type Asked = Result<(Box<Status>, Vec<Prediction>), String>;
+type Asked = Result<(Box<Status>, Vec<Status>, Vec<Prediction>), String>;
 
 pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
     if !std::io::stdout().is_terminal() {
@@ -59,7 +59,8 @@ pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
         .map_err(failed("signals"))?;
     let (news, answers) = Asking::begin(socket, interval)?;
     let _screen = Screen::enter();
-    let mut watch = Watch { interval, answered: None, predictions: Vec::new(), silent: None };
+    let mut watch =
+        Watch { interval, answered: None, others: Vec::new(), predictions: Vec::new(), silent: None };
     loop {
         draw(&watch.frame(
             terminal::size().unwrap_or((terminal::COLUMNS, terminal::ROWS)),
@@ -131,7 +132,12 @@ fn status(socket: &Path, forecast: &mut Option<(Instant, Vec<Prediction>)>) -> A
         *forecast =
             before.or_else(|| Some((Instant::now(), routes::outlook().send(socket).unwrap_or_default())));
     }
-    Ok((Box::new(status), forecast.as_ref().map(|(_, predictions)| predictions.clone()).unwrap_or_default()))
+    let others = status::ask_ailing(socket, &status);
+    Ok((
+        Box::new(status),
+        others,
+        forecast.as_ref().map(|(_, predictions)| predictions.clone()).unwrap_or_default(),
+    ))
 }
 
 /// The terminal as this program needs it, given back when dropped.
@@ -192,6 +198,8 @@ struct Watch {
     interval: Duration,
     /// The last status, and when it came.
     answered: Option<(Box<Status>, SystemTime)>,
+    /// The reports of the other members that have a problem.
+    others: Vec<Status>,
     /// The forecast that came with it.
     predictions: Vec<Prediction>,
     /// Since when the agent has not answered, and why.
@@ -201,8 +209,8 @@ struct Watch {
 impl Watch {
     fn take(&mut self, asked: Asked, now: Instant, wall: SystemTime) {
         match (asked, &mut self.silent) {
-            (Ok((status, predictions)), _) => {
-                (self.answered, self.predictions) = (Some((status, wall)), predictions);
+            (Ok((status, others, predictions)), _) => {
+                (self.answered, self.others, self.predictions) = (Some((status, wall)), others, predictions);
                 self.silent = None;
             }
             (Err(why), Some((_, _, last))) => *last = why,
@@ -219,7 +227,7 @@ impl Watch {
             Some((status, _)) => {
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
                 lines.extend(shortened(
-                    status::verdict(status, &self.predictions, wall, most),
+                    status::verdict(status, &self.others, &self.predictions, wall, most),
                     most,
                     "more problems",
                 ));
@@ -377,7 +385,13 @@ mod tests {
             "alarms": (0..alarms).map(|at| format!("thing {at} \u{1b}[2J is wrong")).collect::<Vec<_>>(),
         }));
         let answered = Some((Box::new(status.unwrap()), SystemTime::UNIX_EPOCH));
-        Watch { interval: Duration::from_secs(1), answered, predictions: Vec::new(), silent: None }
+        Watch {
+            interval: Duration::from_secs(1),
+            answered,
+            others: Vec::new(),
+            predictions: Vec::new(),
+            silent: None,
+        }
     }
 
     #[test]
@@ -438,7 +452,7 @@ mod tests {
         assert!(told.contains("it hangs\n00:01:39 UTC") && told.contains("hypervisor-1"), "{told}");
         let known = watch.answered.take().unwrap().0;
         assert!(frame(&watch, at(99)).starts_with("waiting for the agent's answer"));
-        take(&mut watch, Ok((known, Vec::new())), at(100));
+        take(&mut watch, Ok((known, Vec::new(), Vec::new())), at(100));
         assert!(!frame(&watch, at(101)).contains("HAS NOT ANSWERED"));
     }
 }

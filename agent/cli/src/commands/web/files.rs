@@ -79,3 +79,20 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, Failure> {
         arguments.join(" ")
     )))
 }
+
+/// Has the page's own program try its files. A broker that is down only fails a command that names it.
+pub(super) fn check(needs_broker: bool) -> Result<(), Failure> {
+    let program = std::env::current_exe().map(|own| own.with_file_name("palisade-web"));
+    let output = program.and_then(|program| Command::new(program).arg(palisade_web::CHECK).output());
+    let output = output.map_err(|error| failed("palisade-web", &error))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    let said = said.trim().trim_start_matches("palisade-web: ");
+    match output.status.code() {
+        Some(0) => {}
+        Some(code) if code == i32::from(palisade_web::NO_BROKER) && !needs_broker => {
+            eprintln!("warning: {said}")
+        }
+        Some(_) | None => return Err(Failure::failed(format!("the page would not work: {said}"))),
+    }
+    Ok(())
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use palisade_core::status::FencePathStatus;
+use palisade_core::status::{FencePathStatus, NoteHead};
 
 use super::*;
 
@@ -25,7 +25,9 @@ fn series() -> BTreeSet<String> {
         tested_ms: Some(1),
         error: None,
     };
-    let status = Status { fence_paths: vec![path], ..status() };
+    let drill = NoteHead { name: "drill-1".into(), state: "passed".into(), ..NoteHead::default() };
+    let mut status = Status { fence_paths: vec![path], notes: vec![drill], ..status() };
+    status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     let text = super::super::metrics::prometheus(&status, &crate::health::example())
         + &Counters::default().prometheus();
     let name = |line: &str| line.split(['{', ' ']).next().unwrap().to_owned();

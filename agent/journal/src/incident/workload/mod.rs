@@ -58,11 +58,14 @@ impl<'a> Search<'a> {
 
     /// The newest changes of all workloads with the places of their first records, at most `most` of each workload. A change that follows
     /// from what happened to a host is told with the host.
-    pub(super) fn newest(&self, most: usize) -> Vec<(usize, Account)> {
+    pub(super) fn newest(&self, most: usize, only_unplanned: bool) -> Vec<(usize, Account)> {
         let mut newest = Vec::new();
         for name in &workloads(self.all) {
             let changes = changes::find(self.all, name);
-            let own = changes.iter().rev().filter(|change| change.grave && self.is_own(change, name));
+            let own = changes
+                .iter()
+                .rev()
+                .filter(|change| change.grave && self.is_own(change, name, only_unplanned));
             newest.extend(
                 own.take(most)
                     .filter_map(|change| Some((change.began(), self.account(change, name, false)?))),
@@ -78,13 +81,10 @@ impl<'a> Search<'a> {
         if let Now::Down(alarm) = course.now() { Some(alarm.what.clone()) } else { None }
     }
 
-    fn is_own(&self, change: &Change, name: &str) -> bool {
+    fn is_own(&self, change: &Change, name: &str, only_unplanned: bool) -> bool {
         Course::of(self.all, change, name).is_some_and(|course| match course.reason(self) {
-            Reason::Order(_)
-            | Reason::Wanted(_)
-            | Reason::Failed { .. }
-            | Reason::ByHand
-            | Reason::Alarm { host: None, .. } => true,
+            Reason::Order(_) | Reason::Wanted(_) | Reason::ByHand => !only_unplanned,
+            Reason::Failed { .. } | Reason::Alarm { host: None, .. } => true,
             Reason::GivenAway { .. } | Reason::Alarm { .. } | Reason::Host(_) | Reason::Unknown { .. } => {
                 false
             }

@@ -1,0 +1,209 @@
+//! Orders that wait for a second operator. The agent that has checked the first token keeps the order in its memory, and the page of every
+//! host can read, approve or withdraw it.
+//!
+//! Decides: whether a change of such an order counts (SAFE-7). Never: reads a clock, or checks a token.
+
+use serde::{Deserialize, Serialize};
+
+use super::Wanted;
+use super::signed::COUNTS_MAX;
+use crate::jobs::ms;
+use crate::tokens::Role;
+
+/// A GET lists each [`Held`] order of a host. A POST takes a [`WaitingRequest`].
+pub const WAITING: &str = "/v1/waiting";
+/// The most orders that an agent keeps (SAFE-12).
+const HELD_MAX: usize = 32;
+
+/// An order that waits, or has waited within the last minutes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    /// The id that the page has given it.
+    pub id: String,
+    /// The order.
+    pub wanted: Wanted,
+    /// The operators who have given it.
+    pub by: Vec<String>,
+    /// How long ago the first of them did.
+    pub age_ms: u64,
+    /// What has become of it.
+    pub state: HeldState,
+}
+
+/// What has become of an order that needs two operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HeldState {
+    /// It still needs the second one.
+    Waiting,
+    /// The agent of the second one carries it out.
+    Approved,
+    /// It was taken on, with these words.
+    Accepted(String),
+    /// It was refused, for this reason.
+    Rejected(String),
+    /// This operator has taken it back.
+    Withdrawn(String),
+}
+
+/// A request about such an order.
+#[derive(Serialize, Deserialize)]
+pub struct WaitingRequest {
+    /// The id of the order.
+    pub id: String,
+    /// The token of the operator. It is empty between hosts, because a token counts only on its own host.
+    pub token: String,
+    /// What is to happen.
+    pub act: Act,
+}
+
+/// What is to happen to an order.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Act {
+    /// The first operator gives it.
+    Hold(Wanted),
+    /// The second operator gives it.
+    Approve,
+    /// An operator takes it back.
+    Withdraw,
+    /// An agent tells the one that keeps the order.
+    Tell(Change),
+}
+
+/// What an agent has found out about an order.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// An operator with this name and role approves it.
+    Approved(String, Role),
+    /// An operator with this name and role withdraws it.
+    Withdrawn(String, Role),
+    /// Whether it was taken on, and the words of the answer.
+    Answered(bool, String),
+}
+
+/// The orders that one agent keeps. Times are in ms, by a clock that is never set.
+#[derive(Default)]
+pub struct WaitingOrders(Vec<Kept>);
+
+struct Kept {
+    held: Held,
+    given_ms: u64,
+    /// The hash of the first operator's token.
+    sha256: String,
+}
+
+impl WaitingOrders {
+    /// The orders of the last minutes.
+    pub fn all(&mut self, now_ms: u64) -> Vec<Held> {
+        self.0.iter_mut().for_each(|kept| kept.held.age_ms = now_ms.saturating_sub(kept.given_ms));
+        // The pages of other hosts still have to read the end of an order that was approved at the last moment.
+        let limit_ms = |held: &Held| ms(COUNTS_MAX) * if held.state == HeldState::Waiting { 1 } else { 2 };
+        self.0.retain(|kept| kept.held.age_ms <= limit_ms(&kept.held));
+        self.0.iter().map(|kept| kept.held.clone()).collect()
+    }
+
+    /// Keeps the order of an operator, whose token has this hash.
+    ///
+    /// # Errors
+    /// Too many orders wait, or the id is taken.
+    pub fn hold(
+        &mut self,
+        id: &str,
+        wanted: Wanted,
+        (by, sha256): (&str, &str),
+        now_ms: u64,
+    ) -> Result<Held, String> {
+        if self.all(now_ms).iter().any(|held| held.id == id) {
+            return Err("an order with this id was given before".to_owned());
+        }
+        if self.0.len() >= HELD_MAX {
+            let over = self.0.iter().position(|kept| kept.held.state != HeldState::Waiting);
+            self.0.remove(over.ok_or("too many orders wait for a second operator. Withdraw one")?);
+        }
+        let held =
+            Held { id: id.to_owned(), wanted, by: vec![by.to_owned()], age_ms: 0, state: HeldState::Waiting };
+        self.0.push(Kept { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
+        Ok(held)
+    }
+
+    /// Returns the order after the change. `is_valid` says whether the token with this hash still is.
+    ///
+    /// # Errors
+    /// Why the change does not count.
+    pub fn change(
+        &mut self,
+        id: &str,
+        change: Change,
+        is_valid: impl Fn(&str) -> bool,
+        now_ms: u64,
+    ) -> Result<Held, String> {
+        self.all(now_ms);
+        let Kept { held, sha256, .. } = self
+            .0
+            .iter_mut()
+            .find(|kept| kept.held.id == id)
+            .ok_or("this order has expired. Give it again")?;
+        held.state = match (change, &held.state) {
+            (Change::Answered(true, words), HeldState::Approved) => HeldState::Accepted(words),
+            (Change::Answered(false, words), HeldState::Approved) => HeldState::Rejected(words),
+            (Change::Approved(by, role) | Change::Withdrawn(by, role), _)
+                if !role.may_give(held.wanted.verb) =>
+            {
+                return Err(format!("the token of {by} has the role {role}, which may not give this order"));
+            }
+            (Change::Withdrawn(by, _), HeldState::Waiting) => HeldState::Withdrawn(by),
+            (Change::Approved(by, _), HeldState::Waiting) => {
+                if held.by.iter().any(|first| first.eq_ignore_ascii_case(&by)) {
+                    return Err(format!("{by} has given this order, so another operator must approve it"));
+                }
+                if !is_valid(sha256) {
+                    return Err(
+                        "the token of the first operator is no longer valid. Give the order again".to_owned()
+                    );
+                }
+                held.by.push(by);
+                HeldState::Approved
+            }
+            (Change::Approved(..) | Change::Withdrawn(..) | Change::Answered(..), _) => {
+                return Err("this order no longer waits for an approval".to_owned());
+            }
+        };
+        Ok(held.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_core::config::Verb;
+
+    use super::*;
+
+    #[test]
+    fn safe_7_only_another_operator_approves_an_order_once_and_in_time() {
+        let (name, to, reason) = ("b".to_owned(), String::new(), "hangs".to_owned());
+        let fence = Wanted { verb: Verb::Fence, name, to, length_ms: 0, at: None, question: None, reason };
+        let approves = |by: &str, role| Change::Approved(by.to_owned(), role);
+        let (bert, withdraws) =
+            (|| approves("bert", Role::Operate), || Change::Withdrawn("anna".into(), Role::Operate));
+        for (changes, is_valid, now_ms, counts) in [
+            (vec![bert()], true, 600_000, true),
+            (vec![bert()], true, 600_001, false),
+            (vec![bert()], false, 1, false),
+            (vec![approves("ANNA", Role::Operate)], true, 1, false),
+            (vec![approves("dora", Role::Drill)], true, 1, false),
+            (vec![bert(), approves("carl", Role::Operate)], true, 1, false),
+            (vec![withdraws(), bert()], true, 1, false),
+            (vec![bert(), withdraws()], true, 1, false),
+            (vec![Change::Answered(true, String::new())], true, 1, false),
+            (vec![bert(), Change::Answered(true, String::new())], true, 1, true),
+        ] {
+            let mut orders = WaitingOrders::default();
+            orders.hold("1", fence.clone(), ("anna", "hash"), 0).unwrap();
+            let mut all: Vec<_> =
+                changes.iter().map(|one| orders.change("1", one.clone(), |_| is_valid, now_ms)).collect();
+            assert_eq!(all.pop().unwrap().is_ok(), counts, "{changes:?} at {now_ms}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Which absences are planned, and which problems only follow from the absence of a host.
+
+use palisade_core::config::ClusterProbe;
+use palisade_core::record::AlarmCode;
+
+use super::outages::Outage;
+use super::{Problem, Topic};
+use crate::status::{HostState, HostStatus, Status};
+
+/// For so long, a host that has left the cluster counts as rebooting. A large server tests its memory for minutes.
+const REBOOT_MS: u64 = 600_000;
+
+/// Why the host is away, if an operator has wanted that, and it has not lasted too long.
+pub(super) fn plan_of(host: &HostStatus, status: &Status) -> Option<&'static str> {
+    let is_recent = host.heard_ms.is_some_and(|ms| ms < REBOOT_MS);
+    match () {
+        () if host.maintenance_ms.is_some() => (host.maintenance_ms > Some(0)).then_some("is in maintenance"),
+        () if status.exempt.as_ref().is_some_and(|exempt| exempt.host == host.name) => {
+            Some("is away for a drill")
+        }
+        () if (host.has_left || host.state == HostState::Left) && is_recent => {
+            Some("has left the cluster, as for a reboot. This becomes an alarm after 10 min")
+        }
+        () if host.state == HostState::Away && is_recent => Some("restarts its agent"),
+        () => None,
+    }
+}
+
+/// The outages and the alarms, each consequence under its cause.
+pub(super) fn fold(outages: Vec<Outage<'_>>, alarms: Vec<Problem>, status: &Status) -> Vec<Problem> {
+    let outages = outages
+        .into_iter()
+        .map(|outage| (outage.hosts, Problem { topic: Topic::Down(outage.names), ..outage.problem }));
+    let (follows, alarms): (Vec<_>, Vec<_>) =
+        alarms.into_iter().partition(|alarm| absent_host(alarm, status).is_some());
+    let mut causes: Vec<(Vec<String>, Problem)> = outages
+        .chain(alarms.into_iter().map(|alarm| (told_host(&alarm).into_iter().collect(), alarm)))
+        .collect();
+    for problem in follows {
+        let host = absent_host(&problem, status);
+        match causes.iter_mut().find(|(hosts, _)| host.is_some_and(|host| hosts.contains(&host.name))) {
+            Some((_, cause)) => cause.follows.push(problem),
+            None => causes.push((Vec::new(), problem)),
+        }
+    }
+    causes.into_iter().map(|(_, problem)| problem).collect()
+}
+
+/// The host of which this problem says that it is missing, in maintenance or drained.
+fn told_host(problem: &Problem) -> Option<String> {
+    match &problem.topic {
+        Topic::Missing(host) => Some(host.clone()),
+        Topic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, about) => about.host.clone(),
+        Topic::Alarm(..) | Topic::Down(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => None,
+    }
+}
+
+/// The host without which there would be no such problem.
+pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&'a HostStatus> {
+    let is_absent = |host: &&HostStatus| host.state != HostState::Member && host.name != status.host;
+    let mut absent = status.hosts.iter().filter(is_absent);
+    match &problem.topic {
+        _ if !status.quorate => None,
+        Topic::Alarm(AlarmCode::CopyMissing, about) => {
+            let copies = status.workload_named(about.workload.as_ref()?)?.copies.as_ref()?;
+            let mut incomplete = copies.hosts.iter().filter(|copy| !copy.complete && !copy.is_primary());
+            let has_other_cause = incomplete.any(|copy| status.view.contains(&copy.host));
+            absent.find(|host| copies.of(&host.name).is_some()).filter(|_| !has_other_cause)
+        }
+        Topic::Alarm(AlarmCode::LinkSilent, about) => {
+            absent.find(|host| about.host.as_ref() == Some(&host.name))
+        }
+        // The fence device of a lost host is needed now. That of a host on the workbench may have no power.
+        Topic::Alarm(AlarmCode::FencePathFailed, about) => {
+            let path = status.fence_paths.iter().find(|path| about.device.as_ref() == Some(&path.device))?;
+            absent.find(|host| host.name == path.fences && plan_of(host, status).is_some())
+        }
+        Topic::Probe(name) if name == ClusterProbe::Quorum.label() => absent.next(),
+        Topic::Probe(name) if name == ClusterProbe::Fit.label() => {
+            absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))
+        }
+        Topic::Alarm(..)
+        | Topic::Probe(_)
+        | Topic::Down(_)
+        | Topic::Missing(_)
+        | Topic::Named(_)
+        | Topic::Other => None,
+    }
+}

@@ -1,0 +1,99 @@
+//! The route of the orders that wait for a second operator. The agent of the second operator carries the order out, so that the order can
+//! still be passed on once.
+
+use std::sync::{MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use http_body_util::BodyExt as _;
+use hyper::{Request, StatusCode};
+use palisade_client::order::is_name;
+use palisade_client::order::waiting::{Act, Change, Held, WAITING, WaitingOrders, WaitingRequest};
+use palisade_client::{Outcome, all_of};
+
+use super::orders::{self, BODY_MAX};
+use super::routes::{AnyBody, ErrorBody, Refusal, Reply, Shared, body_of, is_root, json};
+use super::{Caller, forward, operators};
+use crate::identity::boottime_ms;
+
+fn kept(shared: &Shared) -> MutexGuard<'_, WaitingOrders> {
+    shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn conflict(why: String) -> Refusal {
+    Refusal(StatusCode::CONFLICT, why)
+}
+
+pub(super) fn list(shared: &Shared) -> Reply {
+    json(StatusCode::OK, &kept(shared).all(boottime_ms()))
+}
+
+/// `at`: the other host that keeps the order.
+pub(super) async fn change(
+    request: Request<AnyBody>,
+    caller: Caller,
+    at: Option<String>,
+    shared: &Shared,
+) -> Result<Reply, Refusal> {
+    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
+    let request = serde_json::from_slice::<WaitingRequest>(&body_of(request, BODY_MAX).await?).ok();
+    let WaitingRequest { id, token: secret, act } = request
+        .filter(|request| is_name(&request.id))
+        .ok_or_else(|| bad("the request's body is not valid".to_owned()))?;
+    if let Act::Tell(change) = act {
+        // SAFE-7: the name of an operator counts only from an agent that has checked the token.
+        is_root(&caller)?;
+        return Ok(json(StatusCode::OK, &tell(None, &id, change, shared).await?));
+    }
+    let (tokens, now, at) = (operators::read_tokens(shared).await?, SystemTime::now(), at.as_deref());
+    let token = tokens.holder(&secret, now).map_err(|why| Refusal(StatusCode::FORBIDDEN, why.to_string()))?;
+    let held = match act {
+        Act::Hold(wanted) => {
+            let wanted = wanted.checked().map_err(bad)?;
+            operators::operators(&tokens, &[secret], wanted.verb, 1, now)?;
+            kept(shared).hold(&id, wanted, (&token.name, &token.sha256), boottime_ms()).map_err(conflict)?
+        }
+        Act::Withdraw | Act::Tell(_) => {
+            tell(at, &id, Change::Withdrawn(token.name.clone(), token.role), shared).await?
+        }
+        Act::Approve => {
+            let Held { wanted, by, .. } =
+                tell(at, &id, Change::Approved(token.name.clone(), token.role), shared).await?;
+            let by = Caller { uid: 0, operators: Some(all_of(&by).into()), ..caller };
+            let answer = orders::carry_out(wanted.verb, wanted.body(), false, by, None, shared).await?;
+            let outcome: Outcome = read(answer).await?;
+            let change = Change::Answered(matches!(outcome, Outcome::Accepted { .. }), outcome.message());
+            // The order is carried out, whatever the host that keeps it says.
+            tell(at, &id, change, shared)
+                .await
+                .map_err(|Refusal(_, why)| Refusal(StatusCode::BAD_GATEWAY, why))?
+        }
+    };
+    tracing::info!("{} has changed the order {id} ({}) to {:?}", token.name, held.wanted.words(), held.state);
+    Ok(json(StatusCode::OK, &held))
+}
+
+/// Has the agent that keeps the order change it.
+async fn tell(at: Option<&str>, id: &str, change: Change, shared: &Shared) -> Result<Held, Refusal> {
+    if let Some(host) = at {
+        let request = WaitingRequest { id: id.to_owned(), token: String::new(), act: Act::Tell(change) };
+        let body = serde_json::to_vec(&request).unwrap_or_default();
+        return read(forward::pass(host, WAITING.to_owned(), Caller::local(0, None), body, shared).await?)
+            .await;
+    }
+    let tokens = operators::read_tokens(shared).await?.tokens;
+    let is_valid = |sha256: &str| {
+        tokens.iter().any(|token| token.sha256 == sha256 && token.expires() > SystemTime::now())
+    };
+    kept(shared).change(id, change, is_valid, boottime_ms()).map_err(conflict)
+}
+
+async fn read<T: serde::de::DeserializeOwned>(answer: Reply) -> Result<T, Refusal> {
+    let (status, Ok(body)) = (answer.status(), answer.into_body().collect().await);
+    let body = body.to_bytes();
+    serde_json::from_slice(&body).map_err(|error| match serde_json::from_slice(&body) {
+        Ok(ErrorBody { error }) => Refusal(status, error),
+        Err(_) => {
+            Refusal(StatusCode::BAD_GATEWAY, format!("the answer of another host is not valid: {error}"))
+        }
+    })
+}

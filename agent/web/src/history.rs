@@ -1,0 +1,88 @@
+//! What the whole journals of all hosts tell: old incidents and orders, and the outages of each workload.
+
+mod availability;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use palisade_client::Status;
+use palisade_core::record::Operator;
+use palisade_journal::incident::outages::{self, Past};
+use palisade_journal::{Line, history, incident};
+
+use crate::incidents::{self, Incident};
+use crate::records::{Records, Texts};
+pub(crate) use availability::{Availability, DAY_MS, PERIODS_DAYS};
+
+/// The records that are kept: about 40,000, which twelve rounds of updates of 256 workloads make.
+const RECORD_BYTES: usize = 12 << 20;
+/// The most incidents without planned work, and the most orders.
+const LISTED_MAX: usize = 200;
+
+#[derive(Default)]
+pub(crate) struct History {
+    pub(crate) records: Records,
+    /// The number of the next record of each host.
+    next: BTreeMap<String, u64>,
+    /// The hosts whose journal was once read to its end.
+    read: BTreeSet<String>,
+    pub(crate) digest: Digest,
+}
+
+/// What the records mean. It takes long to make, so it may be some seconds old.
+#[derive(Default)]
+pub(crate) struct Digest {
+    pub(crate) incidents: Vec<Incident>,
+    /// The newest first, each with its time.
+    pub(crate) orders: Vec<(String, Operator)>,
+    pasts: BTreeMap<String, Past>,
+}
+
+impl History {
+    /// The number from which a host's journal has to be read, if its newest record has the number `newest`. `None`: nothing is missing.
+    pub(crate) fn lacks(&self, host: &str, newest: u64) -> Option<u64> {
+        let next = self.next.get(host).copied().unwrap_or(0);
+        (next <= newest || !self.read.contains(host)).then_some(next)
+    }
+
+    /// Takes the records from the number `from` to the one before `next`, unless there would be a gap.
+    pub(crate) fn add(&mut self, host: &str, lines: &[Line], (from, next): (u64, u64), is_last: bool) {
+        let known = self.next.entry(host.to_owned()).or_default();
+        if from > *known {
+            return;
+        }
+        let new = lines.iter().filter(|line| line.n >= *known && history::has(line));
+        new.for_each(|line| self.records.add(line, RECORD_BYTES));
+        *known = next.max(*known);
+        self.read.extend(is_last.then(|| host.to_owned()));
+    }
+
+    /// The host was installed anew. What its previous journal told stays true.
+    pub(crate) fn begin_anew(&mut self, host: &str) {
+        self.next.remove(host);
+    }
+
+    /// The hosts whose past is missing.
+    pub(crate) fn unread<'a>(&self, status: &'a Status) -> Vec<&'a str> {
+        status.hosts.iter().map(|host| host.name.as_str()).filter(|name| !self.read.contains(*name)).collect()
+    }
+}
+
+impl Digest {
+    pub(crate) fn of(records: &Texts, status: Option<&Status>) -> Self {
+        let moments = records.moments();
+        let orders = moments.iter().rev().filter_map(|moment| {
+            Some((moment.entry.time.clone(), moment.event()?.of_kind::<Operator>()?.clone()))
+        });
+        Self {
+            incidents: incidents::of(incident::newest_unplanned, &moments, status, LISTED_MAX),
+            orders: orders.take(LISTED_MAX).collect(),
+            pasts: outages::all(&moments),
+        }
+    }
+}
+
+/// The present time, in ms since 1970.
+pub(crate) fn now_ms() -> i64 {
+    SystemTime::UNIX_EPOCH.elapsed().ok().and_then(|since| since.as_millis().try_into().ok()).unwrap_or(0)
+}

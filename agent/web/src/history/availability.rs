@@ -1,0 +1,85 @@
+//! How much of a time a workload has served. Planned outages count neither for nor against it.
+
+use palisade_client::status::WorkloadStatus;
+use palisade_journal::incident::outages::{Outage, Past};
+use serde::Serialize;
+
+use crate::view::View;
+
+pub(crate) const DAY_MS: i64 = 86_400_000;
+/// The periods that the page and the API report.
+pub(crate) const PERIODS_DAYS: [i64; 2] = [30, 365];
+
+#[derive(Debug, Default, PartialEq, Serialize)]
+pub(crate) struct Availability {
+    /// The part of the time since the workload is first known to have run.
+    pub(crate) known_ms: i64,
+    pub(crate) down_ms: i64,
+    pub(crate) planned_ms: i64,
+    /// The number of outages that were not planned.
+    pub(crate) outages: usize,
+    /// Rounded down to three decimals, so that no outage gives 100. Absent if the workload never had to run.
+    pub(crate) percent: Option<f64>,
+}
+
+impl Availability {
+    pub(crate) fn of(past: &Past, from_ms: i64, until_ms: i64) -> Self {
+        let within = |from: i64, until: Option<i64>| {
+            (until.unwrap_or(until_ms).min(until_ms) - from.max(from_ms)).max(0)
+        };
+        let lengths = |planned: bool| {
+            let meant = past.outages.iter().filter(move |outage| outage.planned == planned);
+            meant.map(|outage| within(outage.from_ms, outage.until_ms)).filter(|ms| *ms > 0)
+        };
+        let known_ms = past.since_ms.map_or(0, |since| within(since, None));
+        let (down_ms, planned_ms): (i64, i64) = (lengths(false).sum(), lengths(true).sum());
+        let share = ((known_ms - planned_ms - down_ms) * 100_000).checked_div(known_ms - planned_ms);
+        let percent =
+            share.and_then(|share| u32::try_from(share).ok()).map(|share| f64::from(share) / 1000.0);
+        Self { known_ms, down_ms, planned_ms, outages: lengths(false).count(), percent }
+    }
+}
+
+impl View<'_> {
+    /// The past of a workload up to now. The report knows the present better than the journals, of which one may be missing.
+    pub(crate) fn past(&self, workload: &WorkloadStatus, now_ms: i64) -> Past {
+        let mut past = self.cluster.history.digest.pasts.get(&workload.name).cloned().unwrap_or_default();
+        let ago = |ms: Option<u64>| now_ms.saturating_sub_unsigned(ms.unwrap_or(0));
+        let is_down = self.down.contains(&workload.name.as_str());
+        let ended_ms = past.outages.last().map(|last| last.until_ms);
+        match (past.outages.last_mut(), ended_ms) {
+            (Some(last), Some(None)) if !is_down && workload.runs_on().is_some() => {
+                last.until_ms = Some(ago(workload.running_for_ms).max(last.from_ms));
+            }
+            (_, None | Some(Some(_))) if is_down && !workload.waits_for.is_empty() => {
+                let from_ms = ago(workload.down_for_ms).max(ended_ms.flatten().unwrap_or(0));
+                let why = format!("host {} was lost", workload.waits_for.join(", "));
+                past.outages.push(Outage { from_ms, until_ms: None, planned: false, why });
+            }
+            _ => {}
+        }
+        past
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unplanned_outages_within_the_known_time_count() {
+        let outage = |from_ms, until_ms, planned| Outage { from_ms, until_ms, planned, why: String::new() };
+        let outages =
+            vec![outage(150, Some(250), false), outage(300, Some(500), true), outage(990, None, false)];
+        let past = Past { since_ms: Some(100), outages };
+        let found = |from_ms, until_ms| {
+            let Availability { known_ms, down_ms, planned_ms, outages, percent } =
+                Availability::of(&past, from_ms, until_ms);
+            (known_ms, down_ms, planned_ms, outages, percent)
+        };
+        assert_eq!(found(0, 1000), (900, 110, 200, 2, Some(84.285)));
+        assert_eq!(found(200, 600), (400, 50, 200, 1, Some(75.0)));
+        assert_eq!(found(300, 500), (200, 0, 200, 0, None));
+        assert_eq!(found(0, 100), (0, 0, 0, 0, None));
+    }
+}

@@ -1,0 +1,31 @@
+//! What outlasts a restart of this program, but not a reboot. If it cannot be kept, a restart only ends the logins and the list of orders.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt as _, lchown};
+use std::path::Path;
+
+use nix::unistd::User;
+use palisade_os::file::{self, Access, Survives};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The `RuntimeDirectory` of the unit.
+pub(crate) const FOLDER: &str = "/run/palisade-web";
+
+/// For a start without systemd. [`write()`] reports what follows from a failure.
+pub(crate) fn make_folder(user: &User) {
+    if DirBuilder::new().mode(0o700).create(FOLDER).is_ok() {
+        drop(lchown(FOLDER, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
+    }
+}
+
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+pub(crate) fn write(path: &Path, content: &impl Serialize) {
+    let json = serde_json::to_vec(content).map_err(std::io::Error::other);
+    if let Err(error) = json.and_then(|json| file::replace(path, &json, Access::Private, Survives::Crash)) {
+        tracing::warn!("{} cannot be written, so a restart loses its content: {error}", path.display());
+    }
+}

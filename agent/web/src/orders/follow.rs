@@ -1,0 +1,120 @@
+//! Follows each order until it is done or has failed, whether a visitor watches it or not.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
+
+use palisade_client::effect::Progress;
+use palisade_client::notes::NoteHead;
+use palisade_client::{routes, span};
+use palisade_core::record::Event;
+
+use super::result::Reading;
+use super::{Before, Ending, Order, OrderStep, Stage};
+use crate::source::{Source, agent};
+use crate::{App, locked};
+
+const LOOK: Duration = Duration::from_millis(250);
+/// An order has failed when nothing is under way for so long.
+const STUCK: Duration = Duration::from_secs(5);
+/// The last records of an order arrive within this time after its end, and the clocks of hosts differ by less.
+const SLACK: Duration = Duration::from_secs(3);
+/// The most records that are shown as the steps of an order.
+const STEPS_MAX: usize = 40;
+
+/// Never ends.
+pub(crate) async fn follow(app: &App) {
+    let mut stuck = BTreeMap::new();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let open: Vec<Order> = locked(&app.orders)
+            .all()
+            .filter(|order| order.steps.is_none())
+            .map(|order| order.clone())
+            .collect();
+        let was_stuck = std::mem::take(&mut stuck);
+        for mut order in open {
+            if let Some(ended) = order.ended {
+                order.steps = ended.elapsed().is_ok_and(|since| since > SLACK).then(|| steps(app, &order));
+            } else if let Some(Reading { progress, share, limit }) = read(app, &mut order).await {
+                let is_late = limit.is_some_and(|limit| order.age() > limit);
+                (order.ending, order.reading) = match progress {
+                    Progress::Done(words) => (Ending::Done, words),
+                    Progress::Failed(words) => (Ending::Failed, words),
+                    Progress::Pending(words) | Progress::Stuck(words) if is_late => {
+                        let limit = span(palisade_client::jobs::ms(limit.unwrap_or_default()));
+                        (Ending::Failed, format!("after {limit}, {words}. The order is not taken back"))
+                    }
+                    Progress::Pending(words) => (Ending::Open, words),
+                    Progress::Stuck(words) => {
+                        let since: Instant = was_stuck.get(&order.id).copied().unwrap_or_else(Instant::now);
+                        stuck.insert(order.id.clone(), since);
+                        (if since.elapsed() > STUCK { Ending::Failed } else { Ending::Open }, words)
+                    }
+                };
+                (order.share, order.ended) = (share, (order.ending != Ending::Open).then(SystemTime::now));
+            }
+            let mut orders = locked(&app.orders);
+            // An answer may have arrived meanwhile.
+            if let Some(known) = orders.find(&order.id).ok().filter(|known| known.stage == order.stage) {
+                let is_news = known.ending != order.ending || order.steps.is_some();
+                *known = Order { sent: known.sent, ..order };
+                if is_news {
+                    orders.keep();
+                }
+            }
+        }
+    }
+}
+
+async fn read(app: &App, order: &mut Order) -> Option<Reading> {
+    let (is_given, age) = ([Stage::Accepted, Stage::Unknown].contains(&order.stage), order.age());
+    let unread = |why: String| Reading::of(Progress::Pending(why));
+    if let (Some(task), Source::Agent(socket), true) = (order.wanted.verb.task(), &app.source, is_given) {
+        let (request, host) = (routes::last_run(&task.job(&order.wanted.name)), &order.wanted.to);
+        let run = agent::send(socket, if host.is_empty() { request } else { request.at(host) }).await;
+        return Some(
+            run.map_or_else(|error| unread(error.to_string()), |run| Reading::of_run(run, order.age())),
+        );
+    }
+    let clusters = locked(&app.clusters);
+    let view = clusters.view(Some(&order.cluster), Instant::now()).ok();
+    if let Some(view) = view.as_ref().filter(|_| order.stage == Stage::Waiting) {
+        order.before = Before::of(&order.wanted, view);
+    }
+    is_given.then(|| {
+        let reading = view.and_then(|view| order.before.read(&order.wanted, age, &view));
+        reading.unwrap_or_else(|| unread("no host has reported since the order".to_owned()))
+    })
+}
+
+/// The records of all hosts about the subject of an order, since it was given.
+pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
+    if order.steps.is_some() || order.stage == Stage::Waiting {
+        return order.steps.clone().unwrap_or_default();
+    }
+    let texts =
+        locked(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
+    let (verb, name) = (order.wanted.verb, order.wanted.name.as_str());
+    let is_its_note = |note: &str| match verb.is_drill() {
+        true => note.starts_with(NoteHead::DRILL),
+        false => note.strip_prefix(NoteHead::PLAN) == Some(name),
+    };
+    let is_about = |event: &Event| {
+        matches!(event, Event::Operator(record) if record.order == Some(verb))
+            || matches!(event, Event::Job(job) if verb.is_for_jobs() && is_its_note(&job.note))
+            || event.hosts().contains(&name)
+            || event.workload().is_some_and(|workload| workload.name == name)
+    };
+    // After a restart, this server does not know which records had arrived before the order.
+    let since = order.sent.checked_sub(SLACK).filter(|_| order.before.records == 0);
+    let mut moments = texts.unwrap_or_default().moments();
+    moments.retain(|moment| {
+        moment.event().is_some_and(is_about) && humantime::parse_rfc3339(&moment.entry.time).ok() >= since
+    });
+    // Every member records a step of a drill or a plan.
+    moments.dedup_by(|next, first| {
+        next.entry.event == first.entry.event && matches!(next.event(), Some(Event::Job(_)))
+    });
+    let lines = moments.into_iter().take(STEPS_MAX).map(|moment| moment.entry);
+    lines.map(|line| OrderStep { text: line.sentence(), time: line.time, host: line.host }).collect()
+}

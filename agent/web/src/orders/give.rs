@@ -1,0 +1,226 @@
+//! How an order reaches an agent.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use palisade_client::order::Wanted;
+use palisade_client::order::signed::{Written, split};
+use palisade_client::order::waiting::{Act, Held, WaitingRequest};
+use palisade_client::plans::Question;
+use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::{OrderBody, Outcome};
+use palisade_core::config::Verb;
+use palisade_jobs::plan::point;
+use serde::Deserialize;
+use zeroize::Zeroize as _;
+
+use super::{Before, Order, Stage};
+use crate::access::Visitor;
+use crate::refusal::{Reason, Refusal};
+use crate::source::{Source, agent, broker};
+use crate::{App, locked, random_id};
+
+/// An order as a visitor writes it: by its parts, or as the text that `palisade order make` has signed.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct NewOrder {
+    pub(crate) order: String,
+    pub(crate) about: String,
+    /// The host to which a workload moves, or which makes a backup.
+    pub(crate) to: String,
+    pub(crate) length_ms: u64,
+    /// The data that a plan restores, as people type it.
+    pub(crate) at: Option<String>,
+    pub(crate) question: Option<Question>,
+    pub(crate) reason: String,
+    pub(crate) signed: String,
+}
+
+fn not_valid(why: impl Into<String>) -> Refusal {
+    Reason::NotValid.because(why)
+}
+
+/// The order of this name, if this server can give it.
+pub(crate) fn verb(app: &App, name: &str) -> Result<Verb, Refusal> {
+    let known = Verb::within(app.source.reach());
+    known.iter().find(|(known, _)| *known == name).map(|(_, verb)| *verb).ok_or_else(|| {
+        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+        not_valid(format!("`order` must be one of {}", known.join(", ")))
+    })
+}
+
+/// An order by its parts.
+pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Wanted, Refusal> {
+    let NewOrder { order, about: name, mut to, length_ms, at, question, reason, .. } = new;
+    let verb = verb(app, &order)?;
+    visitor.may_give(verb)?;
+    // Now, so that a second operator approves the same moment.
+    let at = at.map(|at| point::typed(&at, SystemTime::now())).transpose().map_err(not_valid)?;
+    if verb.task().is_some() && to.is_empty() {
+        let clusters = locked(&app.clusters);
+        let all = clusters.view(None, Instant::now())?.backups();
+        match all.iter().filter(|backup| backup.name == name).collect::<Vec<_>>().as_slice() {
+            // The agent says what is wrong with the name.
+            [] => {}
+            [one] => to.clone_from(&one.report.status.host),
+            _ => {
+                return Err(not_valid(format!(
+                    "each host makes the backup {name} by itself. Name one in `to`"
+                )));
+            }
+        }
+    }
+    Wanted { verb, name, to, length_ms, at, question, reason }.checked().map_err(not_valid)
+}
+
+/// Gives an order, and returns its id.
+pub(crate) async fn give(
+    app: &Arc<App>,
+    visitor: &Visitor,
+    new: NewOrder,
+    key: Option<String>,
+) -> Result<String, Refusal> {
+    visitor.may_order()?;
+    match &app.source {
+        Source::Agent(_) if !new.signed.is_empty() => Err(not_valid(
+            "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
+        )),
+        Source::Agent(socket) => {
+            let order = begin(app, visitor, None, wanted(app, visitor, new)?, key)?;
+            let id = order.id.clone();
+            // A task of its own notes the answer also if the visitor has gone.
+            drop(tokio::spawn(send(Arc::clone(app), socket.clone(), order, visitor.clone())).await);
+            Ok(id)
+        }
+        Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
+            "hosts accept only signed orders from the broker. Put the output of `palisade order make` into `signed`",
+        )),
+        Source::Broker(_) if new.at.is_some() => Err(not_valid(
+            "the time must be signed too. Leave out `at`, and add --at to `palisade order make`",
+        )),
+        Source::Broker(_) if new.question.is_some() => Err(not_valid(
+            "the question must be signed too. Leave out `question`, and add --question to `palisade order make`",
+        )),
+        Source::Broker(outbox) => {
+            // Browsers send the lines of a form with CRLF.
+            let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
+            let Written { cluster, verb, about, length_ms, at, question, reason, nonce, .. } =
+                Written::parse(split(&message).0).map_err(|line| {
+                    not_valid(format!(
+                        "line {line} of the signed order is not valid. Make it with `palisade order make`"
+                    ))
+                })?;
+            if let Some(trouble) = &locked(&app.clusters).trouble {
+                return Err(Reason::Unavailable.because(format!("the order was not sent, because {trouble}")));
+            }
+            let place = outbox
+                .try_reserve()
+                .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
+            visitor.may_give(verb)?;
+            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, at, question, reason };
+            let order =
+                begin(app, visitor, Some(&cluster), wanted.checked().map_err(not_valid)?, Some(nonce))?;
+            place.send(broker::Outgoing { cluster, message });
+            Ok(order.id)
+        }
+    }
+}
+
+/// A second operator agrees to an order that waits.
+pub(crate) async fn approve(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
+    change(app, visitor, id, Act::Approve).await
+}
+
+/// An operator takes back an order that waits.
+pub(crate) async fn withdraw(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
+    change(app, visitor, id, Act::Withdraw).await
+}
+
+async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), Refusal> {
+    visitor.may_order()?;
+    let order = locked(&app.orders).find(id)?.clone();
+    visitor.may_give(order.wanted.verb)?;
+    let (Source::Agent(socket), Stage::Waiting, Some(host)) = (&app.source, order.stage, &order.kept_by)
+    else {
+        return Err(Reason::Replayed.because("this order does not wait for an approval"));
+    };
+    let asked = SystemTime::now();
+    let held = ask_keeper(socket, Some(host), id, act, visitor).await.map_err(|error| {
+        match error.may_have_effect() {
+            true => Reason::Unavailable.because(format!("{error}. Look at the order before you try again")),
+            false => Reason::Rejected.because(error.to_string()),
+        }
+    })?;
+    let mut orders = locked(&app.orders);
+    orders.find(id)?.take(host, held, asked);
+    orders.keep();
+    Ok(())
+}
+
+async fn ask_keeper(
+    socket: &Path,
+    host: Option<&str>,
+    id: &str,
+    act: Act,
+    visitor: &Visitor,
+) -> Result<Held, AgentError> {
+    let mut body = WaitingRequest { id: id.to_owned(), token: visitor.token.as_str().to_owned(), act };
+    let request = routes::change_waiting(&body);
+    body.token.zeroize();
+    agent::send(socket, if let Some(host) = host { request.at(host) } else { request }).await
+}
+
+fn begin(
+    app: &App,
+    visitor: &Visitor,
+    cluster: Option<&str>,
+    wanted: Wanted,
+    key: Option<String>,
+) -> Result<Order, Refusal> {
+    let known = locked(&app.clusters)
+        .view(cluster, Instant::now())
+        .map(|view| (view.name.to_owned(), Before::of(&wanted, &view)));
+    let (cluster, before) = known?;
+    let order =
+        Order { before, key, ..Order::new(random_id()?, &cluster, wanted, vec![visitor.name.clone()]) };
+    tracing::info!("{} gives the order {} to {cluster}: {}", visitor.name, order.id, order.words());
+    locked(&app.orders).add(order.clone())?;
+    Ok(order)
+}
+
+pub(super) fn request<T>(
+    route: fn(Verb, &OrderBody) -> Request<T>,
+    wanted: &Wanted,
+    visitor: &Visitor,
+) -> Request<T> {
+    let mut body = wanted.body();
+    body.tokens.push(visitor.token.as_str().to_owned());
+    let request = route(wanted.verb, &body);
+    body.tokens.zeroize();
+    request
+}
+
+async fn send(app: Arc<App>, socket: PathBuf, Order { id, wanted, .. }: Order, visitor: Visitor) {
+    let (stage, message) = match agent::send(&socket, request(routes::order, &wanted, &visitor)).await {
+        Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
+        Ok(refused) => (Stage::Rejected, refused.message()),
+        Err(error) if error.needs_operator() => {
+            match ask_keeper(&socket, None, &id, Act::Hold(wanted), &visitor).await {
+                Ok(_) => (Stage::Waiting, error.to_string()),
+                Err(unkept) => (Stage::Rejected, format!("{error}, and the agent cannot keep it: {unkept}")),
+            }
+        }
+        Err(error) if error.may_have_effect() => (Stage::Unknown, error.to_string()),
+        Err(error) => (Stage::Rejected, error.to_string()),
+    };
+    let here = locked(&app.clusters).here.clone();
+    let mut orders = locked(&app.orders);
+    if let Ok(order) = orders.find(&id) {
+        order.answer(stage, message);
+        if stage == Stage::Waiting {
+            (order.kept_by, order.sent) = (here, SystemTime::now());
+        }
+    }
+    orders.keep();
+}

@@ -1,0 +1,198 @@
+//! What an order would do, for the operator who is about to give or approve it.
+
+use std::time::Instant;
+
+use palisade_client::forecast::Going;
+use palisade_client::order::Wanted;
+use palisade_client::plans::{PlanRun, RunState};
+use palisade_client::routes;
+use palisade_client::status::{Departure, Prediction, Status, WorkloadStatus, one_of};
+use palisade_client::verdict::could_start_on;
+use palisade_core::config::Verb;
+use serde::Serialize;
+
+use super::give::request;
+use crate::access::Visitor;
+use crate::refusal::Refusal;
+use crate::source::{Source, agent};
+use crate::view::{Part, View};
+use crate::{App, locked};
+
+/// Each entry is a sentence. Commands stand in backticks.
+#[derive(Default, Serialize)]
+pub(crate) struct Preview {
+    /// What the order stops or destroys.
+    pub(crate) warnings: Vec<String>,
+    /// The protection that it takes away.
+    pub(crate) losses: Vec<String>,
+    /// What happens.
+    pub(crate) consequences: Vec<String>,
+}
+
+impl Preview {
+    pub(crate) fn is_dangerous(&self) -> bool {
+        !self.warnings.is_empty() || !self.losses.is_empty()
+    }
+
+    fn say(&mut self, sentence: impl Into<String>) {
+        self.consequences.push(sentence.into());
+    }
+}
+
+pub(crate) async fn preview(
+    app: &App,
+    visitor: &Visitor,
+    cluster: Option<&str>,
+    wanted: &Wanted,
+) -> Result<Preview, Refusal> {
+    let (mut preview, mut prediction) = (Preview::default(), None);
+    if let Source::Agent(socket) = &app.source {
+        match agent::send(socket, request(routes::losses, wanted, visitor)).await {
+            Ok(answer) if wanted.verb.is_for_jobs() => preview.consequences = answer.losses,
+            Ok(answer) => preview.losses = answer.losses,
+            Err(why) => preview.losses.push(format!("what this order takes away is unknown: {why}")),
+        }
+        if let Some((going, how)) = departure(wanted) {
+            prediction = agent::send(socket, routes::prediction(going, how)).await.ok();
+        }
+    }
+    preview.warnings.extend(wanted.verb.warning.map(|warning| warning.replace("{}", &wanted.name)));
+    let clusters = locked(&app.clusters);
+    let view = clusters.view(cluster, Instant::now())?;
+    if let Some(report) = view.report {
+        preview.add_own(wanted, &view, &report.status);
+        preview.add_departure(wanted, prediction.as_ref(), &report.status);
+    }
+    Ok(preview)
+}
+
+/// The hosts that an order takes away. A fence brings its proof at once, as if the host had left.
+fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, Departure)> {
+    let all = [
+        (Verb::Drain, Going::Host(name), Departure::Drain),
+        (Verb::MaintenanceOn, Going::Host(name), Departure::Leave),
+        (Verb::Fence, Going::Host(name), Departure::Leave),
+        (Verb::SiteAway, Going::Site(name), Departure::Drain),
+    ];
+    all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
+}
+
+impl Preview {
+    fn add_departure(&mut self, wanted: &Wanted, prediction: Option<&Prediction>, status: &Status) {
+        if let Some(prediction) = prediction {
+            let findings = prediction.findings().into_iter();
+            self.consequences
+                .extend(findings.map(|finding| format!("{}: {}", finding.about, finding.detail)));
+        } else if departure(wanted).is_some() {
+            // The broker has no forecast.
+            let is_meant = |host: &String| *host == wanted.name || status.site_of(host) == Some(&wanted.name);
+            for workload in status.workloads.iter().filter(|workload| workload.on.iter().any(is_meant)) {
+                self.say(format!("workload {}: {}", workload.name, could_start(workload)));
+            }
+        }
+    }
+
+    fn add_own(&mut self, wanted: &Wanted, view: &View<'_>, status: &Status) {
+        let Wanted { verb, name, .. } = wanted;
+        match (verb, status.workload_named(name)) {
+            (Verb::Move | Verb::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
+            (Verb::Stop, Some(workload)) => {
+                let on = workload.runs_on().map(|host| format!(" on {host}")).unwrap_or_default();
+                self.warnings.push(format!("This stops {name}{on}. It stays stopped, also after reboots, until an operator starts it."));
+            }
+            (Verb::Start, Some(workload)) => self.say(format!("workload {name}: {}", could_start(workload))),
+            (Verb::Drain, _) => self.say(format!("{name} stays a member, and takes no workload until an operator undrains it")),
+            (Verb::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
+            (Verb::Undrain | Verb::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
+            (Verb::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
+            (Verb::Arm, _) => self.say("lost hosts are fenced again, also those that are lost now"),
+            (Verb::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
+            (Verb::Unmute, _) => self.say("the incidents that are still open are sent now"),
+            (Verb::DrillStop, _) => self.say("a running drill takes its fault back. The alarm about a failed one ends"),
+            (Verb::BackUp, _) => self.say("a backup is made now, and backups that are too old are deleted. The workload goes on running"),
+            (Verb::Prove, _) => self.say("the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched"),
+            (Verb::PlanRun | Verb::PlanNext | Verb::PlanAgain | Verb::PlanUndo | Verb::PlanStop, _) => self.add_plan(wanted, view),
+            _ => {}
+        }
+    }
+
+    fn add_move(
+        &mut self,
+        Wanted { verb, name, to, .. }: &Wanted,
+        workload: &WorkloadStatus,
+        view: &View<'_>,
+    ) {
+        let (from, others) =
+            (workload.runs_on().unwrap_or("no host"), could_start_on(workload).unwrap_or_default());
+        if others.is_empty() || !(to.is_empty() || others.contains(to)) {
+            return self.say(format!("the order would be rejected: {}", could_start(workload)));
+        }
+        let to = if to.is_empty() { one_of(&others) } else { to.clone() };
+        if workload.guest.is_some() {
+            let otherwise = if *verb == Verb::Move {
+                format!("it goes on running on {from}")
+            } else {
+                "it is restarted there".to_owned()
+            };
+            self.say(format!(
+                "a guest that is set to migrate moves live from {from} to {to}. If that fails, {otherwise}"
+            ));
+            self.say(format!("any other guest is shut down on {from}, and starts on {to}"));
+        } else {
+            self.say(format!(
+                "{name} stops on {from}, and starts on {to}. Its clients lose their connections"
+            ));
+        }
+        if workload.copies.is_some() {
+            self.say(format!("the copy on {to} has every acknowledged write before it takes over"));
+        }
+        let running = view
+            .backups()
+            .into_iter()
+            .filter(|backup| Part::Workload(name).has_backup(backup) && backup.save.progress.is_some());
+        self.losses.extend(
+            running.map(|backup| format!("the backup {} is running, and the move ends it", backup.name)),
+        );
+    }
+
+    fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {
+        let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != Verb::PlanRun);
+        self.consequences.extend(run.and_then(|run| answered(run, wanted)));
+        let Ok(plan) = view.plan(&wanted.name) else {
+            return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.name));
+        };
+        if wanted.verb == Verb::PlanStop {
+            return self.say("the plan ends. The steps that are done are not taken back");
+        } else if wanted.verb == Verb::PlanUndo {
+            return self
+                .say("the steps that are done are taken back, the last one first, as far as they can be");
+        }
+        let first =
+            run.map_or(0, |run| run.at + usize::from(wanted.verb == Verb::PlanNext && wanted.at.is_none()));
+        for (at, step) in plan.steps.iter().enumerate().skip(first) {
+            self.warnings.extend(step.warning.clone());
+            self.say(format!("step {}: {}", at + 1, step.words));
+        }
+    }
+}
+
+fn could_start(workload: &WorkloadStatus) -> String {
+    match could_start_on(workload) {
+        None => "it is unknown which host can start it".to_owned(),
+        Some(hosts) if hosts.is_empty() => "no other host can start it now".to_owned(),
+        Some(hosts) => format!("it can start on {}", one_of(&hosts)),
+    }
+}
+
+/// What an order to a plan answers.
+fn answered(run: &PlanRun, wanted: &Wanted) -> Option<String> {
+    let step = run.step();
+    Some(match (&run.state, run.question() == Some(wanted.question?)) {
+        (RunState::Asks(text), true) => format!("The plan asks: {text}"),
+        (RunState::Halted(why), true) if wanted.verb == Verb::PlanNext && wanted.at.is_none() => {
+            format!("This skips {step}, which has failed: {why}")
+        }
+        (RunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
+        _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
+    })
+}

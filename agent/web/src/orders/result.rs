@@ -1,0 +1,187 @@
+//! Whether an order has done what it says. Only a reading that is newer than the order counts.
+
+use std::time::Duration;
+
+use palisade_client::effect::{EFFECT_TIMEOUT, Effect, Progress};
+use palisade_client::jobs::{LastRun, ms};
+use palisade_client::notes::NoteHead;
+use palisade_client::notices::NOTICES;
+use palisade_client::order::Wanted;
+use palisade_client::plans::RunState;
+use palisade_client::status::{NoteState, Status};
+use palisade_core::config::Verb;
+use palisade_core::config::order::Names;
+use serde::{Deserialize, Serialize};
+
+use crate::view::View;
+
+/// A run that an order has started has begun by then.
+const BEGIN_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Ending {
+    Open,
+    Done,
+    Failed,
+}
+
+/// How far a migration or a backup is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Share {
+    pub(crate) done_bytes: u64,
+    pub(crate) total_bytes: u64,
+}
+
+/// What the readings are compared with.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Before {
+    /// The host that ran the workload, or the life of the host.
+    place: Option<String>,
+    /// The number of the newest drill, or the version of the note that the order changes.
+    number: u64,
+    /// Whether the workload was seen nowhere since.
+    has_left: bool,
+    /// How many records of the cluster had arrived.
+    #[serde(skip)]
+    pub(super) records: u64,
+}
+
+/// One look at an order.
+pub(super) struct Reading {
+    pub(super) progress: Progress,
+    pub(super) share: Option<Share>,
+    /// For how long after the order it may stay without its effect. `None`: the work goes on, and has limits of its own.
+    pub(super) limit: Option<Duration>,
+}
+
+impl Reading {
+    pub(super) fn of(progress: Progress) -> Self {
+        Self { progress, share: None, limit: Some(EFFECT_TIMEOUT) }
+    }
+
+    fn working(words: String, share: Option<Share>) -> Self {
+        Self {
+            progress: Progress::Pending(words),
+            share: share.filter(|share| share.total_bytes > 0),
+            limit: None,
+        }
+    }
+
+    /// Of an order that is so old, and has started a job.
+    pub(super) fn of_run(LastRun { begun_ms, progress, end }: LastRun, age: Duration) -> Self {
+        match (end, progress) {
+            _ if begun_ms.is_none_or(|begun_ms| begun_ms > ms(age)) => Self {
+                limit: Some(BEGIN_TIME),
+                ..Self::of(Progress::Pending("the run has not begun".to_owned()))
+            },
+            (Some(end), _) => Self::of(match (end.failure, end.warning) {
+                (Some(why), _) => Progress::Failed(why),
+                (None, Some(warning)) => Progress::Done(format!("{}. Warning: {warning}", end.result)),
+                (None, None) => Progress::Done(end.result),
+            }),
+            (None, progress) => {
+                let progress = progress.unwrap_or_default();
+                Self::working(
+                    progress.step,
+                    Some(Share { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes }),
+                )
+            }
+        }
+    }
+}
+
+/// The head of the note that an order for `palisade-jobs` changes, and its number.
+fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
+    if wanted.verb.is_drill() {
+        return status.newest_drill().and_then(|head| Some((head, head.drill()?.into())));
+    }
+    let is_meant = |head: &&NoteHead| match wanted.verb.names() == Names::Plan {
+        true => head.plan() == Some(&wanted.name),
+        false => head.name == NOTICES,
+    };
+    status.notes.iter().find(is_meant).map(|head| (head, head.version))
+}
+
+impl Before {
+    pub(super) fn of(wanted: &Wanted, view: &View<'_>) -> Self {
+        let Some(status) = view.report.map(|report| &report.status) else { return Self::default() };
+        let place = match wanted.verb.names() == Names::Host {
+            true => status.host_named(&wanted.name).and_then(|host| host.incarnation.clone()),
+            false => status.workload_named(&wanted.name).and_then(|one| one.runs_on()).map(str::to_owned),
+        };
+        Self {
+            place,
+            number: note(wanted, status).map_or(0, |(_, number)| number),
+            has_left: false,
+            records: view.cluster.records.arrived(),
+        }
+    }
+
+    /// `None`: no report is newer than the order, which is so old.
+    pub(super) fn read(&mut self, wanted: &Wanted, age: Duration, view: &View<'_>) -> Option<Reading> {
+        let newer = |host: &str| Some(&view.fresh(host).filter(|report| report.age(view.now) < age)?.status);
+        let status = newer(&view.report?.status.host)?;
+        let Some(mut effect) = Effect::of(wanted, self.place.clone()) else {
+            return Some(self.of_note(wanted, status, view));
+        };
+        // Only its own host knows how the migration of a guest goes.
+        let status = effect.host_with_guests(status).and_then(newer).unwrap_or(status);
+        if let Some((name, migration)) = effect.migrations(status).first() {
+            let share = Share {
+                done_bytes: migration.total.saturating_sub(migration.remaining),
+                total_bytes: migration.total,
+            };
+            return Some(Reading::working(format!("{name} migrates to {}", migration.to), Some(share)));
+        }
+        if let Effect::Moved { left, .. } = &mut effect {
+            *left = self.has_left;
+        }
+        let mut progress = effect.progress(status);
+        self.has_left = matches!(effect, Effect::Moved { left: true, .. });
+        if let Progress::Pending(_) = progress
+            && let Some(alarm) =
+                status.view.iter().filter_map(|host| newer(host)).find_map(|there| effect.alarm(there))
+        {
+            progress = Progress::Stuck(alarm.to_owned());
+        }
+        // A server boots for minutes.
+        let times = if matches!(effect, Effect::Member(_)) { 3 } else { 1 };
+        Some(Reading { limit: Some(EFFECT_TIMEOUT * times), ..Reading::of(progress) })
+    }
+
+    fn of_note(&self, wanted: &Wanted, status: &Status, view: &View<'_>) -> Reading {
+        let verb = wanted.verb;
+        let Some((head, _)) =
+            note(wanted, status).filter(|(_, number)| *number > self.number || verb == Verb::DrillStop)
+        else {
+            return Reading::of(Progress::Pending("the cluster has not recorded the order yet".to_owned()));
+        };
+        let words = head.summary.clone();
+        if verb.is_drill() || verb.names() == Names::Plan {
+            let run = view.cluster.notes.runs.get(&wanted.name).filter(|run| run.summary() == head.summary);
+            let is_stop = matches!(verb, Verb::DrillStop | Verb::PlanStop);
+            let is_done = match (&head.state, run.map(|run| &run.state)) {
+                _ if head.runs_on.is_some() => None,
+                _ if is_stop => Some(true),
+                (NoteState::Passed | NoteState::Done, _) => Some(true),
+                (NoteState::Undone, _) => Some(verb == Verb::PlanUndo),
+                (NoteState::Waiting, Some(RunState::Halted(_))) => Some(false),
+                // An answer has done its part when the plan asks its next question.
+                (NoteState::Waiting, Some(_)) => (verb != Verb::PlanRun).then_some(true),
+                (NoteState::Waiting, None) => None,
+                _ => Some(false),
+            };
+            return match is_done {
+                None => Reading::working(words, None),
+                Some(true) => Reading::of(Progress::Done(words)),
+                Some(false) => Reading::of(Progress::Failed(words)),
+            };
+        }
+        let is_there = match verb == Verb::Acknowledge {
+            true => head.state != NoteState::Waiting,
+            false => (head.state == NoteState::Muted) == (verb == Verb::Mute),
+        };
+        Reading::of(if is_there { Progress::Done(words) } else { Progress::Pending(words) })
+    }
+}

@@ -1,0 +1,72 @@
+//! The outages of a workload over some days, as bars. Seconds and hours must both be seen, so each line is 60 times the one below it.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use palisade_client::span;
+use palisade_journal::incident::outages::Past;
+
+use super::rfc3339;
+use crate::history::{Availability, DAY_MS};
+
+/// A longer period has a bar for each week.
+const DAYS_MAX: i64 = 60;
+/// The width of a day or a week, and the height of the chart.
+const WIDTH: i64 = 10;
+const HEIGHT: f64 = 100.0;
+
+pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
+    let whole = Availability::of(past, now_ms - days * DAY_MS, now_ms);
+    let step_ms = if days > DAYS_MAX { 7 * DAY_MS } else { DAY_MS };
+    // The last bar ends with this day, in UTC.
+    let (count, end_ms) = ((days * DAY_MS + step_ms - 1) / step_ms, (now_ms / DAY_MS + 1) * DAY_MS);
+    let begin_ms = |at: i64| end_ms - (count - at) * step_ms;
+    let words = words(&whole, days);
+    html! {
+        h2 {
+            "Last " (days) " days "
+            small { @if let Some(percent) = whole.percent { (percent) " % available" } @else { "availability unknown" } }
+        }
+        div.chart {
+            div aria-hidden="true" { @for line in ["1 h", "1 min", "1 s"] { span { (line) } } }
+            svg role="img" aria-label=(words) viewBox={ "0 0 " (count * WIDTH) " " (HEIGHT) } preserveAspectRatio="none" {
+                @for at in 0..count {
+                    @let one = Availability::of(past, begin_ms(at), begin_ms(at + 1).min(now_ms));
+                    @if one.known_ms > 0 { rect.known x=(at * WIDTH) width=(WIDTH) height=(HEIGHT) {} }
+                    (bar("down", at * WIDTH + 1, 5, one.down_ms, &format!("{}: down for", day(begin_ms(at)))))
+                    (bar("plan", at * WIDTH + 6, 3, one.planned_ms, &format!("{}: stopped as planned for", day(begin_ms(at)))))
+                }
+                @for y in [25, 50, 75, 100] { line x2=(count * WIDTH) y1=(y) y2=(y) {} }
+            }
+            p aria-hidden="true" { span { (day(begin_ms(0))) } span { "today" } }
+        }
+        p { (words) }
+    }
+}
+
+fn bar(class: &str, x: i64, width: i64, ms: i64, words: &str) -> Markup {
+    let lines = 1.0 + Duration::from_millis(ms.unsigned_abs()).as_secs_f64().log(60.0);
+    let height = (lines * HEIGHT / 4.0).clamp(4.0, HEIGHT).round();
+    html! { @if ms > 0 { rect class=(class) x=(x) y=(HEIGHT - height) width=(width) height=(height) { title { (words) " " (span(ms.unsigned_abs())) } } } }
+}
+
+fn day(time_ms: i64) -> String {
+    rfc3339(time_ms.unsigned_abs()).unwrap_or_default().chars().take(10).collect()
+}
+
+fn words(Availability { known_ms, down_ms, planned_ms, outages, .. }: &Availability, days: i64) -> String {
+    let length = |ms: &i64| span(ms.unsigned_abs());
+    let mut words = match outages {
+        _ if *known_ms == 0 => return "The journals do not show that the workload has run.".to_owned(),
+        0 => "No outage.".to_owned(),
+        1 => format!("1 outage of {}.", length(down_ms)),
+        many => format!("{many} outages of {} together.", length(down_ms)),
+    };
+    if *planned_ms > 0 {
+        words += &format!(" Planned interruptions of {} (thin bars) do not count.", length(planned_ms));
+    }
+    if *known_ms < days * DAY_MS {
+        words += &format!(" The journals know the last {} (shaded).", length(known_ms));
+    }
+    words
+}

@@ -1,0 +1,117 @@
+//! One workload: its state, its orders, its copies and backups, and its history.
+
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+use palisade_client::backups::Listed;
+use palisade_client::status::WorkloadStatus;
+use palisade_client::{RestorePoint, all_of, span};
+use palisade_core::config::Verb;
+use palisade_journal::incident::outages::Outage;
+
+use super::cluster::{self, LISTED_OF_PART};
+use super::parts::{label, moment, prose, table, text};
+use super::tables::Tables;
+use super::{Tab, Visit, chart, escaped, incident, live, order};
+use crate::actions;
+use crate::history::{PERIODS_DAYS, now_ms};
+use crate::refusal::Refusal;
+use crate::view::{Part, State, View};
+
+/// The backups that are offered at once. The others are folded up.
+const SNAPSHOTS_SHOWN: usize = 5;
+
+pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
+    live::respond(visit, live::QUICK, move |visit| {
+        visit.page(Tab::Part, |view, _| {
+            let ((report, workload), part) = (view.workload(&name)?, Part::Workload(&name));
+            let state = match workload.runs_on() {
+                _ if !report.status.quorate => (State::Unknown, format!("The state of {name} is unknown")),
+                _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
+                Some(host) => (State::Well, format!("{name} runs on {host}")),
+                None => (State::Planned, format!("{name} is stopped")),
+            };
+            let (title, verdict) = cluster::of_part(visit, view, part, state, &actions::of_workload(workload));
+            let tables = Tables::new(visit, view, report, part);
+            let main = html! {
+                (verdict)
+                div.grid {
+                    (cluster::alarms(view.findings.iter().filter(|finding| part.has_finding(finding))))
+                    (tables.workloads()) (tables.copies()) (tables.backups())
+                    (snapshots(visit, view, part))
+                    @if visit.app.source.is_fleet() { p { "The page of each host has the outages of " (name) ", and can move it and back it up." } }
+                    @else { (history(view, workload, &view.cluster.history.unread(&report.status))) }
+                    (incident::section(visit, view, part, LISTED_OF_PART))
+                    (order::earlier(view, part, LISTED_OF_PART))
+                }
+            };
+            Ok((title, main))
+        })
+    })
+}
+
+/// The backups that can be restored.
+fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
+    let of = |name: &str, all: &[&Listed]| {
+        let plan = format!("restore-{name}");
+        let row = |Listed { id, time_ms, proven }: &&Listed| {
+            let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT, escaped(id));
+            let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_time);
+            let restore = html! { @if is_offered { (visit.order_link(Verb::PlanRun, &about, &format!("Restore {id}"))) } };
+            vec![
+                text(moment(*time_ms)),
+                text(if *proven { "yes" } else { "no" }),
+                html! { @if restore.0.is_empty() { (id) } @else { (restore) } },
+            ]
+        };
+        table(
+            &format!("Backups {name} to restore"),
+            "",
+            &[("Made", ""), ("Proven", ""), ("Snapshot", "")],
+            &all.iter().map(row).collect::<Vec<_>>(),
+        )
+    };
+    html! {
+        @for backup in view.backups().iter().filter(|backup| part.has_backup(backup)) {
+            @if let Some(listing) = view.cluster.notes.listings.get(backup.name).filter(|listing| !listing.listed.is_empty()) {
+                @let all = listing.newest_first();
+                @let (newest, older) = all.split_at(all.len().min(SNAPSHOTS_SHOWN));
+                section {
+                    h2 { "Restore points of " (backup.name) " " small { "as listed after the last backup" } }
+                    (of(backup.name, newest))
+                    @if !older.is_empty() { details { summary { (older.len()) " older ones" } (of(backup.name, older)) } }
+                }
+            }
+        }
+    }
+}
+
+fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Markup {
+    let now_ms = now_ms();
+    let past = view.past(workload, now_ms);
+    let row = |Outage { from_ms, until_ms, planned, why }: &Outage| {
+        let lasted = span(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
+        vec![
+            text(moment(from_ms.unsigned_abs())),
+            html! { (lasted) @if until_ms.is_none() { " so far" } },
+            if *planned { label(State::Planned, "planned") } else { label(State::Down, "outage") },
+            prose(why),
+        ]
+    };
+    // Planned restarts must not push an outage out of the list.
+    let newest =
+        |planned: bool, most| past.outages.iter().rev().filter(move |one| one.planned == planned).take(most);
+    let mut listed: Vec<&Outage> =
+        newest(false, LISTED_OF_PART).chain(newest(true, SNAPSHOTS_SHOWN)).collect();
+    listed.sort_by_key(|outage| std::cmp::Reverse(outage.from_ms));
+    html! {
+        @for days in PERIODS_DAYS { section.half { (chart::of(&past, days, now_ms)) } }
+        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The journal of " (all_of(unread)) " has not been read, so outages may be missing." } }
+        @if !listed.is_empty() {
+            section {
+                h2 { "Outages " small { "and the last planned interruptions" } }
+                (table("Outages", "", &[("Began", ""), ("Lasted", ""), ("Kind", ""), ("Why", "")], &listed.into_iter().map(row).collect::<Vec<_>>()))
+            }
+        }
+    }
+}

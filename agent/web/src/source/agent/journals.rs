@@ -1,0 +1,90 @@
+//! Reads the journals of the hosts: their newest records at once, and their history part by part.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use palisade_client::routes;
+use palisade_journal::Line;
+use palisade_journal::history::Part;
+use palisade_journal::incident::story::Story;
+use tokio::time::sleep;
+
+use super::Asker;
+use crate::clusters::Cluster;
+use crate::history::Digest;
+use crate::locked;
+
+/// The newest records of all hosts that are kept: more than a thousand.
+const RECORD_BYTES: usize = 512 * 1024;
+/// How often the history is digested anew while it grows, at most.
+const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after that is so many times as long as the work, so that it takes little of a processor.
+const DIGEST_PAUSE: u32 = 20;
+
+impl Asker {
+    fn with_cluster<T>(&self, name: &str, work: impl FnOnce(&mut Cluster) -> T) -> Option<T> {
+        locked(&self.app.clusters).all.get_mut(name).map(work)
+    }
+
+    pub(super) async fn follow_journal(self: Arc<Self>, other: Option<String>) {
+        let (mut asked, mut last, other) = (None, None::<Line>, other.as_deref());
+        loop {
+            self.pause(other, asked).await;
+            asked = Some(Instant::now());
+            let request = routes::records(last.as_ref().map_or(0, |last| last.n));
+            let Some(Story { mut entries, .. }) = self.get_at(other, request).await else { continue };
+            let Some((name, host)) = self.names(other) else { continue };
+            // The answer begins with the last known record, unless more have followed it than one answer has.
+            if let Some(old) =
+                last.take_if(|last| entries.first().is_none_or(|first| first.n == last.n && first != last))
+            {
+                self.with_cluster(&name, |cluster| {
+                    (cluster.records.forget(&old.host), cluster.history.begin_anew(&host))
+                });
+                continue;
+            }
+            entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
+            if let Some((first, newest)) = entries.first().zip(entries.last()) {
+                locked(&self.own).last_record = Some(Instant::now());
+                self.with_cluster(&name, |cluster| {
+                    entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
+                    cluster.history.add(&host, &entries, (first.n, newest.n.saturating_add(1)), false);
+                });
+            }
+            last = entries.pop().or(last);
+            // One part in each turn, so that new records do not wait for the old ones.
+            let newest = last.as_ref().map_or(0, |last| last.n);
+            if let Some(from) =
+                self.with_cluster(&name, |cluster| cluster.history.lacks(&host, newest)).flatten()
+                && let Some(Part { entries, next, is_last }) = self.get_at(other, routes::history(from)).await
+            {
+                self.with_cluster(&name, |cluster| {
+                    cluster.history.add(&host, &entries, (from, next), is_last)
+                });
+                asked = asked.filter(|_| is_last);
+            }
+        }
+    }
+
+    pub(super) async fn digest_history(self: Arc<Self>) {
+        let mut digested = 0;
+        loop {
+            sleep(DIGEST_INTERVAL).await;
+            let Some((name, host)) = self.names(None) else { continue };
+            let news = self.with_cluster(&name, |Cluster { history, reports, .. }| {
+                let is_new = std::mem::replace(&mut digested, history.records.arrived()) != digested;
+                is_new.then(|| {
+                    (history.records.after(0), reports.get(&host).map(|report| report.status.clone()))
+                })
+            });
+            let Some((records, status)) = news.flatten() else { continue };
+            let began = Instant::now();
+            if let Ok(digest) =
+                tokio::task::spawn_blocking(move || Digest::of(&records, status.as_ref())).await
+            {
+                self.with_cluster(&name, |cluster| cluster.history.digest = digest);
+            }
+            sleep(began.elapsed() * DIGEST_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,73 @@
+// The acts of the scenarios `web-month` and `web-many`. The first one also makes the pictures of the manual.
+import assert from "node:assert/strict";
+
+import { address, api, choose, enter, give, inspect, loggedIn, shows, timed } from "./helpers.mjs";
+
+let page;
+
+async function order(subject, words, reason, result) {
+  await choose(page, subject, words);
+  await give(page, reason, result);
+}
+
+export const work = {
+  async "begins-the-month"() {
+    page = await loggedIn("anna");
+    await shows(page, ".verdict.well", "All is well");
+    await order("files", "Back up files now", "before the update");
+    await order("files", "Prove files", "monthly check");
+    await order("shop", "Move to b", "new memory for a");
+    await order("shop", "Move to a", "a is back");
+    await choose(page, "c", "Begin maintenance");
+    await inspect(page, "order");
+    await give(page, "new disks");
+  },
+
+  async "sees-planned-work"() {
+    await page.goto(address);
+    await shows(page, ".verdict.plan", "Planned work");
+    await shows(page, "li", /c is in maintenance.*As a result/s);
+  },
+
+  async "ends-the-maintenance"() {
+    await order("c", "End maintenance", "the disks are in");
+  },
+
+  async "drills-a-host"() {
+    await order("c", "Drill its loss", "quarterly drill");
+    await enter(page, "a:text('To the drills')");
+    await enter(page, "a:text('Drill 1')");
+    await shows(page, "[role=status]", "passed");
+    await inspect(page, "drill");
+  },
+
+  async "sees-all-well"() {
+    await page.goto(address);
+    await shows(page, ".verdict.well", "All is well");
+    await inspect(page, "cluster");
+  },
+
+  async "sees-an-outage"() {
+    await shows(page, ".verdict.down", "palisade confirm c");
+    await inspect(page, "incident");
+  },
+
+  async "sees-the-history"() {
+    await page.goto(`${address}workloads/intranet`);
+    await shows(page, "table[aria-label=Outages]", /host c was lost.*a drill of host c/s);
+    await shows(page, "h1", "runs on");
+    await inspect(page, "workload");
+    assert.equal(api("viewer", "workloads/intranet").availability.days_30.outages, 1);
+  },
+
+  async "fails-to-start"() {
+    await order("mail", "Start", "", "failed");
+  },
+
+  async "sees-256-workloads"() {
+    page = await loggedIn("anna");
+    await shows(page, "h2", "running: 256 of 256");
+    await inspect(page);
+    for (const path of ["", "hosts/a", "workloads/db", "incidents"]) await timed(page, `256 workloads, /${path}`, path);
+  },
+};
