@@ -443,7 +443,12 @@ impl Store for Postgres {
             return Ok(());
         }
         self.next_look = now + STANDBY_POLL_INTERVAL;
-        self.look_at_standby(agent)
+        let looked = self.look_at_standby(agent);
+        // After a switchover, the new primary's commits wait until this copy has passed its trial, which takes several looks.
+        if self.following.is_some() && self.server.is_on_trial.load(Ordering::Relaxed) {
+            self.next_look = self.next_look.min(now + standby::TRIAL_RETRY_DELAY);
+        }
+        looked
     }
 
     fn details(&self) -> CopyDetails {

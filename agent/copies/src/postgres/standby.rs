@@ -23,7 +23,7 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::fr
 /// A primary writes every second. If a standby applies nothing for so long, the primary is asked whether this standby can follow it at all.
 const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The primary's commits may wait for a copy on trial, so the primary is asked again soon.
-const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A state that lasts so long gets PostgreSQL's last error beside it.
 const LASTS: Duration = Duration::from_secs(3);
 /// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
