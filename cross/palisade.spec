@@ -2,7 +2,7 @@
 Name: palisade
 Version: %{version}
 Release: 1
-Summary: Restarts the workloads of a lost hypervisor host on other hosts
+Summary: High availability and disaster recovery for small clusters
 License: Apache-2.0
 Vendor: The Palisade developers
 # The programs are static.
@@ -14,9 +14,10 @@ Recommends: iputils, iproute, iproute-tc, curl
 Suggests: palisade-witness, fence-agents-all, restic, pgbackrest, libvirt-client, podman, nftables, openssh-clients
 
 %description
-Restarts the workloads of a lost hypervisor host on other hosts, in clusters of
-2 to 32 hosts. The other hosts first switch the lost host off through its BMC,
-and check that it is off.
+High availability and disaster recovery for small clusters: failover with
+fencing, replicated data, backups and drills. Palisade powers a lost host off,
+checks that it is off, and starts its virtual machines, databases and services
+on other hosts. A cluster has 2 to 32 hosts at one or two sites.
 
 This package contains the agent and its command line. Installing the package
 starts nothing. To set up a cluster, run `palisade init`, then
@@ -92,6 +93,8 @@ fi
 /usr/lib/systemd/system/palisade-again.service
 /usr/lib/systemd/system/palisade-job@.service
 /usr/lib/systemd/system/palisade-plan@.service
+/usr/lib/systemd/system/palisade-push@.service
+/usr/lib/systemd/system/palisade-shutdown.service
 /usr/lib/systemd/system/palisade-jobs.service
 /usr/lib/systemd/system/palisade-web.service
 /usr/lib/sysusers.d/palisade.conf

@@ -76,6 +76,8 @@ common() {
     put 644 LICENSE "share/licenses/$name/LICENSE"
     doc=$root/usr/share/doc/$name
     mkdir -p "$doc"
+    # With their folders: the manual links to them.
+    (cd agent && git ls-files manual monitoring daemon/doc web/openapi.yaml | tar -cT -) | tar -xC "$doc" --no-same-owner
     third_party "$name" "$target" | gzip -9n >"$doc/third-party.gz"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
     [ -z "$release" ] || gzip -9n <"$built.cdx.json" >"$doc/sbom.cdx.json.gz"
@@ -86,11 +88,17 @@ agent() {
     put 755 "$out/$1/$agent_profile/palisade-agent" bin/palisade-agent
     put 755 "$out/$1/$agent_profile/palisade-jobs" bin/palisade-jobs
     put 755 "$out/$1/$agent_profile/palisade-web" bin/palisade-web
-    for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-plan@.service palisade-web.service; do
+    for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-plan@.service palisade-push@.service \
+        palisade-shutdown.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done
     put 644 systemd/palisade.firewalld lib/firewalld/services/palisade.xml
     put 755 systemd/after-upgrade.sh lib/palisade/after-upgrade
+    put 755 systemd/stop-standbys.sh lib/palisade/stop-standbys
+    put 755 systemd/update.sh lib/palisade/update
+    git ls-files cross/ansible | while read -r file; do
+        put 644 "$file" "share/palisade/${file#cross/}"
+    done
     put 644 cross/debian/cluster.toml share/palisade/cluster.toml
     for section in 1 5; do
         mkdir -p "$root/usr/share/man/man$section"
@@ -99,9 +107,6 @@ agent() {
     put 644 "$out/papers/completions/bash" share/bash-completion/completions/palisade
     put 644 "$out/papers/completions/zsh" share/zsh/site-functions/_palisade
     put 644 "$out/papers/completions/fish" share/fish/vendor_completions.d/palisade.fish
-    # With their folders: the pages link to one another.
-    git ls-files README.md agent fencing witness systemd | grep -E '\.md$|^agent/(monitoring|daemon/doc|web/pictures)/|/openapi.yaml$' |
-        xargs cp --parents -t "$doc"
 }
 
 witness() {

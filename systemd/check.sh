@@ -32,7 +32,7 @@ done
 # The exit status is 0 for a key that systemd does not know, so only silence counts. The programs need not be installed, and
 # other units of this machine may have faults of their own.
 verify() {
-    sed -E 's,/usr/bin/palisade(-witness|-jobs|-web)?,/bin/true,' "$1" >"$work/$1"
+    sed -E 's,/usr/bin/palisade(-witness|-jobs|-web)?|/usr/lib/palisade/[a-z-]*,/bin/true,' "$1" >"$work/$1"
     systemd-analyze verify --man=no "$work/$1" 2>&1 | grep -F palisade
 }
 
@@ -48,7 +48,7 @@ for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.serv
     silent "$name: exposure at most $((most / 10)).$((most % 10))" "$(exposure "$name" "$most")"
 done
 
-for name in palisade-again.service palisade-plan@.service; do
+for name in palisade-again.service palisade-plan@.service palisade-push@.service palisade-shutdown.service; do
     silent "$name: systemd accepts it without warnings" "$(verify "$name")"
 done
 

@@ -122,7 +122,7 @@ yielding() {
 }
 
 lab=$target/shipped/lab
-long_machines="guests services postgres-17 from-nothing two-sites drills mail-postfix"
+long_machines="guests services postgres-17 from-nothing two-sites drills mail-postfix from-repository update ansible"
 # shellcheck disable=SC2086 # a list of names
 machines=$(cd tests/machines && ls -d -- */ | tr -d / | grep -vxF "$(printf '%s\n' $long_machines)")
 
@@ -166,6 +166,7 @@ computing() {
     beside=yielding
     # `cargo fmt` does not see files that a macro declares.
     step "format" sh -c 'cargo fmt --all --check && find agent -path "*/commands/*.rs" -exec rustfmt --check {} +'
+    step "links" python3 tests/links.py
     usual "the agent of the previous version: build" sh tests/previous.sh
     there previous
     # Its long parts take one processor each, so they begin beside the others.

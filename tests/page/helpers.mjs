@@ -73,7 +73,7 @@ async function inspect(tab, picture) {
     const found = await tab.evaluate(async () => (await axe.run()).violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`));
     assert.deepEqual(found, [], `${tab.url()} at ${width} pixels`);
     assert.equal(await tab.evaluate(() => document.documentElement.scrollWidth), width, `${tab.url()} scrolls sideways`);
-    const path = `${repository}agent/web/pictures/${picture}${end}.png`;
+    const path = `${repository}agent/manual/pictures/${picture}${end}.png`;
     if (process.env.PALISADE_WRITE_EXAMPLES && picture && fs.existsSync(path)) await tab.screenshot({ path });
   }
 }

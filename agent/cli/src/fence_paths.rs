@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_agent::{fences, identity};
 use palisade_core::config::{Advice, Cluster, Device};
 use palisade_devices::Access;
-use palisade_ladder::{Failure as DeviceFailure, Proven, Response};
+use palisade_ladder::{Failure as DeviceFailure, Proven, Reading, Response};
 
 use super::command::Failure;
 
@@ -57,7 +57,12 @@ async fn prove_all(cluster: &Cluster, devices: &[Device]) -> Vec<Verdict> {
 }
 
 async fn prove(device: Device, access: Result<Access, String>) -> Verdict {
-    match access?.prove(Duration::from_millis(device.deadline.0)).await {
+    verdict(&device, access?.prove(Duration::from_millis(device.deadline.0)).await)
+}
+
+/// What the answer of a device to a proof means.
+pub(crate) fn verdict(device: &Device, answer: Result<Response, DeviceFailure>) -> Verdict {
+    match answer {
         Ok(Response::Proven(proven)) if proven.may_fence => Ok(proven),
         Ok(Response::Proven(_)) => Err(format!(
             "the device answers, but cannot fence the host. To fix this, {}",
@@ -86,5 +91,14 @@ pub(crate) fn hint(advice: Advice, failure: &DeviceFailure) -> String {
         | DeviceFailure::Refused { .. }
         | DeviceFailure::Garbage { .. }
         | DeviceFailure::Cancelled => String::new(),
+    }
+}
+
+/// A reading in a word.
+pub(crate) fn power(reading: Reading) -> &'static str {
+    match reading {
+        Reading::On => "on",
+        Reading::Off => "off",
+        Reading::Unknown => "unknown",
     }
 }

@@ -1,6 +1,10 @@
 //! Commands on the hosts of a cluster: by the system's ssh as an administrator uses it, and without ssh on this host.
 //!
-//! ssh asks for passwords itself, and once for each host: all later commands use the same connection.
+//! ssh asks for passwords itself, and once for each host: all later commands use the same connection. `agents` takes the steps of a push
+//! without ssh, and `installing` gives a new host the package.
+
+mod agents;
+mod installing;
 
 use std::fs::File;
 use std::io::Write;
@@ -10,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use palisade_agent::identity;
+use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
@@ -22,6 +27,8 @@ pub(crate) const PALISADE: &str = "palisade";
 const SSH_FAILED: i32 = 255;
 /// The exit status of a shell if there is no such program.
 const NOT_FOUND: i32 = 127;
+/// The beginning of the reason why a host cannot run [`PALISADE`].
+const NOT_INSTALLED: &str = "the package `palisade` is not installed";
 /// An administrator who may not log in as root uses sudo.
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 
@@ -38,26 +45,58 @@ pub(crate) struct Hosts {
     all: Vec<Host>,
     /// The hosts that the command goes on without, each with the reason why ssh does not reach it.
     absent: Vec<(String, String)>,
+    /// The hosts that are reached through the agents.
+    by_agents: Vec<String>,
     /// Where ssh keeps its connections.
     sockets: PathBuf,
+}
+
+/// What a command needs of the hosts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// It runs any program there.
+    Any,
+    /// It only pushes files, which the agents may pass on.
+    Push,
+    /// It sets a host up, which may lack the package. With `yes`, the operator is not asked.
+    SetUp { yes: bool },
+}
+
+impl Purpose {
+    /// For a command that only pushes this configuration. The hosts go by the one that they use.
+    pub(crate) fn push(new: &Cluster) -> Self {
+        if new.agents_push || in_force().is_some_and(|used| used.cluster().agents_push) {
+            Self::Push
+        } else {
+            Self::Any
+        }
+    }
 }
 
 impl Hosts {
     /// Connects to each host in turn, since ssh may ask for a password. Fails with all hosts that are not ready.
     pub(crate) fn reach(all: Vec<Host>) -> Result<Self, Failure> {
-        Self::reach_but(all, |_| false)
+        Self::reach_but(all, Purpose::Any, |_| false)
     }
 
     /// The same without the hosts that cannot be reached and are out of the cluster: proven dead, left or in maintenance. Such a host runs
     /// nothing before it has joined again, and for that it needs the configuration of the members.
     pub(crate) fn reach_living(all: Vec<Host>) -> Result<Self, Failure> {
+        Self::reach_living_for(all, Purpose::Any)
+    }
+
+    pub(crate) fn reach_living_for(all: Vec<Host>, purpose: Purpose) -> Result<Self, Failure> {
         let status = crate::socket::status(Path::new(SOCKET)).ok().filter(|status| status.quorate);
         let is_out = |name: &str| status.as_ref()?.host_named(name).map(HostStatus::is_out);
-        Self::reach_but(all, |host| is_out(&host.name) == Some(true))
+        Self::reach_but(all, purpose, |host| is_out(&host.name) == Some(true))
     }
 
     /// The same without the hosts that cannot be reached and `may_lack`.
-    pub(crate) fn reach_but(all: Vec<Host>, may_lack: impl Fn(&Host) -> bool) -> Result<Self, Failure> {
+    pub(crate) fn reach_but(
+        all: Vec<Host>,
+        purpose: Purpose,
+        may_lack: impl Fn(&Host) -> bool,
+    ) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
             return Err(Failure::failed("only root may run this command. Run the same command with sudo"));
         }
@@ -66,9 +105,10 @@ impl Hosts {
         drop(std::fs::remove_dir_all(&sockets));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&sockets);
         made.map_err(|error| Failure::failed(format!("{}: {error}", sockets.display())))?;
-        let (mut hosts, mut faults) = (Self { all: Vec::new(), absent: Vec::new(), sockets }, Vec::new());
+        let (mut hosts, mut faults) =
+            (Self { all: Vec::new(), absent: Vec::new(), by_agents: Vec::new(), sockets }, Vec::new());
         for host in all {
-            let version = host.at.as_ref().map(|_| hosts.connect(&host, &[PALISADE, "--version"]));
+            let version = host.at.as_ref().map(|_| hosts.version(&host, purpose));
             let fault = match version {
                 Some(Err(why)) if may_lack(&host) => {
                     hosts.absent.push((host.name, why));
@@ -82,6 +122,29 @@ impl Hosts {
             hosts.all.push(host);
         }
         if faults.is_empty() { Ok(hosts) } else { Err(together(&faults)) }
+    }
+
+    /// The answer of another host to `palisade --version`, which opens the way to it.
+    fn version(&mut self, host: &Host, purpose: Purpose) -> Result<Vec<u8>, String> {
+        let by_ssh = |hosts: &Self| hosts.connect(host, &[PALISADE, "--version"]);
+        match purpose {
+            Purpose::Any => by_ssh(self),
+            Purpose::Push => match agents::run(&host.name, &["--version"], b"") {
+                Ok(version) => {
+                    self.by_agents.push(host.name.clone());
+                    Ok(version)
+                }
+                Err(why) => by_ssh(self)
+                    .map_err(|also| format!("the agents cannot pass the files on ({why}), and {also}")),
+            },
+            Purpose::SetUp { yes } => match by_ssh(self) {
+                Err(why) if why.starts_with(NOT_INSTALLED) => {
+                    installing::install(self, host, yes).map_err(|also| format!("{why}. {also}"))?;
+                    by_ssh(self)
+                }
+                version => version,
+            },
+        }
     }
 
     pub(crate) fn all(&self) -> &[Host] {
@@ -123,6 +186,9 @@ impl Hosts {
     /// Runs a command on a host. Returns its output, or the reason why it failed.
     pub(crate) fn run(&self, host: &Host, words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
         let mut command = match (&host.at, words.split_first()) {
+            (Some(_), Some((&PALISADE, rest))) if self.by_agents.contains(&host.name) => {
+                return agents::run(&host.name, rest, input);
+            }
             (Some(at), _) => self.ssh(at, words),
             (None, Some((&PALISADE, rest))) => {
                 let mut own = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
@@ -244,7 +310,7 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
         return Ok(output.stdout);
     }
     let errors = String::from_utf8_lossy(&output.stderr);
-    let lines: Vec<&str> = errors.lines().map(|line| line.trim_start_matches("palisade: ").trim()).collect();
+    let lines = sentences(&errors);
     let said = lines.join("; ");
     let host = at.rsplit('@').next().unwrap_or(at);
     Err(match output.status.code() {
@@ -264,9 +330,11 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
                 "the user of ssh is not root, and sudo is not installed on {host}. Let ssh log in as root"
             )
         }
-        code if code == Some(NOT_FOUND) || said.contains("palisade: command not found") => {
+        code if (code == Some(NOT_FOUND) && !said.contains("apt-get") && !said.contains("dnf"))
+            || said.contains("palisade: command not found") =>
+        {
             format!(
-                "the package `palisade` is not installed on {host}. Install it with `apt install ./palisade_*.deb`"
+                "{NOT_INSTALLED} on {host}. Install it with `apt install palisade` or `dnf install palisade`"
             )
         }
         _ if said.contains("sudo: ") => {
@@ -275,6 +343,11 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
         _ if said.is_empty() => output.status.to_string(),
         _ => said,
     })
+}
+
+/// What a command has written to its standard error.
+fn sentences(errors: &str) -> Vec<&str> {
+    errors.lines().map(|line| line.trim_start_matches("palisade: ").trim()).collect()
 }
 
 /// The reason why a host with another release cannot be used. `version` is the output of `palisade --version` there.

@@ -13,6 +13,7 @@ mod facts;
 mod fence_paths;
 mod files;
 mod guests;
+mod help;
 mod hosts;
 mod losses;
 mod objections;
@@ -21,6 +22,7 @@ mod own_data;
 mod parcel;
 mod plans;
 mod records;
+mod report;
 mod returned;
 mod signature;
 mod socket;
@@ -34,16 +36,18 @@ mod upgrade;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 /// Runs the command that was typed.
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::keep_memory_to_ourselves();
-    let line = commands::Line::try_parse().unwrap_or_else(|error| {
-        let typed: Vec<String> = std::env::args().skip(1).collect();
-        suggestion::suggested(error, commands::Line::command(), &typed).exit()
-    });
+    let parsed = help::by_task(commands::Line::command()).try_get_matches();
+    let line =
+        parsed.and_then(|matches| commands::Line::from_arg_matches(&matches)).unwrap_or_else(|error| {
+            let typed: Vec<String> = std::env::args().skip(1).collect();
+            suggestion::suggested(error, commands::Line::command(), &typed).exit()
+        });
     line.command.run().unwrap_or_else(|failure| {
         eprintln!("palisade: {}", failure.message);
         ExitCode::from(failure.status)

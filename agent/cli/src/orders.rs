@@ -153,7 +153,9 @@ pub(crate) fn known_site(status: &Status, site: &str) -> Result<(), Failure> {
 }
 
 pub(crate) fn no_sites() -> Failure {
-    Failure::usage("this cluster has no sites. SITES.md shows how to spread a cluster over two sites")
+    Failure::usage(
+        "this cluster has no sites. /usr/share/doc/palisade/manual/10-two-sites.md shows how to spread a cluster over two sites",
+    )
 }
 
 pub(crate) fn unknown(host: &str, known: &[String]) -> Failure {

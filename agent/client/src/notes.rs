@@ -81,6 +81,8 @@ pub enum JobsRequest {
     Lacks(String),
     /// Which jobs are making a backup. The answer is [`Losses`](crate::Losses).
     Saving,
+    /// A step of `palisade push`. The answer is a [`PushAnswer`](crate::push::PushAnswer).
+    Push(crate::push::PushRequest),
 }
 
 /// An order that `palisade-jobs` carries out.

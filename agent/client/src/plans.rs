@@ -5,7 +5,7 @@ mod question;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use palisade_core::config::{Plan, Step};
+use palisade_core::config::{Plan, Step, UpdateStep};
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
@@ -85,7 +85,11 @@ fn warning(step: &Step) -> Option<String> {
         }
         Step::Stop(name) => format!("This stops workload {name}."),
         Step::ReplaceHost(name) => format!("This replaces the keys and the configuration on host {name}."),
+        Step::Update(name, UpdateStep::Install) => {
+            format!("This moves the workloads off {name}, installs its updates, and may reboot it.")
+        }
         Step::Start(_)
+        | Step::Update(..)
         | Step::Resume(_)
         | Step::Move(..)
         | Step::Drain(_)

@@ -14,6 +14,7 @@ use crate::jobs::LastRun;
 use crate::notes::{NOTES, Note, NoteHead, NoteWrite};
 use crate::order::waiting::{Held, WAITING, WaitingRequest};
 use crate::plans::{PLANS, PlanText};
+use crate::push::{PUSH, PushAnswer, PushRequest};
 use crate::status::{Departure, Prediction};
 use crate::{
     ClientError, LACKS, LOSSES, Losses, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome, PREDICTION, Response,
@@ -84,6 +85,11 @@ pub fn outlook() -> Request<Vec<Prediction>> {
 /// Has the agent read its configuration again. The reason is for its journal.
 pub fn reload(reason: Option<&str>) -> Request<Outcome> {
     Request::post(RELOAD.to_owned(), &serde_json::json!({ "reason": reason }))
+}
+
+/// A request about a step of `palisade push`.
+pub fn push(request: &PushRequest) -> Request<PushAnswer> {
+    Request::post(PUSH.to_owned(), request)
 }
 
 /// What a host lacks for a plan. Without a plan: what it lacks for the fault of a drill.

@@ -21,7 +21,7 @@ pub use tool::{BackupCommand, BackupTool};
 use tool::{RawCommand, RawPgBackRest, RawRestic, RawVirtNbdBackup};
 
 /// The most backups of a cluster (SAFE-12): each has its probes on every host.
-const BACKUPS_MAX: usize = 64;
+pub(crate) const BACKUPS_MAX: usize = 64;
 /// A shorter interval would keep a host busy with looking for changed files.
 const EVERY_MIN: Duration = Duration::secs(60);
 const EVERY_MAX: Duration = Duration::secs(31 * 24 * 3600);
@@ -70,7 +70,7 @@ pub(crate) const TABLE: Table = Table::new(
             "needed without another tool",
             "{ repository = \"tape0\", paths = [\"/srv/shop\"], save = [\"/opt/tape\", \"save\"], list = [\"/opt/tape\", \"list\"], restore = [\"/opt/tape\", \"restore\"] }",
         )
-        .means("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. BACKUPS.md describes them"),
+        .means("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. /usr/share/doc/palisade/manual/11-backups.md describes them"),
         Setting::new("second", "table", "only one repository", "{ repository = \"/mnt/other/shop\" }").means(
             "a second `repository` for the same tool, with its own `password`, `environment` and `append_only`. Without a `password`, that of the first repository counts. A restore tries both in turn",
         ),

@@ -30,6 +30,7 @@ use crate::source::{Number, Source, Text, shown};
 use crate::storage::Storage;
 use crate::telemetry::Telemetry;
 use crate::timing::{Profile, Timing};
+use crate::update::Update;
 use crate::watchdog::Watchdog;
 use crate::witness::Witness;
 use crate::workload::Workload;
@@ -58,6 +59,9 @@ pub(crate) const TABLE: Table = Table::new(
             Setting::new("power_down_within", "time", "2min", "\"5min\"").means(
                 "how long the workloads may take to stop when a UPS runs out. The rest is then killed, and the host shuts down. Make it shorter than the battery lasts from `upsmon`'s order on",
             ),
+            Setting::new("push_by", "ssh or agents", "ssh", "\"agents\"").means(
+                "with `agents`, a host accepts the files of `palisade push` from the agents of the other hosts. Whoever has the cluster key can then run any program as root on every host",
+            ),
             Setting::new("revision", "0 to 4294967295", "0", "3").means(
                 "`palisade push` raises it when it goes on without a host that is off. That host cannot join before it has the same revision",
             ),
@@ -77,6 +81,8 @@ pub struct Cluster {
     pub on_quorum_loss: OnQuorumLoss,
     /// Whether the hosts are joined by a cable without a switch: its link goes down with the other host.
     pub direct_cable: bool,
+    /// Whether a host accepts a configuration from the agents of the other hosts.
+    pub agents_push: bool,
     /// How long the workloads may take to stop when a UPS runs out.
     pub power_down_within: Duration,
     /// It rises with each change that a host has missed, and is part of the digest.
@@ -113,6 +119,8 @@ pub struct Cluster {
     pub drills: Drills,
     /// The plans of the file. [`Cluster::all_plans`] adds the shipped ones.
     pub plans: Vec<Plan>,
+    /// How hosts are updated.
+    pub update: Update,
     /// How old secrets may become.
     pub reminders: Reminders,
     /// Whose signature counts under a statement that a host is dead; when there is one, nobody else's word does.
@@ -135,6 +143,7 @@ impl Cluster {
             profile: Profile::default(),
             on_quorum_loss: OnQuorumLoss::default(),
             direct_cable: false,
+            agents_push: false,
             power_down_within: POWER_DOWN_WITHIN,
             revision: 0,
             keys: Vec::new(),
@@ -162,6 +171,7 @@ impl Cluster {
             channels: Vec::new(),
             drills: Drills::default(),
             plans: Vec::new(),
+            update: Update::default(),
             reminders: Reminders::default(),
             operators: Vec::new(),
             orders: None,
@@ -280,6 +290,7 @@ pub(crate) struct RawCluster {
     pub(crate) direct_cable: bool,
     pub(crate) preferred_site: Option<Text>,
     pub(crate) power_down_within: Option<Text>,
+    pub(crate) push_by: Option<Text>,
     pub(crate) revision: Option<Number>,
     pub(crate) keys: Spanned<Vec<RawKey>>,
 }

@@ -47,6 +47,7 @@ pub use scsi::Scsi;
 pub use ssh::Ssh;
 pub use switch::{SnmpAuth, SnmpLogin, Switch, SwitchPort};
 
+pub(crate) use read::DEVICES_MAX;
 pub(crate) use written::{RawDevice, SETTINGS, TABLE};
 
 /// One device that can fence one host.
@@ -99,6 +100,12 @@ macro_rules! kinds {
         }
 
         impl DeviceKind {
+            /// The value of the setting `kind`.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self { $( Self::$kind(_) => <$kind as Kind>::NAME, )+ }
+            }
+
             pub(crate) fn digest(&self, canonical: &mut Canonical) {
                 match self { $( Self::$kind(settings) => settings.digest(canonical), )+ }
             }

@@ -1,6 +1,5 @@
 //! `[drills]`: when faults may be caused on purpose, and how often. `target` of a workload: what a recovery has to reach.
 
-use std::fmt;
 use std::net::SocketAddr;
 
 use palisade_proto::Duration;
@@ -8,17 +7,15 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use crate::error::ConfigError;
+use crate::hours::{DAY_MIN, DAYS, Hours};
 use crate::order::Verb;
 use crate::probe::digest;
 use crate::setting::{Setting, Table};
 use crate::source::{Source, Text, duration, shown};
 
-const DAY_MIN: u16 = 24 * 60;
 /// A typical interval, for hints.
 const EVERY: Duration = Duration::secs(30 * 24 * 3600);
 const ANNOUNCE: Duration = Duration::secs(24 * 3600);
-const DAYS: [(&str, u8); 7] =
-    [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
 const KINDS: [(&str, DrillKind); 4] = [
     ("host", DrillKind::Host),
     ("link", DrillKind::Link),
@@ -51,7 +48,7 @@ pub(crate) const TABLE: Table = Table::new(
 #[non_exhaustive]
 pub struct Drills {
     /// When a drill may begin.
-    pub hours: DrillHours,
+    pub hours: Hours,
     /// Absent if drills begin only by an order.
     pub schedule: Option<DrillSchedule>,
     /// A drill may take the last host that the quorum can spare.
@@ -75,9 +72,9 @@ pub struct DrillSchedule {
 impl DrillSchedule {
     /// The settings as the note of the schedule stores them. The text never changes, or each upgrade would move the next drill.
     #[must_use]
-    pub fn key(&self, hours: &DrillHours) -> String {
+    pub fn key(&self, hours: &Hours) -> String {
         let Self { every, kinds, announce } = self;
-        let DrillHours { from, until, days } = hours;
+        let Hours { from, until, days } = hours;
         let until = if *until == 0 { DAY_MIN } else { *until };
         let days: Vec<&str> =
             DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
@@ -132,40 +129,6 @@ impl DrillKind {
     }
 }
 
-/// The times of the week at which a drill may begin.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DrillHours {
-    /// In minutes since midnight.
-    from: u16,
-    /// The first minute after them. If it is not later than `from`, they end on the next day.
-    until: u16,
-    /// Monday is 0. Empty: every day.
-    days: Vec<u8>,
-}
-
-impl DrillHours {
-    /// Whether a drill may begin on this day of the week (Monday is 0), in this minute since midnight.
-    #[must_use]
-    pub fn contain(&self, day: u8, minute: u16) -> bool {
-        let began_on = |day: u8| self.days.is_empty() || self.days.contains(&(day % 7));
-        if self.from < self.until {
-            return began_on(day) && (self.from..self.until).contains(&minute);
-        }
-        (began_on(day) && minute >= self.from) || (began_on(day.saturating_add(6)) && minute < self.until)
-    }
-}
-
-impl fmt::Display for DrillHours {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { from, until, days } = self;
-        let until = if *until == 0 { DAY_MIN } else { *until };
-        write!(f, "{:02}:{:02} to {:02}:{:02}", from / 60, from % 60, until / 60, until % 60)?;
-        let days: Vec<&str> =
-            DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
-        if days.is_empty() { Ok(()) } else { write!(f, " on {}", days.join(", ")) }
-    }
-}
-
 /// What the recovery of a workload has to reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -204,18 +167,7 @@ pub(crate) struct RawTarget {
 
 impl Source<'_> {
     pub(crate) fn drills(&self, raw: &RawDrills) -> Result<Drills, ConfigError> {
-        let (from, until) = raw.hours.as_ref().map_or(Ok((0, 0)), |text| {
-            hours(text.get_ref()).ok_or_else(|| {
-                let what = format!("`{}` is not a valid range of hours", shown(text.get_ref()));
-                self.error(
-                    text.span(),
-                    what,
-                    "write two different times of day, such as \"02:00-04:00\" or \"22:00-06:00\"",
-                )
-            })
-        })?;
-        let days = raw.days.as_ref().map(|days| self.days(days)).transpose()?;
-        let hours = DrillHours { from, until, days: days.unwrap_or_default() };
+        let hours = self.hours(raw.hours.as_ref(), raw.days.as_ref())?;
         let clients_on = raw.clients_on.as_ref().map(|text| self.ssh_machine(text)).transpose()?;
         Ok(Drills { hours, schedule: self.schedule(raw)?, without_margin: raw.without_margin, clients_on })
     }
@@ -286,49 +238,5 @@ impl Source<'_> {
             loss: raw.loss.as_ref().map(loss).transpose()?,
             client: raw.client.as_ref().map(|text| self.address(text, "address of a service")).transpose()?,
         })
-    }
-}
-
-/// `02:00-04:00` in minutes since midnight.
-fn hours(text: &str) -> Option<(u16, u16)> {
-    let minutes = |time: &str| {
-        let (hour, minute) = time.trim().split_once(':')?;
-        let (hour, minute) = (u16::from(hour.parse::<u8>().ok()?), u16::from(minute.parse::<u8>().ok()?));
-        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= DAY_MIN)
-    };
-    let (from, until) = text.split_once(['-', '\u{2013}']).or_else(|| text.split_once(" to "))?;
-    let (from, until) = (minutes(from)?, minutes(until)?);
-    (from != until && from < DAY_MIN).then_some((from, until % DAY_MIN))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hours_belong_to_the_day_on_which_they_begin() {
-        for (text, day, minute, within) in [
-            ("02:00-04:00", 6, 120, true),
-            ("2:00 - 4:00", 6, 239, true),
-            ("02:00-04:00", 6, 240, false),
-            ("02:00-04:00", 5, 120, false),
-            ("22:00-06:00", 6, 1380, true),
-            ("22:00-06:00", 0, 300, true),
-            ("22:00-06:00", 6, 300, false),
-            ("00:00-24:00", 6, 1439, true),
-            ("00:00-24:00", 0, 0, false),
-        ] {
-            let (from, until) = hours(text).unwrap();
-            assert_eq!(
-                DrillHours { from, until, days: vec![6] }.contain(day, minute),
-                within,
-                "{text} {day} {minute}"
-            );
-        }
-        for text in
-            ["", "2-4", "02:00", "02:00-02:00", "02:60-04:00", "24:00-01:00", "02:00-25:00", "300:00-1:00"]
-        {
-            assert_eq!(hours(text), None, "{text}");
-        }
     }
 }

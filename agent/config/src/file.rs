@@ -30,13 +30,14 @@ use crate::source::Source;
 use crate::storage::RawStorage;
 use crate::telemetry::RawTelemetry;
 use crate::timing::{Profile, RawTiming, Settings};
+use crate::update::RawUpdate;
 use crate::watchdog::RawWatchdog;
 use crate::witness::RawWitness;
 use crate::workload::RawWorkload;
 use crate::written::Override;
 
 /// The largest configuration that is read (SAFE-12): 32 hosts and 256 workloads need a tenth of it.
-const TEXT_MAX: usize = 1 << 20;
+pub(crate) const TEXT_MAX: usize = 1 << 20;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a configuration")]
@@ -67,6 +68,8 @@ pub(crate) struct RawFile {
     pub(crate) drills: RawDrills,
     #[serde(default)]
     pub(crate) plan: Vec<Spanned<RawPlan>>,
+    #[serde(default)]
+    pub(crate) update: RawUpdate,
     #[serde(default)]
     pub(crate) reminders: RawReminders,
     #[serde(default)]
@@ -219,6 +222,9 @@ impl Cluster {
             profile,
             on_quorum_loss,
             direct_cable: raw.cluster.direct_cable,
+            agents_push: raw.cluster.push_by.as_ref().map_or(Ok(false), |text| {
+                source.choice(text, "`push_by`", &[("ssh", false), ("agents", true)])
+            })?,
             power_down_within: source
                 .duration_or(raw.cluster.power_down_within.as_ref(), crate::cluster::POWER_DOWN_WITHIN)?,
             revision: revision.transpose()?.unwrap_or(0),
@@ -238,6 +244,7 @@ impl Cluster {
             channels,
             drills,
             plans,
+            update: source.update(&raw.update)?,
             reminders,
             operators,
             orders: orders.transpose()?,

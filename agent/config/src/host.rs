@@ -13,7 +13,7 @@ use crate::setting::{Setting, Table};
 use crate::source::{Number, Occurrences, Source, Text, shown};
 
 /// The most links of one host.
-const LINKS_MAX: usize = 4;
+pub(crate) const LINKS_MAX: usize = 4;
 /// The least memory that is worth counting.
 const MEMORY_MIN: u64 = 1024 * 1024;
 /// The most that a host may have: 64 TiB, beyond any board.

@@ -10,7 +10,7 @@ use crate::setting::{Setting, Table};
 use crate::source::{Occurrences, Source, Text};
 
 /// The most operators.
-const OPERATORS_MAX: usize = 64;
+pub(crate) const OPERATORS_MAX: usize = 64;
 /// The bytes before those of the key itself (RFC 8709, 4): both parts with their lengths.
 const PREFIX: &[u8] = b"\0\0\0\x0bssh-ed25519\0\0\0\x20";
 

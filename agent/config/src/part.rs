@@ -26,6 +26,7 @@ use crate::setting::Setting;
 use crate::source::Source;
 
 pub(crate) use thing::{Starts, Thing};
+pub(crate) use written::PARTS_MAX;
 pub(crate) use written::{PARTS, RawPart};
 
 /// One part of a workload.

@@ -2,6 +2,7 @@
 
 mod shipped;
 mod step;
+mod update;
 mod upgrade;
 
 use serde::Deserialize;
@@ -16,12 +17,13 @@ use crate::source::{Occurrences, Source, Text};
 use crate::workload::Workload;
 use step::RawStep;
 pub use step::{Program, Step};
+pub use update::{UpdateStep, update_plan};
 pub use upgrade::UpgradeStep;
 
 /// The most plans in the file (SAFE-12): each host keeps the last run of each.
-const PLANS_MAX: usize = 64;
+pub(crate) const PLANS_MAX: usize = 64;
 /// The most steps of one of them.
-const STEPS_MAX: usize = 100;
+pub(crate) const STEPS_MAX: usize = 100;
 
 /// The shipped plan that shuts the hosts down.
 pub const POWER_DOWN: &str = "power-down";
@@ -35,7 +37,7 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::needed("name", "name", "\"new-index\"").means("the plan's name. A plan with the name of a shipped plan replaces that one"),
         Setting::new("about", "text", "none", "\"Rebuilds the search index of the shop\"").means("what the plan is for"),
         Setting::needed("steps", "list of tables", "[ { stop = \"shop\" }, { run = [\"/usr/local/bin/reindex\"] }, { start = \"shop\" } ]").means(
-            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. PLANS.md describes them",
+            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. /usr/share/doc/palisade/manual/21-plans.md describes them",
         ),
     ],
 );

@@ -35,6 +35,7 @@ use crate::setting::Setting;
 use read::At;
 
 pub(crate) use check::CHECK;
+pub(crate) use read::PROBES_MAX;
 pub(crate) use read::{Has, RawProbe, SETTINGS, TABLE};
 
 /// A kind: its settings, how they are read and checked, and what a sample means.

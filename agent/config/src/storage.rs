@@ -11,7 +11,7 @@ use crate::setting::{Setting, Table};
 use crate::source::{Occurrences, Source, Text, shown};
 
 /// The most storages of a cluster.
-const STORAGES_MAX: usize = 64;
+pub(crate) const STORAGES_MAX: usize = 64;
 /// The most logical units of one storage.
 const LUNS_MAX: usize = 32;
 

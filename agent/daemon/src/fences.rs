@@ -102,13 +102,23 @@ impl palisade_devices::Device for Refused {
 
 /// How `me`, if it is a host of the cluster, reaches a device. Fails with what is wrong, and where.
 pub fn access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<Access, String> {
+    with_surroundings(device, cluster, me, Access::to)
+}
+
+/// Calls `open` with what a driver of this device needs from this host.
+pub fn with_surroundings<T>(
+    device: &Device,
+    cluster: &Cluster,
+    me: Option<HostId>,
+    open: fn(&Device, &Surroundings<'_>) -> T,
+) -> T {
     let load = |reference: &SecretRef| match secret::load(reference) {
         Ok(secret) => Ok(Secret::new(secret.into_bytes())),
         Err(error) => Err(error.to_string()),
     };
     let me = me.and_then(|me| cluster.host(me));
     let read = |path: &Path| std::fs::read(path);
-    Access::to(device, &Surroundings { load: &load, read: &read, cluster, fences: device.fences, me })
+    open(device, &Surroundings { load: &load, read: &read, cluster, fences: device.fences, me })
 }
 
 /// The identity of this host's own BMC, if a device of another host could be it.

@@ -17,7 +17,7 @@ use nix::libc;
 use unopened::{check_unopened, sysfs_of};
 
 pub use proof::runs_while_frozen;
-pub use unopened::found;
+pub use unopened::{Described, described, found};
 
 /// WDIOF_MAGICCLOSE of linux/watchdog.h: the driver stops on a `V` before close.
 const MAGIC_CLOSE: u32 = 0x0100;

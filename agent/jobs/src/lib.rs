@@ -9,6 +9,7 @@ mod clean_up;
 mod disks;
 pub mod drill;
 mod due;
+mod failback;
 mod job;
 mod layout;
 mod leftovers;
@@ -20,6 +21,7 @@ mod orders;
 mod outdated_hosts;
 pub mod plan;
 mod program;
+mod push;
 mod recorded;
 mod run;
 mod sandbox;
@@ -48,6 +50,7 @@ const KINDS: &[JobsOfKind] = &[
     notify::jobs,
     drill::jobs,
     plan::jobs,
+    failback::jobs,
     old_secrets::jobs,
     clean_up::jobs,
     outdated_hosts::jobs,
@@ -58,7 +61,8 @@ fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     KINDS.iter().flat_map(|of_kind| of_kind(cluster, status)).collect()
 }
 
-/// Without arguments, the program starts each job at its time. `run NAME` runs one job now. `clients` is for a drill of another machine.
+/// Without arguments, the program starts each job at its time. `run NAME` runs one job now, and `push ID` a step of a push.
+/// `clients` is for a drill of another machine.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(ended) = sandbox::main() {
@@ -69,9 +73,10 @@ pub fn main() -> ExitCode {
     let ended = match arguments.as_slice() {
         [] => scheduler::run(),
         ["run", name] => recorded::run(name),
+        ["push", id] => push::run(id),
         ["clients"] => drill::remote::serve(),
         _ => {
-            eprintln!("usage: palisade-jobs [run JOB | clients]");
+            eprintln!("usage: palisade-jobs [run JOB | push ID | clients]");
             return ExitCode::from(2);
         }
     };
@@ -101,6 +106,13 @@ pub fn one_line(text: &str, max: usize) -> String {
         line.push_str("...");
     }
     line
+}
+
+/// The command line, which lies beside this program.
+fn palisade() -> Result<std::process::Command, String> {
+    Ok(std::process::Command::new(
+        std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade"),
+    ))
 }
 
 /// An error about a file, with its name.

@@ -16,8 +16,8 @@ use crate::plan::answer::Answer;
 use crate::start::start;
 use crate::{Lane, RunsHere, agent, configuration, drill, jobs, notify, plan};
 
-/// The longest request (SAFE-12): an order of the agent has less than 4 KiB.
-const REQUEST_MAX: u64 = 16 << 10;
+/// The longest request (SAFE-12) is a piece of a push.
+const REQUEST_MAX: u64 = palisade_client::push::REQUEST_MAX as u64 + 1024;
 /// The agent sends its request at once.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -63,6 +63,7 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
             outcome(carry_out(&order, point.as_ref(), Some(question)))
         }
         JobsRequest::Preview(order) => sentences(preview(&order)),
+        JobsRequest::Push(request) => serde_json::to_vec(&crate::push::answer(request)),
         JobsRequest::Saving => sentences(Ok(saving().unwrap_or_default())),
         JobsRequest::Lacks(name) if name.is_empty() => sentences(Ok(drill::fault::lacks())),
         JobsRequest::Lacks(name) => {

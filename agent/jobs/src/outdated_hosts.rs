@@ -1,6 +1,5 @@
 //! The job `outdated-hosts`: sends the configuration to a host that has missed a change while it was off, and cannot join without it.
 
-use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::Status;
@@ -49,10 +48,9 @@ impl Job for OutdatedHosts {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
         let mut told = String::new();
         let mut last = |line: &str| line.clone_into(&mut told);
-        run.program(Command::new(own).args(["remote", "catch-up"]), &mut last)?.succeeded()?;
+        run.program(crate::palisade()?.args(["remote", "catch-up"]), &mut last)?.succeeded()?;
         eprintln!("palisade-jobs: {told}");
         Ok(told.into())
     }

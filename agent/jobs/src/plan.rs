@@ -4,7 +4,7 @@
 //! runs: `answer` changes the note, and the job starts again. `check` looks whether a plan could run.
 //! `rules` has the decisions by which no step runs twice. `point` reads the time to which a plan restores.
 //! `kept` has the steps with which a run has begun, and `ending` sees to it that a stopped run leaves no process.
-//! `power_off` shuts this host down, and `ups` reads whether it has to.
+//! `power_off` shuts this host down, and `ups` reads whether it has to. `update` has the steps that update a host.
 
 pub(crate) mod answer;
 pub mod check;
@@ -17,6 +17,7 @@ pub mod power_off;
 mod rules;
 mod runner;
 mod step;
+mod update;
 mod ups;
 
 use std::time::SystemTime;

@@ -26,6 +26,7 @@ pub mod route;
 pub mod scsi;
 mod secret;
 pub mod ssh;
+pub mod survey;
 pub mod switch;
 mod tcp;
 mod text;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeviceId, Effect};
 
-/// The kinds of proof (DESIGN, "Proof"). An assumption is none of them: see [`crate::Outcome::Assumed`].
+/// The kinds of proof (ARCHITECTURE, "Proof"). An assumption is none of them: see [`crate::Outcome::Assumed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProofKind {

@@ -6,17 +6,16 @@ use std::path::Path;
 
 use palisade_simulation::sim;
 
-const MANUAL: &str = include_str!("../../../agent/OPERATIONS.md");
+const MANUAL: &str = include_str!("../../../agent/manual/14-alarms.md");
 const RULES: &str = include_str!("../../../agent/monitoring/palisade.rules.yml");
-const COPIES: &str = include_str!("../../../agent/COPIES.md");
+const COPIES: &str = include_str!("../../../agent/manual/08-replication.md");
 /// As many histories as bring up every alarm that a simulated world knows.
 const SEEDS: u64 = 300;
 
 /// The alarms' words as the manual quotes them: the first cell of a row, in backticks, with `...` for what differs.
 fn explained() -> Vec<Vec<&'static str>> {
-    let alarms = MANUAL.split_once("\n## Alarms\n").map_or("", |(_, alarms)| alarms);
     let quoted = |line: &'static str| line.strip_prefix("| `")?.split_once("` |").map(|(words, _)| words);
-    alarms.lines().filter_map(quoted).map(|words| words.split("...").map(str::trim).collect()).collect()
+    MANUAL.lines().filter_map(quoted).map(|words| words.split("...").map(str::trim).collect()).collect()
 }
 
 /// Whether these pieces come one after another, the first one at the beginning.
@@ -44,7 +43,7 @@ fn every_alarm_of_an_agent_is_explained() {
             }
         }
     }
-    assert!(unexplained.is_empty(), "agent/OPERATIONS.md, Alarms, lacks (with a seed):\n{unexplained:#?}");
+    assert!(unexplained.is_empty(), "agent/manual/14-alarms.md lacks (with a seed):\n{unexplained:#?}");
 }
 
 /// The text of every source file below a folder, with texts that go on in the next line as one.
@@ -64,7 +63,7 @@ fn what_is_explained_is_what_agents_say() {
     let source = folders.map(|folder| source(&agent.join(folder))).concat();
     let unsaid: Vec<&str> =
         explained().into_iter().flatten().filter(|words| !source.contains(words)).collect();
-    assert!(unsaid.is_empty(), "agent/OPERATIONS.md explains alarms that no agent gives: {unsaid:#?}");
+    assert!(unsaid.is_empty(), "agent/manual/14-alarms.md explains alarms that no agent gives: {unsaid:#?}");
 }
 
 #[test]
@@ -74,7 +73,7 @@ fn every_alert_has_its_section() {
     for alert in alerts {
         assert!(
             MANUAL.contains(&format!("\n### {alert}\n")),
-            "agent/OPERATIONS.md has no section about {alert}"
+            "agent/manual/14-alarms.md has no section about {alert}"
         );
     }
     for section in MANUAL.lines().filter_map(|line| line.strip_prefix("### Palisade")) {
@@ -93,6 +92,6 @@ fn the_program_for_redis_is_the_one_that_is_tested() {
     let manual: String = lines.flat_map(|line| [line, "\n"]).collect();
     assert!(
         manual.contains(program),
-        "agent/COPIES.md has another program than tests/scenarios/redis-copied"
+        "agent/manual/08-replication.md has another program than tests/scenarios/redis-copied"
     );
 }

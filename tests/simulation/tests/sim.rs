@@ -137,7 +137,7 @@ fn a_snapshot_goes_on_as_the_engine_it_was_taken_of() {
     }
 }
 
-/// The budgets of DESIGN.md, in virtual time; the benchmark measures them in real time.
+/// The budgets of ARCHITECTURE.md, in virtual time; the benchmark measures them in real time.
 #[test]
 fn recovery_is_within_its_budget() {
     for (subject, budget) in measure::SUBJECTS.into_iter().zip([1500, 1800, 500, 700]) {

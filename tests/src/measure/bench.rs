@@ -1,4 +1,4 @@
-//! The benchmark: silent death to running workload, medians, against the budgets of DESIGN.md.
+//! The benchmark: silent death to running workload, medians, against the budgets of ARCHITECTURE.md.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

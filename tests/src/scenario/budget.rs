@@ -1,4 +1,4 @@
-//! The budgets of DESIGN.md that a lab can measure: memory and processor time of agents and witness, from /proc.
+//! The budgets of ARCHITECTURE.md that a lab can measure: memory and processor time of agents and witness, from /proc.
 //!
 //! A scenario holds what no machine changes: memory, and how often the run loop turns. Processor time depends on the machine
 //! and on who else runs there, so it is measured by the benchmark alone ([`crate::measure::bench`]).

@@ -1,7 +1,7 @@
 //! What the witness takes with 1,000 clusters of 2 to 4 hosts: time for an answer, processor time, memory.
 //!
 //! `ask_bench PROGRAM`: the witness to measure. Through mosquitto on this machine, and behind a fake broker of this program's own,
-//! which costs next to nothing and so shows the witness alone. Exit status 0: within the budgets of DESIGN.
+//! which costs next to nothing and so shows the witness alone. Exit status 0: within the budgets of ARCHITECTURE.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a benchmark may panic")]
 
 #[path = "../tests/witness/parts/mod.rs"]

@@ -7,10 +7,11 @@ use crate::command::Ended;
 commands! {
     Config(config),
     Fences(fences),
+    Hardware(hardware),
     Watchdog(watchdog),
 }
 
-/// Check the configuration, the fence devices or the hardware watchdog.
+/// Check the configuration, the fence devices, the hardware or its watchdog.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

@@ -9,7 +9,7 @@ use palisade_core::config::Written;
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::{outdated, push};
 use crate::files::written;
-use crate::hosts::{Hosts, of_cluster};
+use crate::hosts::{Hosts, Purpose, of_cluster};
 
 /// End shadow mode, in which fences are only recorded, on all hosts. From then on, a lost host is powered off.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let reason = one_line(&options.reason).map_err(Failure::usage)?;
     let written = written()?;
-    let hosts = Hosts::reach_living(of_cluster(written.cluster())?)?;
+    let hosts = Hosts::reach_living_for(of_cluster(written.cluster())?, Purpose::push(written.cluster()))?;
     enforce(&hosts, &written, &reason, options.yes)?;
     outdated::tell(&hosts);
     Ok(ExitCode::SUCCESS)

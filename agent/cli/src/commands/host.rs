@@ -4,6 +4,7 @@ mod add;
 mod change;
 pub(super) mod remove;
 mod replace;
+mod update;
 
 use clap::{Args, Subcommand};
 use palisade_core::config::Verb;
@@ -14,7 +15,7 @@ use crate::orders::{self, EndOptions};
 
 pub(super) use change::edited;
 
-/// Add, replace or remove a host, or drain one (move its workloads away and keep them away).
+/// Update, add, replace or remove hosts, or drain one (move its workloads away and keep them away).
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -23,6 +24,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Update(update::Options),
     Add(add::Options),
     Replace(replace::Options),
     Remove(remove::Options),
@@ -39,12 +41,13 @@ enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Let the host run workloads again. Workloads that moved away do not move back by themselves.
+    /// Let the host run workloads again. `palisade workload home` moves its workloads back.
     Undrain(EndOptions),
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
+        Command::Update(options) => update::run(options),
         Command::Add(options) => add::run(options),
         Command::Replace(options) => replace::run(options),
         Command::Remove(options) => remove::run(options),

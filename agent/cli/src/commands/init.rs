@@ -22,7 +22,7 @@ use crate::commands::{copy, keygen};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
 use crate::guests::Task;
-use crate::hosts::{Host, Hosts, together};
+use crate::hosts::{Host, Hosts, Purpose, together};
 use crate::parcel::{self, Made};
 use crate::this_host;
 use draft::{Draft, DraftWorkload};
@@ -37,7 +37,8 @@ const WITNESS_KEY: &str = "/etc/palisade/witness.key";
 
 /// Set up a cluster: write its configuration, make its keys, and copy both to every host. Starts nothing.
 ///
-/// Run this command as root on one of the hosts. The command logs in to the other hosts with ssh, which may ask for passwords.
+/// Run this command as root on one of the hosts. The command logs in to the other hosts with ssh, which may ask for passwords. A host
+/// without the package gets it from this host's repository, or as a copy of this host's package.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The cluster's name: 1 to 32 lower-case letters, digits and hyphens.
@@ -72,6 +73,9 @@ pub(crate) struct Options {
     /// The BMCs can be reached only from their own site. `palisade start` then checks those of the other site.
     #[arg(long, requires = "site")]
     power_from_site: bool,
+    /// Do not ask before a host gets a copy of this host's package.
+    #[arg(long)]
+    yes: bool,
 }
 
 /// `NAME=UNIT`.
@@ -92,7 +96,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             options.hosts.join(", ")
         )));
     }
-    let hosts = Hosts::reach(hosts)?;
+    let hosts = Hosts::reach_but(hosts, Purpose::SetUp { yes: options.yes }, |_| false)?;
     let seen = look_at(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
     let names: Vec<String> = hosts.all().iter().zip(&seen).map(|(host, seen)| name(host, seen)).collect();
     let known: Vec<(&str, &HostFacts)> = names.iter().map(String::as_str).zip(&seen).collect();
@@ -215,7 +219,7 @@ fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> 
         }
         Some(format!(
             "{unit} keeps its data in {} on the disks of each host. When workload `{name}` moves to another host, it has the data of that host. To \
-             let the data move too, put them on shared storage before `palisade start`: SERVICES.md, \"Data that move with a service\"",
+             let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/05-workloads.md, \"Data that move with a service\"",
             folder.display()
         ))
     };

@@ -5,48 +5,61 @@ use clap::Parser;
 commands! {
     Init(init),
     Start(start),
-    Push(push),
     Enforce(enforce),
-    Agent(agent),
+    Check(check),
+    Describe(describe),
+    Import(import),
+    Keygen(keygen),
     Status(status),
-    Reload(reload),
-    Fence(fence),
-    Unfence(unfence),
-    Confirm(confirm),
-    Host(host),
-    Site(site),
-    Maintenance(maintenance),
-    Disarm(disarm),
-    Arm(arm),
-    Order(order),
+    Why(why),
+    Web(web),
+    Notify(notify),
+    Report(report),
     Workload(workload),
     Guest(guest),
     Address(address),
     Copy(copy),
     Backup(backup),
     Restore(restore),
+    Host(host),
+    Maintenance(maintenance),
+    Site(site),
+    Push(push),
+    Reload(reload),
+    RotateKeys(rotate_keys),
+    Disarm(disarm),
+    Arm(arm),
+    Fence(fence),
+    Unfence(unfence),
+    Confirm(confirm),
+    Order(order),
     Drill(drill),
     Plan(plan),
-    Notify(notify),
-    Web(web),
-    Why(why),
     Audit(audit),
     Replay(replay),
-    Check(check),
+    Agent(agent),
+    Completions(completions),
+    Man(man),
     Remote(remote),
     KeepCopy(keep_copy),
     KeepDrbd(keep_drbd),
     KeepGuests(keep_guests),
     DrbdFencePeer(drbd_fence_peer),
-    Describe(describe),
-    Import(import),
-    Completions(completions),
-    Man(man),
-    Keygen(keygen),
-    RotateKeys(rotate_keys),
 }
 
-/// Guards a small cluster of hypervisors: powers off a lost host, checks that it is off, and restarts its workloads elsewhere.
+/// The headings of `--help`, each with the first of its commands.
+pub(super) const TASKS: [(&str, &str); 8] = [
+    ("init", "Set up a cluster"),
+    ("status", "Watch it"),
+    ("workload", "Workloads and their data"),
+    ("backup", "Backups"),
+    ("host", "Planned work"),
+    ("fence", "Incidents"),
+    ("drill", "Drills, plans and evidence"),
+    ("agent", "For the system"),
+];
+
+/// High availability and disaster recovery for small clusters: failover with fencing, replicated data, backups and drills.
 #[derive(Debug, Parser)]
 #[command(name = "palisade", version, max_term_width = 100)]
 pub(super) struct Line {
@@ -54,5 +67,7 @@ pub(super) struct Line {
     pub(super) command: Command,
 }
 
+#[cfg(test)]
+mod manual;
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use crate::changed_parts::Running;
 use crate::command::{Ended, Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, configuration};
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster, together};
+use crate::hosts::{Host, Hosts, PALISADE, Purpose, of_cluster, together};
 use crate::losses::Losses;
 use crate::parcel::{self, Made, Packed};
 use crate::staged::Staged;
@@ -36,7 +36,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let cluster = configuration(Path::new(CONFIG))?;
-    let hosts = Hosts::reach_living(of_cluster(&cluster)?)?;
+    let hosts = Hosts::reach_living_for(of_cluster(&cluster)?, Purpose::push(&cluster))?;
     let text = fs::read(CONFIG).map_err(|error| Failure::failed(format!("{CONFIG}: {error}")))?;
     let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
     push(&hosts, &cluster, &text, None, options.yes)?;

@@ -1,6 +1,6 @@
-//! `palisade remote`: what `init`, `push` and `start` have each host do, over ssh. People do not type it.
+//! `palisade remote`: what `init`, `push`, `start` and the Ansible role have each host do. People do not type it.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -16,8 +16,8 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
-use crate::commands::init;
 use crate::commands::push::outdated;
+use crate::commands::{init, keygen};
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
@@ -93,6 +93,12 @@ enum Step {
     Upgrade,
     /// Read a task of `palisade guest` from standard input, and carry it out.
     Guests,
+    /// Print this host's files for `palisade report`.
+    Report,
+    /// Print this cluster's file for the witness's machine. It contains the witness key.
+    Witness,
+    /// Print the configuration that the running agent uses.
+    InUse,
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -173,6 +179,19 @@ fn take_step(step: &Step) -> Ended {
                 serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
             print(&task.carry_out(&me).map_err(Failure::failed)?);
         }
+        Step::Report => {
+            let files = crate::report::collect();
+            std::io::stdout()
+                .write_all(&crate::report::pack(&files))
+                .map_err(|error| failed("standard output", &error))?;
+        }
+        Step::Witness => {
+            print(
+                &keygen::board_text(&configuration(Path::new(CONFIG))?)
+                    .map_err(|error| Failure::failed(error.to_string()))?,
+            );
+        }
+        Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
                 release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))?;

@@ -88,7 +88,7 @@ fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {
     let file = |key: &KeyRef| match &key.secret {
         SecretRef::File(path) => Ok((key.id, path.clone())),
         SecretRef::Credential(name) => Err(Failure::usage(format!(
-            "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as agent/OPERATIONS.md describes",
+            "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as /usr/share/doc/palisade/manual/12-daily-work.md describes",
             key.id
         ))),
     };
@@ -123,7 +123,7 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
 fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Failure> {
     let by_hand = |why: String| {
         Failure::usage(format!(
-            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as agent/OPERATIONS.md describes"
+            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as /usr/share/doc/palisade/manual/12-daily-work.md describes"
         ))
     };
     let entries: Vec<String> = keys

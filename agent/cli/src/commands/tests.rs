@@ -30,6 +30,13 @@ fn the_command_line_is_sound() {
         "palisade init shop a b c d --site north=a,b --site south=c,d --witness w --power-from-site",
         "palisade host add d --site north",
         "palisade host add d",
+        "palisade host update",
+        "palisade host update b --reason patches --dry-run",
+        "palisade workload home",
+        "palisade workload home db --host a --yes",
+        "palisade copy restart shop --standby b",
+        "palisade report --local --out r.tar.gz",
+        "palisade check hardware --out report.md --record bmcs",
         "palisade host add root@d --bmc admin@10.0.0.104 --yes",
         "palisade host replace b --bmc b=admin --yes",
         "palisade host remove b --yes",
@@ -171,7 +178,10 @@ fn a_command_that_a_message_names_works_as_it_stands() {
             let path = entry.unwrap().path();
             if path.is_dir() && !path.ends_with("tests") {
                 folders.push(path);
-            } else if path.extension().is_some_and(|end| end == "rs") && !path.ends_with("tests.rs") {
+            } else if path.extension().is_some_and(|end| end == "rs")
+                && !path.ends_with("tests.rs")
+                && !path.ends_with("manual.rs")
+            {
                 found += named_commands(&path);
             }
         }

@@ -1,5 +1,7 @@
 //! `palisade workload`: the workloads, and orders about one of them.
 
+mod home;
+
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -12,7 +14,7 @@ use crate::command::{Ended, Failure, print};
 use crate::effect::{self, Effect, Waiting};
 use crate::{orders, socket};
 
-/// List workloads, and stop, start or move one.
+/// List workloads, stop, start or move one, or move them home.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -69,6 +71,7 @@ enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
+    Home(home::Options),
 }
 
 #[derive(Debug, Args)]
@@ -83,6 +86,7 @@ struct Order {
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::List { json } => list(*json),
+        Command::Home(options) => home::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(Verb::Stop, &on.workload, &on.reason, *yes)?;
             waiting.until(Effect::Stopped(&on.workload))

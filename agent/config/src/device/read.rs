@@ -15,7 +15,7 @@ use crate::storage::Storage;
 use crate::timing::Settings;
 
 /// The most devices of a cluster: four for each of 32 hosts.
-const DEVICES_MAX: usize = 128;
+pub(crate) const DEVICES_MAX: usize = 128;
 
 impl Source<'_> {
     pub(crate) fn devices(

@@ -16,7 +16,7 @@ use crate::workload::RawWorkload;
 /// The list of parts in a workload.
 pub(crate) const PARTS: &str = "parts";
 /// The most parts of one workload.
-const PARTS_MAX: usize = 16;
+pub(crate) const PARTS_MAX: usize = 16;
 /// The settings that a part in a list may have beside its kind.
 const OPTIONAL: [&str; 4] = ["start_timeout", "stop_timeout", CHECK, "site"];
 const HELP: &str = "write each part as a table, such as parts = [ { systemd = \"db.service\" }, { address = \"10.0.0.50/24\" } ]";

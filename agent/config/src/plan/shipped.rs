@@ -1,6 +1,6 @@
 //! The plans that every cluster has. They are made from its configuration.
 
-use super::{POWER_DOWN, Plan, Step, upgrade};
+use super::{POWER_DOWN, Plan, Step, update, upgrade};
 use crate::cluster::Cluster;
 use crate::workload::Workload;
 
@@ -47,6 +47,7 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
             steps,
         ));
     }
+    plans.extend(update::plans(cluster));
     plans
 }
 

@@ -6,7 +6,7 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{Named, UpgradeStep};
+use super::{Named, UpdateStep, UpgradeStep};
 use crate::error::ConfigError;
 use crate::source::{Source, Text};
 
@@ -54,6 +54,8 @@ pub enum Step {
     ReplaceHost(String),
     /// A step of the major upgrade of a workload's PostgreSQL. Only shipped plans have it.
     Upgrade(String, UpgradeStep),
+    /// A step of the update of a host. Only shipped plans have it.
+    Update(String, UpdateStep),
 }
 
 /// A program of the administrator's own.
@@ -102,6 +104,7 @@ impl Step {
             Self::RotateKeys => &["rotate-keys"],
             Self::ReplaceHost(name) => &["replace-host", name],
             Self::Upgrade(name, step) => &["upgrade", name, step.command()],
+            Self::Update(name, step) => &["update", name, step.key()],
         };
         parts.join(":")
     }
@@ -113,8 +116,22 @@ impl Step {
             Self::Stop(name) => &["workload", "stop", name, "--reason", reason, "--yes"],
             Self::Start(name) | Self::Resume(name) => &["workload", "start", name, "--reason", reason],
             Self::Move(name, to) => &["workload", "move", name, "--to", to, "--reason", reason],
-            Self::Drain(name) => &["host", "drain", name, "--reason", reason, "--yes"],
-            Self::Undrain(name) => &["host", "undrain", name, "--reason", reason],
+            Self::Drain(name) | Self::Update(name, UpdateStep::Drain) => {
+                &["host", "drain", name, "--reason", reason, "--yes"]
+            }
+            Self::Undrain(name) | Self::Update(name, UpdateStep::Undrain) => {
+                &["host", "undrain", name, "--reason", reason]
+            }
+            Self::Update(name, UpdateStep::Home) => {
+                &["workload", "home", "--host", name, "--reason", reason, "--yes"]
+            }
+            Self::Update(name, UpdateStep::Check | UpdateStep::Recheck) => {
+                &["status", "--before-reboot", name]
+            }
+            Self::Update(_, UpdateStep::Reboot) => {
+                return Some(["systemctl", "reboot"].map(str::to_owned).to_vec());
+            }
+            Self::Update(_, UpdateStep::Install | UpdateStep::Return | UpdateStep::Verify) => return None,
             Self::Backup(name) => &["backup", "run", name],
             Self::Prove(name) => &["backup", "prove", name],
             Self::Restore(name) => &["restore", name, "--replace", "--yes", "--reason", reason],
@@ -157,6 +174,7 @@ impl fmt::Display for Step {
             Self::RotateKeys => f.write_str("change the keys of the cluster and the witness"),
             Self::ReplaceHost(name) => write!(f, "take {name} back into the cluster"),
             Self::Upgrade(name, step) => f.write_str(&step.words(name)),
+            Self::Update(name, step) => f.write_str(&step.words(name)),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::storage::Storage;
 use crate::table::RawTable;
 
 /// The most probes of one host (SAFE-12): each has its task, its last sample and its baselines.
-const PROBES_MAX: usize = 128;
+pub(crate) const PROBES_MAX: usize = 128;
 
 /// The table of all kinds.
 pub(crate) const TABLE: Table = Table::new(

@@ -1,4 +1,4 @@
-//! Rules of PROTOCOL and DESIGN that the engine has once held only half, each as one engine and the inputs that showed it.
+//! Rules of PROTOCOL and ARCHITECTURE that the engine has once held only half, each as one engine and the inputs that showed it.
 
 #![allow(
     clippy::unwrap_used,

@@ -52,7 +52,7 @@ fn a_watchdogs_bound_counts_from_the_last_word_of_its_host() {
     assert!(bench.is_dead(c), "silent for longer than its bound");
 }
 
-/// DESIGN, table of proofs: "silence past the bound". A host that speaks has a watchdog that did not fire.
+/// ARCHITECTURE, table of proofs: "silence past the bound". A host that speaks has a watchdog that did not fire.
 #[test]
 fn a_host_that_is_heard_is_not_dead_by_its_watchdog() {
     let (b, c) = (life(1, 1), life(2, 1));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use palisade_client::Losses;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::order::Wanted;
+use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_core::config::order::Names;
 use palisade_core::record::{self, Refusal, Subject};
 use serde::de::DeserializeOwned;
@@ -14,12 +15,12 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ApiRequest, Outcome};
+use super::{ApiRequest, Caller, Outcome};
 
 /// Less than a connection of the local API lasts.
 const TIMEOUT: Duration = Duration::from_secs(9);
 /// The longest answer that is read (SAFE-12).
-const ANSWER_MAX: u64 = 256 << 10;
+const ANSWER_MAX: u64 = 1 << 20;
 
 /// Has the order carried out, and records it. `statement` is the text of a signed order.
 pub(crate) async fn order(
@@ -66,6 +67,18 @@ pub(super) async fn lacks(plan: &str) -> Losses {
 /// The backups that this host is making. Without `palisade-jobs`, it makes none.
 pub(super) async fn saving() -> Losses {
     ask(&JobsRequest::Saving).await.unwrap_or(Losses { losses: Vec::new() })
+}
+
+/// A step of `palisade push`. The agent's unit cannot change the configuration, and `palisade-jobs` decides whether another host may.
+pub(super) async fn push(body: &[u8], by: &Caller) -> PushAnswer {
+    // SAFE-6: the message of the error might quote a secret.
+    let Ok(request) = serde_json::from_slice::<PushRequest>(body) else {
+        return PushAnswer::Failed("the request is not a step of `palisade push`".to_owned());
+    };
+    if let PushTask::Begin(words) = &request.task {
+        tracing::info!("{by} asks for a step of a push: {:?}", words.get(..2).unwrap_or(words));
+    }
+    ask(&JobsRequest::Push(request)).await.unwrap_or_else(PushAnswer::Failed)
 }
 
 /// Wakes `palisade-jobs`, which also looks by itself every few seconds.

@@ -14,6 +14,7 @@ use palisade_client::notes::{NOTE_MAX, NOTES};
 use palisade_client::order::is_name;
 use palisade_client::order::waiting::{WAITING, WaitingOrders};
 use palisade_client::plans::{PLANS, PlanText};
+use palisade_client::push::{self, PUSH};
 use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, WHY};
 use palisade_client::verdict::Verdict;
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION};
@@ -45,9 +46,9 @@ const SHORT_USES: usize = 1;
 const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capacity", "/metrics/global"];
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
-/// The routes that another host may read. Beside these, it may pass on orders, change those that wait, and read and store notes.
-const BETWEEN_HOSTS: [&str; 12] =
-    [STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER];
+/// The routes that another host may use. Beside these, it may pass on orders, change those that wait, and read and store notes.
+const BETWEEN_HOSTS: [&str; 13] =
+    [PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
 
@@ -180,6 +181,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
         _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
+        PUSH => Method::POST,
         path if is_between_hosts || path == PLANS || path == OUTLOOK || is_for_monitoring(path) => {
             Method::GET
         }
@@ -206,12 +208,13 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     if path == WAITING && allowed == Method::POST {
         return waiting::change(request, caller, at, shared).await;
     }
-    if let Some(name) = note.filter(|_| allowed == Method::POST) {
+    if path == PUSH || (note.is_some() && allowed == Method::POST) {
         is_root(&caller)?;
-        let (_, body) = (query?, body_of(request, NOTE_MAX).await?);
-        return match at {
-            Some(host) => forward::pass(&host, path.clone(), caller, body.to_vec(), shared).await,
-            None => notes::store(name, body, shared).await,
+        let (_, body) = (query?, body_of(request, note.map_or(push::REQUEST_MAX, |_| NOTE_MAX)).await?);
+        return match (at, note) {
+            (Some(host), _) => forward::pass(&host, path.clone(), caller, body.to_vec(), shared).await,
+            (None, Some(name)) => notes::store(name, body, shared).await,
+            (None, None) => Ok(json(StatusCode::OK, &jobs::push(&body, &caller).await)),
         };
     }
     if let Some(host) = at.filter(|_| is_between_hosts) {

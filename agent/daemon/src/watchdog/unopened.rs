@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::proof::stands_still;
+use super::proof::{runs_while_frozen, stands_still};
 use super::{MAGIC_CLOSE, WatchdogError};
 
 /// One device for each watchdog, with links to the drivers.
@@ -11,11 +11,44 @@ const CLASS: &str = "/sys/class/watchdog";
 
 /// The first watchdog of this host that can prove that the host is off.
 pub fn found() -> Option<PathBuf> {
-    let mut names: Vec<_> = fs::read_dir(CLASS).ok()?.flatten().map(|entry| entry.file_name()).collect();
-    names.sort();
-    names.into_iter().map(|name| Path::new("/dev").join(name)).find(|device| {
+    devices().into_iter().find(|device| {
         check_unopened(device, &sysfs_of(device)).is_ok() && stands_still(device, false).is_none()
     })
+}
+
+/// A watchdog, as the kernel describes it.
+#[derive(Debug)]
+pub struct Described {
+    /// The device.
+    pub device: PathBuf,
+    /// The name that its driver gives it.
+    pub identity: String,
+    /// Why it cannot prove that this host is off, as the host is set up now.
+    pub obstacle: Option<WatchdogError>,
+}
+
+/// Every watchdog of this host. None of them is opened.
+#[must_use]
+pub fn described(never_paused: bool) -> Vec<Described> {
+    let describe = |device: PathBuf| {
+        let sysfs = sysfs_of(&device);
+        let identity = fs::read_to_string(sysfs.join("identity")).unwrap_or_default().trim().to_owned();
+        let obstacle =
+            check_unopened(&device, &sysfs).and_then(|()| runs_while_frozen(&device, never_paused)).err();
+        Described { device, identity, obstacle }
+    };
+    devices().into_iter().map(describe).collect()
+}
+
+fn devices() -> Vec<PathBuf> {
+    let mut all: Vec<_> = fs::read_dir(CLASS)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| Path::new("/dev").join(entry.file_name()))
+        .collect();
+    all.sort();
+    all
 }
 
 /// `/dev/watchdog` is the first one's second name.

@@ -7,7 +7,7 @@ use palisade_client::drills::Fault;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::NoteState;
-use palisade_core::config::{Cluster, DrillHours, DrillSchedule};
+use palisade_core::config::{Cluster, DrillSchedule, Hours};
 use serde::{Deserialize, Serialize};
 
 use super::{order, outlook};
@@ -125,7 +125,7 @@ fn fault(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> Option<Fau
 /// The first minute within the hours from `earliest_ms` on. With `random`, a later one of the same hours, within `every_ms`. It counts real
 /// minutes and asks the clock for each, so it never names a time that daylight saving skips.
 fn next(
-    hours: &DrillHours,
+    hours: &Hours,
     earliest_ms: u64,
     every_ms: u64,
     random: Option<u64>,
@@ -164,7 +164,7 @@ mod tests {
         Some((u8::try_from(minutes / 1440 % 7).ok()?, u16::try_from(minutes % 1440).ok()?))
     }
 
-    fn hours(settings: &str) -> DrillHours {
+    fn hours(settings: &str) -> Hours {
         let text = format!(
             "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[drills]\n{settings}\n\
              [[host]]\nid = 0\nname = \"a\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n"

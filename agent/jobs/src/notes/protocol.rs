@@ -1,4 +1,4 @@
-//! The rules by which hosts change a note (PLANS.md, "How the hosts agree on a run").
+//! The rules by which hosts change a note (ARCHITECTURE.md, "How the hosts agree on a run").
 //!
 //! This module only decides. It has no clock, socket or file: each request goes through [`Hosts`]. The functions are `async` only so that a
 //! test can interleave the requests of several hosts.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step, UpgradeStep};
+use palisade_core::config::{CHECK_PLANS, Cluster, Plan, Program, Step, UpdateStep, UpgradeStep};
 
 use super::named;
 use crate::backup::BackupHere;
@@ -32,6 +32,8 @@ pub(crate) fn lacks_here(cluster: &Cluster, name: &str) -> Result<Vec<String>, S
         let programs: Vec<&str> = if let Step::Run(own) = step {
             let all = [Some(&own.run), own.done.as_ref(), own.undo.as_ref()].into_iter().flatten();
             all.filter_map(|words| words.first().map(String::as_str)).filter(|_| may_run_here(own)).collect()
+        } else if *step == Step::Update(host.clone(), UpdateStep::Install) {
+            super::update::programs(cluster)
         } else if matches!(
             step,
             Step::RotateKeys | Step::ReplaceHost(_) | Step::Upgrade(_, UpgradeStep::Prepare)

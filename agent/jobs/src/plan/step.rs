@@ -8,10 +8,10 @@ use palisade_client::notices::NotifyEvent;
 use palisade_client::plans::PlanRun;
 use palisade_client::status::DesiredState;
 use palisade_client::{SOCKET, Status};
-use palisade_core::config::{Cluster, Program, Step};
+use palisade_core::config::{Cluster, Program, Step, UpdateStep};
 
 use super::power_off::WITH_MAINS;
-use super::{note, rules};
+use super::{note, rules, update};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{agent, notes, notify, one_line, program};
@@ -37,7 +37,7 @@ impl Steps<'_> {
         match step {
             Step::Stop(name) => Some(Step::Start(name.clone())),
             Step::Start(name) | Step::Resume(name) => Some(Step::Stop(name.clone())),
-            Step::Drain(name) => Some(Step::Undrain(name.clone())),
+            Step::Drain(name) | Step::Update(name, UpdateStep::Drain) => Some(Step::Undrain(name.clone())),
             Step::Undrain(name) => Some(Step::Drain(name.clone())),
             Step::Upgrade(name, step) => Some(Step::Upgrade(name.clone(), step.inverse()?)),
             Step::Run(program) => {
@@ -55,13 +55,17 @@ impl Steps<'_> {
             | Step::Notify(_)
             | Step::PowerOff
             | Step::RotateKeys
+            | Step::Update(..)
             | Step::ReplaceHost(_) => None,
         }
     }
 
     /// Whether it does no harm to run it twice, although nothing tells whether it is done. A message is sent only once anyway.
     pub(super) fn may_be_repeated(step: &Step) -> bool {
-        matches!(step, Step::Backup(_) | Step::Prove(_) | Step::Notify(_) | Step::Upgrade(..))
+        matches!(
+            step,
+            Step::Backup(_) | Step::Prove(_) | Step::Notify(_) | Step::Upgrade(..) | Step::Update(..)
+        )
     }
 
     /// Notes in the run what a later step, or the host that goes on, has to know.
@@ -101,6 +105,9 @@ impl Steps<'_> {
         if let Step::ReplaceHost(name) = step {
             return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
         }
+        if let Step::Update(name, step) = step {
+            return update::runs_on(name, *step, self.plan, status).then(|| name.clone());
+        }
         if let Step::Upgrade(name, _) = step {
             return of_workload(name);
         }
@@ -133,9 +140,15 @@ impl Steps<'_> {
             Step::Resume(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => true,
             Step::Start(name) | Step::Resume(name) => has_effect(Effect::Answers(name)),
             Step::Move(workload, host) => has_effect(Effect::RunsOn { workload, host }),
-            Step::Drain(name) => has_effect(Effect::Drained(name)),
-            Step::Undrain(name) => has_effect(Effect::Undrained(name)),
-            Step::ReplaceHost(name) => has_effect(Effect::Member(name)),
+            Step::Drain(name) | Step::Update(name, UpdateStep::Drain) => has_effect(Effect::Drained(name)),
+            Step::Undrain(name) | Step::Update(name, UpdateStep::Undrain) => {
+                has_effect(Effect::Undrained(name))
+            }
+            // Another host goes on with this step only when the host has left.
+            Step::Update(name, UpdateStep::Reboot) => *name != self.plan.host || !update::wants_reboot(),
+            Step::ReplaceHost(name) | Step::Update(name, UpdateStep::Return) => {
+                has_effect(Effect::Member(name))
+            }
             Step::PowerOff => {
                 let status = agent::status().unwrap_or_default();
                 let has_ended = |(name, life): (&String, &String)| {
@@ -153,6 +166,7 @@ impl Steps<'_> {
             | Step::Ask(_)
             | Step::Notify(_)
             | Step::Upgrade(..)
+            | Step::Update(..)
             | Step::RotateKeys => return Ok(None),
         }))
     }
@@ -170,6 +184,11 @@ impl Steps<'_> {
         }
         let reason =
             one_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
+        if let Step::Update(host, step) = step
+            && let Some(done) = (update::Updating { steps: *self, host, reason: &reason }).carry_out(*step)
+        {
+            return done;
+        }
         let words = if let Step::RestoreChosen(name) = step {
             let point = restores.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
             let newest = Step::Restore(name.clone()).command(&reason);
@@ -230,7 +249,11 @@ impl Steps<'_> {
     }
 
     /// The last line of a program that has succeeded, or why it has not. An error means that it could not be run to its end.
-    fn program(&self, words: &[String], limit: Duration) -> Result<Result<Option<String>, String>, Stopped> {
+    pub(super) fn program(
+        &self,
+        words: &[String],
+        limit: Duration,
+    ) -> Result<Result<Option<String>, String>, Stopped> {
         let (ended, mut lines) =
             self.run.within(limit, program::of_words(words).env("PALISADE_PLAN", &self.plan.plan), b"")?;
         if ended.status.code().is_none() {

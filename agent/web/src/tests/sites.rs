@@ -45,6 +45,7 @@ fn a_lost_site_is_told_once_and_not_host_by_host() {
                 "{page}"
             );
             assert_eq!(page.matches(ALARM).count(), 1, "{page}");
+            let page = page.replace(between(&page, "<dt>Watchdog", "</dd>"), "");
             assert!(!page.contains("is not connected") && !page.contains("palisade confirm"), "{page}");
         });
     }

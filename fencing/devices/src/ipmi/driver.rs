@@ -118,14 +118,8 @@ impl Ipmi {
 
     async fn read_power(&mut self) -> Result<Reading, Failure> {
         let answer = self.ask(|_| GetChassisStatus.into()).await?;
-        match answer.completion {
-            OK => GetChassisStatus::parse_success_response(&answer.data).map_err(|_| Failure::Garbage {
-                detail: "Get Chassis Status: the BMC's answer is too short".into(),
-            }),
-            // The BMC is there and cannot say: busy, or its reading is not to be had now.
-            NODE_BUSY | 0xce | 0xd0..=0xd2 | NOT_IN_PRESENT_STATE => Ok(Reading::Unknown),
-            other => Err(self.refused("Get Chassis Status", other)),
-        }
+        power(answer.completion, &answer.data)
+            .unwrap_or_else(|| Err(self.refused("Get Chassis Status", answer.completion)))
     }
 
     async fn order(&mut self, control: ChassisControl, warrant: &Warrant) -> Result<Response, Failure> {
@@ -212,7 +206,7 @@ impl Ipmi {
     }
 
     /// Asks in an admitted session, in a new one if the old one is lost meanwhile.
-    async fn ask(&mut self, question: impl Fn(&Session) -> Message) -> Result<BmcAnswer, Failure> {
+    pub(super) async fn ask(&mut self, question: impl Fn(&Session) -> Message) -> Result<BmcAnswer, Failure> {
         loop {
             self.admit().await?;
             let Some(session) = &mut self.session else { continue };
@@ -294,6 +288,18 @@ impl Ipmi {
             INSUFFICIENT_PRIVILEGE => privilege_too_low(&self.config.settings, &code),
             _ => Failure::Refused { code },
         }
+    }
+}
+
+/// The meaning of an answer to Get Chassis Status. `None`: the BMC has rejected the question.
+pub(super) fn power(completion: u8, data: &[u8]) -> Option<Result<Reading, Failure>> {
+    match completion {
+        OK => Some(GetChassisStatus::parse_success_response(data).map_err(|_| Failure::Garbage {
+            detail: "Get Chassis Status: the BMC's answer is too short".into(),
+        })),
+        // The BMC is there and cannot say: busy, or its reading is not to be had now.
+        NODE_BUSY | 0xce | 0xd0..=0xd2 | NOT_IN_PRESENT_STATE => Some(Ok(Reading::Unknown)),
+        _ => None,
     }
 }
 

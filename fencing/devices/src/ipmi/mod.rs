@@ -17,11 +17,13 @@ mod message;
 mod rakp;
 mod rmcp;
 mod session;
+mod survey;
 mod trouble;
 
 use palisade_config::Ipmi as Settings;
 
 pub use driver::Ipmi;
+pub use survey::Answers;
 
 use crate::access::{Connect, Surroundings};
 use crate::scsi::Me;

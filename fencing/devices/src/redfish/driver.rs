@@ -30,7 +30,7 @@ pub struct Redfish {
     connection: Connection,
     login: Identification,
     /// Where the system with the configured UUID was found.
-    system: Option<String>,
+    pub(super) system: Option<String>,
 }
 
 impl Device for Redfish {
@@ -202,7 +202,7 @@ impl Redfish {
     }
 
     /// One resource; logs in first, and anew if the session is no more.
-    async fn read(&mut self, path: &str) -> Result<Reply, Failure> {
+    pub(super) async fn read(&mut self, path: &str) -> Result<Reply, Failure> {
         let mut shown = self.login.show(&mut self.connection).await?;
         let mut reply = self.connection.get(path, Some(shown.authority())).await?;
         if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Shown::Session(_)) {

@@ -14,6 +14,7 @@ pub(crate) mod fuzz;
 pub(crate) mod http;
 mod resource;
 mod session;
+mod survey;
 mod tls;
 
 use std::io;
@@ -23,6 +24,7 @@ use palisade_config::{Redfish as Settings, SecretRef};
 
 pub use certificate::Certificate;
 pub use driver::Redfish;
+pub use survey::Answers;
 
 use crate::Secret;
 use crate::access::{Connect, Surroundings};

@@ -106,7 +106,7 @@ fn the_next_level_works_when_one_cannot() {
     assert!(is_proven(&fence.poll_outcome()));
 }
 
-/// SAFE-4, DESIGN "Proof": what is proven is what the devices take, and isolation is not death.
+/// SAFE-4, ARCHITECTURE "Proof": what is proven is what the devices take, and isolation is not death.
 #[test]
 fn a_fence_proves_what_its_devices_take() {
     for (effect, kind) in

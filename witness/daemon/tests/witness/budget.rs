@@ -1,4 +1,4 @@
-//! What the witness may cost (DESIGN, "Budgets"): memory with 1,000 clusters. Speed is for `examples/ask_bench.rs`.
+//! What the witness may cost (ARCHITECTURE, "Budgets"): memory with 1,000 clusters. Speed is for `examples/ask_bench.rs`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
 use crate::parts;

@@ -5,10 +5,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::{Cluster, Device};
-use palisade_ladder::Reading;
 
 use crate::command::{Ended, Failure, print, table};
-use crate::fence_paths::{Verdict, reached, unfenced, verdicts};
+use crate::fence_paths::{Verdict, power, reached, unfenced, verdicts};
 use crate::files::{Checked, configuration};
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
@@ -69,12 +68,4 @@ fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String
         rows.push(vec![device.name.clone(), host.to_owned(), device.kind.place(), power.to_owned(), verdict]);
     }
     table(&rows)
-}
-
-fn power(power: Reading) -> &'static str {
-    match power {
-        Reading::On => "on",
-        Reading::Off => "off",
-        Reading::Unknown => "unknown",
-    }
 }

@@ -88,7 +88,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Why there is nothing to test.
-const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. fencing/README.md lists the \
+const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/07-fencing.md lists the \
     drivers, and says how to load them";
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails.

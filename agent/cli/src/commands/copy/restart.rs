@@ -24,6 +24,9 @@ pub(crate) struct Options {
     /// Restart the primary on its host instead of a switchover. This keeps the rows of unlogged tables.
     #[arg(long)]
     in_place: bool,
+    /// Restart only the standby on this host, and only if a restart is pending there.
+    #[arg(long, value_name = "HOST", conflicts_with = "in_place")]
+    standby: Option<String>,
     /// The reason for this command, which is written to Palisade's journal.
     #[arg(long, value_name = "TEXT", default_value = "palisade copy restart")]
     reason: String,
@@ -51,6 +54,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let name = &options.workload;
     let servers = Servers { name, reason: &options.reason };
     let before = servers.read_anew()?;
+    if let Some(host) = &options.standby {
+        return steps::only_standby(&servers, &before, host).map(|()| ExitCode::SUCCESS);
+    }
     let plan = plan(&before, options.in_place)
         .map_err(|why| Failure::failed(format!("nothing was restarted, because {why}")))?;
     print(&plan.words());

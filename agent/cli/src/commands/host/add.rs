@@ -12,7 +12,7 @@ use crate::commands::init::{self, DraftHost, Target, misnamed};
 use crate::commands::push::{outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster, together};
+use crate::hosts::{Host, Hosts, PALISADE, Purpose, of_cluster, together};
 use crate::parcel::Made;
 
 /// The witness has memory for so many hosts, and for more once it gets the new number.
@@ -20,9 +20,9 @@ const WITNESS_SIZES: [usize; 2] = [4, 8];
 
 /// Add a host to the cluster: write it into cluster.toml, copy the file and the keys to every host, and start the new host's agent.
 ///
-/// Run this command as root on a host of the cluster. The package palisade must be installed on the new host, with the units, guests or
-/// containers of the workloads. You see all changes, and are asked once, before anything changes. If the command is interrupted, run it
-/// again.
+/// Run this command as root on a host of the cluster. The new host needs the units, guests or containers of the workloads. If it lacks the
+/// package palisade, it gets it from this host's repository, or as a copy of this host's package. You see all changes, and are asked once,
+/// before the cluster changes. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The new host, by the name that ssh uses.
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     all.retain(|host| host.name != typed.name);
     all.push(typed.clone());
-    let hosts = Hosts::reach_living(all)?;
+    let hosts = Hosts::reach_living_for(all, Purpose::SetUp { yes: options.yes })?;
     hosts.needs(&typed.name)?;
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;

@@ -15,7 +15,7 @@ use crate::commands::push::{outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::fence_paths::gaps_of;
 use crate::files::written;
-use crate::hosts::{Host, Hosts, of_cluster, together};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::orders;
 use crate::parcel::Made;
 
@@ -59,7 +59,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     if !wrong.is_empty() {
         return Err(together(&wrong));
     }
-    let hosts = Hosts::reach_living(all)?;
+    let hosts = Hosts::reach_living_for(all, Purpose::SetUp { yes: options.yes })?;
     hosts.needs(name)?;
     let seen = look_at(&hosts, [])?;
     have_units(&seen)?;

@@ -14,7 +14,7 @@ use super::{distribute, named_files, packed};
 use crate::command::{Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, written};
-use crate::hosts::{Host, Hosts, of_cluster};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster};
 use crate::socket;
 
 /// The text to give to the hosts. Fails if this host has missed a change itself, which the text would undo.
@@ -87,7 +87,7 @@ pub(crate) fn catch_up() -> Result<String, Failure> {
 
 fn send(host: Host, cluster: &Cluster, text: &str) -> Result<&'static str, Failure> {
     let machine = cluster.host_named(&host.name).map(|host| host.machine);
-    let hosts = Hosts::reach(vec![host])?;
+    let hosts = Hosts::reach_but(vec![host], Purpose::push(cluster), |_| false)?;
     let is_outdated = |facts: &HostFacts| {
         // Another machine may have got its name or its address.
         palisade_core::config::MachineId::parse(&facts.machine) == machine

@@ -13,7 +13,7 @@ use crate::config::{AfterOff, Device, FencingMode};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceReason, Hindrance, WithheldStep};
 
-/// The most victims fenced at once, most workloads first (DESIGN, "Proof").
+/// The most victims fenced at once, most workloads first (ARCHITECTURE, "Proof").
 const MAX_AT_ONCE: usize = 4;
 
 impl Engine {

@@ -16,7 +16,7 @@ use crate::electorate::Electorate;
 use crate::view::Candidate;
 pub(crate) use site_change::SiteChange;
 
-/// The witness was proven so long ago at most, else an alarm (DESIGN, "Between the processes": 30 s).
+/// The witness was proven so long ago at most, else an alarm (ARCHITECTURE, "Between the processes": 30 s).
 pub(crate) const WITNESS_PROVEN: Duration = Duration::secs(30);
 
 /// The view and the quorum.

@@ -6,7 +6,7 @@ use crate::engine::Engine;
 use crate::record;
 
 impl Engine {
-    /// DESIGN, "Workloads": "desired state, which persists: what an operator stopped stays stopped".
+    /// ARCHITECTURE, "Workloads": "desired state, which persists: what an operator stopped stays stopped".
     pub(in crate::engine) fn desire(&mut self, id: WorkloadId, run: bool, by: &str) {
         self.set_desired(id, run, format!("operator {by}"));
     }

@@ -11,7 +11,7 @@ use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadReason, WorkloadState};
 
-/// After so many failures within [`FAILURE_MEMORY`] another host is placed (DESIGN, "Workloads").
+/// After so many failures within [`FAILURE_MEMORY`] another host is placed (ARCHITECTURE, "Workloads").
 pub(super) const MAX_FAILURES: u32 = 3;
 
 /// After so long without a failure, those before it count no more.

@@ -1,4 +1,4 @@
-//! Moves: an operator has this host give one workload to another host. "A move is stop, then start" (DESIGN, "Workloads"), each by its
+//! Moves: an operator has this host give one workload to another host. "A move is stop, then start" (ARCHITECTURE, "Workloads"), each by its
 //! own rules: this host stops it and refuses it, and the coordinator places what nobody runs. No start is any less guarded for it.
 //!
 //! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `place` of its own

@@ -2,8 +2,7 @@
 
 use palisade_client::all_of;
 use palisade_core::config::{
-    Backup, BackupTool, Channel, Cluster, DrillHours, DrillKind, Drills, Reminders, Schedule, SentBy,
-    interval,
+    Backup, BackupTool, Channel, Cluster, DrillKind, Drills, Hours, Reminders, Schedule, SentBy, interval,
 };
 use palisade_proto::Duration;
 
@@ -56,7 +55,7 @@ fn channel(channel: &Channel) -> String {
 fn drills(drills: &Drills) -> Option<String> {
     let hours = &drills.hours;
     let Some(schedule) = &drills.schedule else {
-        return (*hours != DrillHours::default()).then(|| format!("drills: only by an order, from {hours}"));
+        return (*hours != Hours::default()).then(|| format!("drills: only by an order, from {hours}"));
     };
     let fault = |kind: &DrillKind| match kind {
         DrillKind::Host => "a host",

@@ -73,6 +73,25 @@ pub(super) fn carry_out(
     }
 }
 
+/// For `--standby`.
+pub(super) fn only_standby(servers: &Servers<'_>, now: &Reading, host: &str) -> Result<(), Failure> {
+    let name = servers.name;
+    let (Some(copy), Some(primary)) = (now.copy(host).filter(|copy| !copy.is_primary()), now.primary())
+    else {
+        return Err(Failure::failed(format!(
+            "{host} has no standby that follows a primary of {name}. See `palisade copy list`"
+        )));
+    };
+    match obstacle(copy) {
+        Some(why) => Err(Failure::failed(format!("nothing was restarted, because {why}"))),
+        None if copy.restart_pending.is_empty() => {
+            print(&format!("no restart is pending on {host}\n"));
+            Ok(())
+        }
+        None => restart_standby(servers, host, &primary.host),
+    }
+}
+
 /// A server before a step.
 struct Before<'a> {
     host: &'a str,

@@ -1,0 +1,165 @@
+//! `palisade check hardware`: reads the fence devices and the watchdogs, and writes a report that names no machine.
+
+mod makers;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use palisade_agent::{fences, identity, watchdog};
+use palisade_core::config::{Cluster, Device};
+use palisade_devices::survey::{Survey, Transcript, survey};
+use palisade_ladder::{Failure as DeviceFailure, Response};
+
+use crate::command::{Ended, Failure, failed, print, write_new};
+use crate::fence_paths::{power, reached, verdict};
+use crate::files::{CONFIG, Checked, configuration};
+
+/// Read each fence device and watchdog, say what is known of its model, and print a report that you can pass on. Switches nothing.
+///
+/// The report and the transcripts have no addresses, names, UUIDs or serial numbers. Each device gets one login.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    checked: Checked,
+    /// Also write the report into this file.
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// Write the answers of each BMC into this directory, as transcripts that Palisade's tests can replay.
+    #[arg(long, value_name = "DIR")]
+    record: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let path = options.checked.path();
+    let cluster = (path != Path::new(CONFIG) || palisade_client::is_set_up())
+        .then(|| configuration(path))
+        .transpose()?;
+    let (mut rows, mut faults) = (Vec::new(), 0);
+    let devices = cluster
+        .iter()
+        .flat_map(|cluster| reached(cluster, &cluster.devices).map(move |device| (cluster, device)));
+    for (number, (cluster, device)) in (1..).zip(devices) {
+        let read = read(cluster, device).and_then(|survey| {
+            rows.push(row(device, &survey));
+            record(options.record.as_deref(), number, survey.transcript.as_ref())?;
+            tell(device, survey)
+        });
+        if let Err(why) = read {
+            print(&format!("{}: NOT working: {why}\n", device.name));
+            faults += 1;
+        }
+    }
+    if rows.is_empty() && faults == 0 {
+        print("no fence device is configured. Run `palisade init` first, which starts nothing\n");
+    }
+    rows.extend(watchdogs(cluster.as_ref()));
+    let head = format!(
+        "Read by `palisade check hardware` {}:\n\n| device | tested with | not tested |\n|---|---|---|\n",
+        env!("CARGO_PKG_VERSION")
+    );
+    let report = head + &rows.concat();
+    print(&format!(
+        "\nNothing was switched. The following report has no addresses and no serial numbers.\n\n{report}"
+    ));
+    options.out.iter().try_for_each(|out| write_new(out, report.as_bytes()))?;
+    match faults {
+        0 => Ok(ExitCode::SUCCESS),
+        _ => Err(Failure::failed(format!(
+            "{faults} of the fence devices do not work. The first lines show why"
+        ))),
+    }
+}
+
+/// One device after the other: the hosts of a chassis share one BMC.
+fn read(cluster: &Cluster, device: &Device) -> Result<Survey, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| error.to_string())?;
+    let me = identity::host_in(cluster).map(|host| host.id);
+    Ok(runtime.block_on(fences::with_surroundings(device, cluster, me, survey)?))
+}
+
+fn record(folder: Option<&Path>, number: u32, transcript: Option<&Transcript>) -> Result<(), String> {
+    let Some((folder, transcript)) = folder.zip(transcript) else { return Ok(()) };
+    let path = folder.join(format!("bmc-{number}.json"));
+    let text = serde_json::to_string_pretty(transcript).map_err(|error| error.to_string())?;
+    let written = std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&path, text + "\n"));
+    written.map_err(|error| failed(path.display(), &error).message)
+}
+
+/// The lines for the administrator, which may name the machine.
+fn tell(device: &Device, Survey { answer, took, transcript }: Survey) -> Result<(), String> {
+    let proven = verdict(device, answer)?;
+    let findings = transcript.map(|transcript| transcript.findings);
+    let model =
+        findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
+    print(&format!("{}: works, and reads `{}`: {model}\n", device.name, power(proven.reads)));
+    let slow = (took > Duration::from_millis(device.deadline.0) / 2).then(|| {
+        format!(
+            "it took {} ms, which is more than half of its `deadline`. Raise that setting",
+            took.as_millis()
+        )
+    });
+    let known =
+        findings.iter().flat_map(|findings| findings.notes.iter().cloned().chain(makers::known(findings)));
+    slow.into_iter().chain(known).for_each(|note| print(&format!("  {note}\n")));
+    Ok(())
+}
+
+/// The line of the report. The words of a failure may have an address or a UUID, so only its kind is told.
+fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String {
+    let result = match answer {
+        Ok(Response::Proven(proven)) if proven.may_fence => {
+            format!("login, identity and the reading `{}` in {} ms", power(proven.reads), took.as_millis())
+        }
+        Ok(_) | Err(DeviceFailure::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
+        Err(DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }) => {
+            "FAILED: no answer".to_owned()
+        }
+        Err(DeviceFailure::LoginRefused { .. } | DeviceFailure::NoCommonCipher { .. }) => {
+            "FAILED: the login was rejected".to_owned()
+        }
+        Err(DeviceFailure::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
+        Err(DeviceFailure::Refused { .. } | DeviceFailure::Garbage { .. } | DeviceFailure::Cancelled) => {
+            "FAILED: an unexpected answer".to_owned()
+        }
+    };
+    let model = transcript
+        .as_ref()
+        .map(|transcript| format!("{}: ", makers::model(&transcript.findings)))
+        .unwrap_or_default();
+    format!("| `{}` | {}{result} | switching |\n", device.kind.name(), model.replace('|', " "))
+}
+
+/// Tells about each watchdog, and returns their lines of the report.
+fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
+    let all = watchdog::described(
+        cluster.and_then(|cluster| cluster.watchdog.as_ref()).is_some_and(|its| its.never_paused),
+    );
+    if all.is_empty() {
+        print(
+            "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/07-fencing.md lists the drivers\n",
+        );
+    }
+    let tell = |watchdog::Described { device, identity, obstacle }: watchdog::Described| {
+        let (words, result) = match obstacle {
+            None => (
+                format!(
+                    "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
+                    device.display()
+                ),
+                "can",
+            ),
+            Some(why) => (why.to_string(), "cannot"),
+        };
+        print(&format!("watchdog \"{identity}\": {words}\n"));
+        format!(
+            "| watchdog | {}: by its options in the kernel, it {result} serve as a proof | the reset |\n",
+            identity.replace('|', " ")
+        )
+    };
+    all.into_iter().map(tell).collect()
+}

@@ -1,0 +1,91 @@
+//! `palisade host update`: asks the forecast about each host, then runs the plan that updates them.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+use palisade_client::forecast::{Going, predict};
+use palisade_client::status::Departure;
+use palisade_client::verdict::Reboot;
+use palisade_core::config::{Reboots, Step, UpdateStep, Verb, update_plan};
+
+use crate::command::{Ended, Failure, print};
+use crate::files::{CONFIG, configuration};
+use crate::plans::{self, Following};
+use crate::{orders, terminal};
+
+/// Install the updates of one host after the other, while the workloads run on the other hosts (a rolling update).
+///
+/// Each host is drained, updated with apt, dnf or the `program` of [update], and rebooted if that is needed. When its copies have all data,
+/// its workloads move home, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on if this
+/// host reboots: `palisade plan show update-all` shows how far it is.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The only host to update. By default, all hosts.
+    host: Option<String>,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT", default_value = "updates")]
+    reason: String,
+    /// Only show what would happen, and what speaks against it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    following: Following,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let cluster = configuration(Path::new(CONFIG))?;
+    if let Some(name) = options.host.as_ref().filter(|name| cluster.host_named(name).is_none()) {
+        return Err(orders::unknown_name(
+            "host",
+            name,
+            &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
+        ));
+    }
+    let (_, plan) = plans::named(&update_plan(options.host.as_deref()))?;
+    let mut is_safe = true;
+    for step in &plan.steps {
+        let Step::Update(host, UpdateStep::Check) = step else { continue };
+        let forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+        let moves = forecast.iter().flat_map(|forecast| &forecast.workloads);
+        let moves: Vec<String> = moves
+            .filter_map(|one| Some(format!("{} moves to {}", one.name, one.starts_on.as_ref()?)))
+            .collect();
+        print(&format!(
+            "{host}: {}\n",
+            if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
+        ));
+        let Reboot { against, notes, .. } = Reboot::of(host, forecast);
+        against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
+        notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
+        is_safe &= against.is_empty();
+    }
+    if !is_safe {
+        return Err(Failure::failed(
+            "nothing was done, for the reasons above. Correct them, then run the same command again",
+        ));
+    }
+    let program = cluster.update.program.iter().flatten().next().map_or("apt or dnf", String::as_str);
+    let reboots = match cluster.update.reboots {
+        Reboots::IfNeeded => "reboots if that is needed",
+        Reboots::Always => "reboots",
+        Reboots::Never => "does not reboot",
+    };
+    let name = &plan.name;
+    print(&format!(
+        "In this order, each host is updated by {program}, {reboots}, and gets its workloads back.\n\
+         If this command ends with its host, `palisade plan show {name}` shows how far the update is\n"
+    ));
+    if options.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
+        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    }
+    plans::give(Verb::PlanRun, name, None, None, &options.reason)?;
+    options.following.follow(name)
+}

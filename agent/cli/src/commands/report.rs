@@ -1,0 +1,128 @@
+//! `palisade report`.
+
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::SystemTime;
+
+use clap::Args;
+use palisade_client::{SOCKET, routes};
+
+use crate::command::{Ended, Failure, failed, print};
+use crate::files::{CONFIG, configuration};
+use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
+use crate::report::{self, File};
+use crate::{socket, this_host};
+
+/// Write one archive from all hosts for a person who helps you, without keys, passwords and tokens.
+///
+/// The archive has the versions, the configuration, the status, the logs, the journal and the recordings of each host. It does have names,
+/// addresses and the reasons of orders. The other hosts are reached by ssh. Of a host that ssh does not reach, its agent gives the status and
+/// the newest records.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The file to write. By default, palisade-report-TIME.tar.gz in the current directory.
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// Take only the files of this host.
+    #[arg(long)]
+    local: bool,
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let ssh = Hosts::reach(Vec::new())?;
+    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
+    let folder = format!("palisade-report-{time}");
+    let path = options.out.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    let file = file.map_err(|error| {
+        Failure::failed(format!("{}: {error}. Choose another file with --out", path.display()))
+    })?;
+    let mut notes = Vec::new();
+    let mut hosts =
+        configuration(Path::new(CONFIG)).and_then(|cluster| of_cluster(&cluster)).unwrap_or_else(|_| {
+            notes.push(
+                "only this host is in the report, because `palisade check config` fails on it".to_owned(),
+            );
+            vec![Host { name: this_host::host_name().unwrap_or_else(|_| "host".to_owned()), at: None }]
+        });
+    hosts.retain(|host| host.at.is_none() || !options.local);
+    let written = write(file, |archive| {
+        for host in &hosts {
+            for (name, content) in files_of(&ssh, host, &mut notes) {
+                append(archive, &Path::new(&folder).join(&host.name).join(name), &content)?;
+            }
+        }
+        append(
+            archive,
+            &Path::new(&folder).join("notes.txt"),
+            notes.iter().map(|note| format!("{note}\n")).collect::<String>().as_bytes(),
+        )
+    });
+    written.map_err(|error| {
+        drop(std::fs::remove_file(&path));
+        failed(path.display(), &error)
+    })?;
+    notes.iter().for_each(|note| print(&format!("note: {note}\n")));
+    print(&format!(
+        "{} was written. Keys, passwords and tokens were removed. Look at it before you send it: it has names, addresses and logs\n",
+        path.display()
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
+    if host.at.is_none() {
+        return report::collect();
+    }
+    let name = &host.name;
+    let sent = ssh.connect(host, &[PALISADE, "remote", "report"]);
+    let why = match sent.and_then(|sent| {
+        report::unpack(&sent).ok_or_else(|| "its files did not arrive completely".to_owned())
+    }) {
+        Ok(files) => return files,
+        Err(why) => why,
+    };
+    let socket = Path::new(SOCKET);
+    let status =
+        socket::send(socket, &routes::status_with_json().at(name)).map(|(_, json)| ("status.json", json));
+    let records = socket::send(socket, &routes::why::<serde_json::Value>(None, None).at(name))
+        .map(|json| ("records.json", json.to_string()));
+    let files: Vec<File> = [status, records]
+        .into_iter()
+        .flatten()
+        .map(|(name, text)| (name.into(), text.into_bytes()))
+        .collect();
+    let has = if files.is_empty() {
+        "is not in the report"
+    } else {
+        "has only its status and its newest records in the report"
+    };
+    notes.push(format!("{name} {has}: {why}. Or run `palisade report --local` on {name}"));
+    report::without_secrets(files)
+}
+
+type Archive = tar::Builder<std::process::ChildStdin>;
+
+fn write(file: std::fs::File, fill: impl FnOnce(&mut Archive) -> io::Result<()>) -> io::Result<()> {
+    let gzip = Command::new("gzip").stdin(Stdio::piped()).stdout(file).spawn();
+    let mut gzip = gzip.map_err(|error| io::Error::other(format!("gzip: {error}")))?;
+    let mut archive = tar::Builder::new(gzip.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    let filled = fill(&mut archive).and_then(|()| archive.finish());
+    drop(archive);
+    if gzip.wait()?.success() {
+        filled
+    } else {
+        Err(io::Error::other("gzip has failed. Check that the disk has room"))
+    }
+}
+
+fn append(archive: &mut Archive, path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(content.len() as u64);
+    header.set_mode(0o600);
+    header.set_mtime(palisade_jobs::time::now_ms() / 1000);
+    archive.append_data(&mut header, path, content)
+}

@@ -1,0 +1,119 @@
+//! `palisade workload home`.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use palisade_client::home::{Away, away};
+use palisade_client::{SOCKET, Status, all_of};
+use palisade_core::config::{Cluster, Verb};
+
+use crate::command::{Ended, Failure, print};
+use crate::effect::{self, Effect, Waiting};
+use crate::files::{CONFIG, configuration};
+use crate::{backups, orders, socket, terminal};
+
+/// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
+const SETTLES: Duration = Duration::from_secs(5);
+
+/// Move workloads back to the first of their `hosts` (failback), one after the other, the highest priority first.
+///
+/// The command shows each move, and asks once. It stops at a workload that does not answer after its move.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The workload's name in the configuration. By default, all workloads.
+    workload: Option<String>,
+    /// Move only the workloads that are at home on this host.
+    #[arg(long, value_name = "HOST")]
+    host: Option<String>,
+    /// The reason for this command, which is written to Palisade's journal.
+    #[arg(long, value_name = "TEXT", default_value = "back to its first host")]
+    reason: String,
+    /// Only show the moves.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(Path::new(SOCKET))?);
+    known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
+    known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;
+    if !status.quorate {
+        return Err(Failure::failed(
+            "this host has no quorum, and cannot tell where the workloads run. See `palisade status`",
+        ));
+    }
+    let is_meant = |away: &Away<'_>| {
+        options.workload.iter().all(|name| *name == away.workload.name)
+            && options.host.iter().all(|host| host == away.home)
+    };
+    let all: Vec<Away<'_>> = away(&cluster, &status).into_iter().filter(is_meant).collect();
+    if all.is_empty() {
+        print("there is nothing to move: no such workload runs away from its first host\n");
+        return Ok(ExitCode::SUCCESS);
+    }
+    for away in &all {
+        let stays = away
+            .obstacle(&status)
+            .map(|why| format!("{} stays on {}, because {why}", away.workload.name, away.on));
+        print(&format!("{}\n", stays.unwrap_or_else(|| away.effect())));
+    }
+    if options.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let moves: Vec<&Away<'_>> =
+        all.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
+    if !options.yes && !moves.is_empty() && !terminal::agrees("Type yes to continue: ")? {
+        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    }
+    for away in moves {
+        bring_home(&cluster, &away.workload.name, &options.reason)?;
+    }
+    let status = socket::status(Path::new(SOCKET))?;
+    let left: Vec<&String> =
+        away(&cluster, &status).into_iter().filter(is_meant).map(|away| &away.workload.name).collect();
+    match left.is_empty() {
+        true => Ok(ExitCode::SUCCESS),
+        false => Err(Failure::failed(format!(
+            "not at home: {}. `palisade workload home --dry-run` shows why",
+            all_of(&left)
+        ))),
+    }
+}
+
+fn known<'a>(
+    what: &str,
+    name: Option<&String>,
+    all: impl Iterator<Item = &'a String>,
+) -> Result<(), Failure> {
+    let all: Vec<String> = all.cloned().collect();
+    name.filter(|name| !all.contains(name)).map_or(Ok(()), |name| Err(orders::unknown_name(what, name, &all)))
+}
+
+/// Leaves a workload alone that has gone home with another one, or that cannot go home.
+fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure> {
+    let way = |status: &Status| {
+        let away = away(cluster, status).into_iter().find(|away| away.workload.name == name)?;
+        Some((away.home.to_owned(), away.obstacle(status).is_none()))
+    };
+    backups::wait_for_backups(name);
+    let begun = Instant::now();
+    let home = loop {
+        match way(&socket::status(Path::new(SOCKET))?) {
+            Some((home, true)) => break home,
+            Some((_, false)) if begun.elapsed() < SETTLES => std::thread::park_timeout(SETTLES / 25),
+            Some((_, false)) | None => return Ok(()),
+        }
+    };
+    let moved = effect::moved(name, Some(&home));
+    orders::give_to(Verb::Move, name, &home, reason)?;
+    Waiting::default().until(moved)?;
+    match cluster.workload_named(name).is_some_and(|workload| workload.checks().next().is_some()) {
+        true => Waiting::default().until(Effect::Answers(name)).map(drop),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,62 @@
+//! `palisade --help` with its commands grouped by task. The command line's library has headings only for options.
+
+use clap::Command;
+
+use crate::commands::TASKS;
+use crate::terminal::fold;
+
+const NAME_WIDTH: usize = 13;
+const TEXT_WIDTH: usize = 84;
+
+pub(crate) fn by_task(line: Command) -> Command {
+    let mut list = String::new();
+    for command in line.get_subcommands().filter(|command| !command.is_hide_set()) {
+        if let Some((_, task)) = TASKS.iter().find(|(first, _)| *first == command.get_name()) {
+            list += &format!("\n{task}:\n");
+        }
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let mut name = command.get_name();
+        for text in fold(about.split(". ").next().unwrap_or_default(), TEXT_WIDTH) {
+            list += &format!("  {:NAME_WIDTH$}{}\n", std::mem::take(&mut name), text.trim_start());
+        }
+    }
+    line.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
+         Add --help to a command to see its options. The manual is in /usr/share/doc/palisade/manual"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::commands::Line;
+
+    #[test]
+    fn each_command_stands_under_its_task() {
+        let help = by_task(Line::command()).render_help().to_string();
+        for (first, task) in TASKS {
+            assert!(help.contains(&format!("\n\n{task}:\n  {first} ")), "{task}: {help}");
+        }
+        for command in Line::command().get_subcommands() {
+            assert_eq!(
+                help.contains(&format!("\n  {} ", command.get_name())),
+                !command.is_hide_set(),
+                "{help}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_readme_and_the_packages_say_the_same() {
+        let about = Line::command().get_about().unwrap().to_string();
+        for text in [
+            include_str!("../../../README.md"),
+            include_str!("../../../cross/debian/palisade/control"),
+            include_str!("../../../cross/palisade.spec"),
+        ] {
+            assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&about), "{text}");
+        }
+    }
+}

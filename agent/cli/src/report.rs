@@ -1,0 +1,131 @@
+//! The files of one host for `palisade report`. Only what is listed here is taken, and each host removes its own secrets from it.
+
+mod redaction;
+mod secrets;
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+
+use palisade_os::program::{self, TimeLimit};
+use zeroize::Zeroizing;
+
+use crate::parcel::{self, Packed};
+
+/// A file with its name in the archive, below the folder of its host.
+pub(crate) type File = (PathBuf, Vec<u8>);
+
+const STATE: &str = "/var/lib/palisade";
+const FOLDERS: [&str; 5] = ["journal", "journal/recording", "journal-by-hand", "notes", "jobs"];
+/// SAFE-12: of each of these folders, the newest files up to this size are taken.
+const FOLDER_MAX: u64 = 64 << 20;
+/// The files that are the output of shell commands. `$0` is this program.
+const OUTPUTS: [(&str, &str); 8] = [
+    (
+        "versions.txt",
+        r#""$0" --version; uname -a; cat /etc/os-release; systemctl --version; uptime
+        for name in 'palisade*' 'postgresql*' 'libvirt-daemon*' 'qemu-system*' 'drbd*' restic pgbackrest 'fence-agents*' podman; do
+            dpkg-query --show "$name" || rpm -qa "$name"
+        done 2>/dev/null"#,
+    ),
+    ("check-config.txt", r#""$0" check config"#),
+    ("status.txt", r#""$0" status"#),
+    ("status.json", r#""$0" status --json"#),
+    ("why.txt", r#""$0" why"#),
+    ("log.txt", "journalctl --no-pager --output short-iso-precise --lines 20000 --unit 'palisade*'"),
+    (
+        "kernel.txt",
+        "journalctl --no-pager --output short-iso-precise --lines 2000 --priority warning _TRANSPORT=kernel",
+    ),
+    (
+        "system.txt",
+        "date; ip -brief address; ip route; df --local -h; free -m; systemctl --no-pager --all list-units 'palisade*'",
+    ),
+];
+
+/// The files of this host.
+pub(crate) fn collect() -> Vec<File> {
+    let own = std::env::current_exe().unwrap_or_else(|_| "palisade".into());
+    let output = |(name, script): (&str, &str)| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("exec 2>&1; {script}")]).arg(&own);
+        let output = program::output(&mut shell, TimeLimit::QUESTION);
+        (name.into(), output.map_or_else(|error| error.to_string(), |output| output.stdout).into_bytes())
+    };
+    let mut files: Vec<File> = OUTPUTS.into_iter().map(output).collect();
+    let mut notes = String::new();
+    for path in secrets::SETTINGS.map(Path::new) {
+        match secrets::settings(path) {
+            Some((text, Some(_))) => {
+                files.extend(path.file_name().map(|name| (name.into(), text.into_bytes())))
+            }
+            Some((_, None)) => {
+                notes += &format!(
+                    "{} is left out: it is not valid TOML, so secrets in it cannot be found\n",
+                    path.display()
+                )
+            }
+            None => {}
+        }
+    }
+    for folder in FOLDERS {
+        let mut room = FOLDER_MAX;
+        for (path, size) in newest_first(&Path::new(STATE).join(folder)) {
+            let content = room.checked_sub(size).ok_or_else(|| "it is too old".to_owned());
+            match (
+                content.and_then(|_| fs::read(&path).map_err(|error| error.to_string())),
+                path.strip_prefix(STATE),
+            ) {
+                (Ok(content), Ok(name)) => files.push((name.to_owned(), content)),
+                (Ok(_), Err(_)) => {}
+                (Err(why), _) => notes += &format!("{} is left out: {why}\n", path.display()),
+            }
+            room = room.saturating_sub(size);
+        }
+    }
+    files.push(("notes.txt".into(), notes.into_bytes()));
+    without_secrets(files)
+}
+
+/// The regular files of a folder with their sizes.
+fn newest_first(folder: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut files: Vec<_> = entries
+        .filter_map(|entry| Some((entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?)))
+        .collect();
+    files.sort_by_key(|(_, file)| std::cmp::Reverse(file.modified().ok()));
+    files.into_iter().map(|(path, file)| (path, file.len())).collect()
+}
+
+/// Removes this host's secrets from texts. Another file would be damaged by that, so it is left out if it has one.
+pub(crate) fn without_secrets(files: Vec<File>) -> Vec<File> {
+    let redaction = secrets::of_this_host();
+    let clean = |(name, content): File| match redaction.apply(&content) {
+        None => (name, content),
+        Some(cleaned) if name.extension().is_none_or(|end| end != "seg") => (name, cleaned),
+        Some(_) => (
+            name.with_extension("txt"),
+            b"This recording is left out, because it contains a secret, or a word that is also one.\n"
+                .to_vec(),
+        ),
+    };
+    files.into_iter().map(clean).collect()
+}
+
+/// The files on their way to another host.
+pub(crate) fn pack(files: &[File]) -> Zeroizing<Vec<u8>> {
+    let paths: Vec<PathBuf> = files.iter().map(|(name, _)| Path::new("/").join(name)).collect();
+    parcel::pack(
+        &paths
+            .iter()
+            .zip(files)
+            .map(|(path, (_, content))| Packed { path, mode: parcel::SECRET, content })
+            .collect::<Vec<_>>(),
+    )
+}
+
+/// No name leads out of the folder of its host.
+pub(crate) fn unpack(sent: &[u8]) -> Option<Vec<File>> {
+    let name = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect();
+    Some(parcel::unpack(sent)?.into_iter().map(|file| (name(file.path), file.content.to_vec())).collect())
+}

@@ -1,0 +1,74 @@
+//! Finds the secrets of this host, also those that its configuration no longer names.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use palisade_agent::run::in_force;
+use palisade_core::config::{Cluster, SecretRef, Web, written_secrets};
+use zeroize::Zeroizing;
+
+use super::redaction::Redaction;
+use crate::files::CONFIG;
+use crate::parcel;
+
+const FOLDER: &str = "/etc/palisade";
+/// The files with settings.
+pub(super) const SETTINGS: [&str; 2] = [CONFIG, palisade_web::SETTINGS];
+/// Where a credential may be.
+const CREDENTIALS: [&str; 2] = ["/run/credentials/palisade.service", "/etc/credstore"];
+/// A larger file is not a secret of ours.
+const SECRET_MAX: u64 = 64 << 10;
+
+/// The text of a file with settings, and the secrets in it if it is TOML.
+pub(super) fn settings(path: &Path) -> Option<(String, Option<Vec<String>>)> {
+    let text = String::from_utf8_lossy(&fs::read(path).ok()?).trim_start_matches('\u{feff}').to_owned();
+    let secrets = written_secrets(&text);
+    Some((text, secrets))
+}
+
+pub(super) fn of_this_host() -> Redaction {
+    let (mut redaction, mut named) = (Redaction::default(), Vec::new());
+    // Recordings and journals also tell of earlier configurations.
+    let earlier = ["previous", "old"].map(|end| Path::new(CONFIG).with_added_extension(end));
+    let files =
+        SETTINGS.map(PathBuf::from).into_iter().chain(earlier).filter_map(|path| Some(settings(&path)?.0));
+    for text in files.chain(in_force().map(String::from)) {
+        written_secrets(&text).iter().flatten().for_each(|secret| redaction.add(secret.as_bytes()));
+        if let Ok(cluster) = Cluster::parse(&text, CONFIG) {
+            named.extend(parcel::secrets(&cluster).into_iter().map(|(_, secret, _)| secret.clone()));
+        }
+        named.extend(Web::parse(&text, "").ok().and_then(|web| Some(web.telemetry?.login?.password)));
+    }
+    let places = named.into_iter().flat_map(|secret| match secret {
+        SecretRef::File(path) => vec![path],
+        SecretRef::Credential(name) => CREDENTIALS.map(|folder| Path::new(folder).join(&name)).to_vec(),
+    });
+    let is_secret = |path: &PathBuf| {
+        path.to_string_lossy().split('.').skip(1).any(|end| ["key", "pass", "env"].contains(&end))
+    };
+    let own = below(Path::new(FOLDER), 2)
+        .into_iter()
+        .chain(below(Path::new("/etc/postgresql"), 3))
+        .filter(is_secret);
+    for path in places.chain(own).chain([PathBuf::from("/root/.pgpass")]) {
+        read(&path).iter().for_each(|content| redaction.add_file(content));
+    }
+    for resource in below(Path::new("/etc/drbd.d"), 1).iter().filter_map(|path| read(path)) {
+        let text = String::from_utf8_lossy(&resource);
+        let secrets = text.split("shared-secret").skip(1).filter_map(|rest| rest.split(';').next());
+        secrets.for_each(|secret| redaction.add(secret.trim().trim_matches('"').as_bytes()));
+    }
+    redaction
+}
+
+fn read(path: &Path) -> Option<Zeroizing<Vec<u8>>> {
+    fs::metadata(path).ok().filter(|file| file.is_file() && file.len() <= SECRET_MAX)?;
+    fs::read(path).ok().map(Zeroizing::new)
+}
+
+/// All that lies at most so many levels below a folder.
+fn below(folder: &Path, levels: u8) -> Vec<PathBuf> {
+    let Some(levels) = levels.checked_sub(1) else { return Vec::new() };
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| below(&path, levels).into_iter().chain([path])).collect()
+}

@@ -1,0 +1,61 @@
+//! Which workloads run away from their home, and what keeps them there. Pure.
+
+use std::cmp::Reverse;
+
+use palisade_core::config::{Cluster, Workload};
+
+use crate::status::{HostState, Status};
+
+/// A workload that runs on another host than its home.
+#[derive(Clone, Copy, Debug)]
+pub struct Away<'a> {
+    /// The workload.
+    pub workload: &'a Workload,
+    /// The host that runs it.
+    pub on: &'a str,
+    /// Its home.
+    pub home: &'a str,
+}
+
+/// The highest priority first.
+#[must_use]
+pub fn away<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
+    let of = |workload: &'a Workload| {
+        let on = status.workload_named(&workload.name).filter(|state| state.is_wanted())?.runs_on()?;
+        let home = cluster.home_host(workload)?.name.as_str();
+        (on != home).then_some(Away { workload, on, home })
+    };
+    let mut all: Vec<Away<'a>> = cluster.workloads.iter().filter_map(of).collect();
+    all.sort_by_key(|away| (Reverse(away.workload.priority), away.workload.id));
+    all
+}
+
+impl Away<'_> {
+    /// Why it cannot move home now.
+    #[must_use]
+    pub fn obstacle(&self, status: &Status) -> Option<String> {
+        let (home, state) = (self.home, status.workload_named(&self.workload.name)?);
+        let host = status.host_named(home).filter(|host| host.state == HostState::Member);
+        let is_able = state.can_run_on.iter().flatten().any(|able| able == home);
+        let lacks_data =
+            state.copies.as_ref().and_then(|copies| copies.of(home)).is_some_and(|copy| !copy.complete);
+        Some(match host {
+            _ if !status.quorate => format!("{} has no quorum", status.host),
+            None => format!("{home} is not a member"),
+            Some(host) if host.drained => format!("{home} is drained"),
+            Some(_) if is_able => return None,
+            Some(_) if lacks_data => format!("the copy on {home} does not have all data yet"),
+            Some(_) => format!("{home} cannot run it now. `palisade status` on {home} shows why"),
+        })
+    }
+
+    /// What the move means for its clients.
+    #[must_use]
+    pub fn effect(&self) -> String {
+        let Self { workload, on, home } = self;
+        match workload.migrates() {
+            true => format!("{} migrates live from {on} to {home}", workload.name),
+            false => format!("{} stops on {on}, and starts on {home}", workload.name),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The steps that update a host, as far as no command of an operator does them.
+
+mod installing;
+mod obstacles;
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use palisade_client::effect::{Effect, Progress};
+use palisade_client::forecast::{Going, predict};
+use palisade_client::plans::{PlanRun, StepState};
+use palisade_client::status::Departure;
+use palisade_client::verdict::Reboot;
+use palisade_client::{SOCKET, Status, routes};
+use palisade_core::config::{Cluster, PartKind, Reboots, UpdateStep};
+
+use super::step::Steps;
+use crate::job::Stopped;
+use crate::{agent, at};
+use obstacles::Obstacle;
+
+/// The script that runs apt or dnf.
+const SCRIPT: &str = "/usr/lib/palisade/update";
+/// This file exists from an update that needs a reboot until that reboot.
+const WANTS_REBOOT: &str = "/run/palisade/jobs/wants-reboot";
+/// After a move or a boot, the hosts need some seconds to agree, and to test their devices and workloads.
+const SETTLES: Duration = Duration::from_secs(90);
+/// A host that still runs this program so long after the order has not begun to reboot.
+const LEAVES: Duration = Duration::from_secs(600);
+const LOOK: Duration = Duration::from_millis(500);
+
+/// The programs that this host needs for its own update.
+pub(super) fn programs(cluster: &Cluster) -> Vec<&str> {
+    let own = [&cluster.update.program, &cluster.update.check]
+        .into_iter()
+        .flatten()
+        .filter_map(|words| words.first());
+    own.map(String::as_str).chain(["systemd-run", SCRIPT]).collect()
+}
+
+pub(super) fn wants_reboot() -> bool {
+    Path::new(WANTS_REBOOT).exists()
+}
+
+/// Whether the step has to run on the host that it is about.
+pub(super) fn runs_on(host: &str, step: UpdateStep, plan: &PlanRun, status: &Status) -> bool {
+    let has_begun = plan.steps.get(plan.at).is_some_and(|noted| noted.state == StepState::Begun);
+    match step {
+        UpdateStep::Install | UpdateStep::Verify => true,
+        UpdateStep::Reboot => !has_begun || status.view.iter().any(|member| member == host),
+        UpdateStep::Check
+        | UpdateStep::Drain
+        | UpdateStep::Recheck
+        | UpdateStep::Return
+        | UpdateStep::Undrain
+        | UpdateStep::Home => false,
+    }
+}
+
+/// The update of one host.
+pub(super) struct Updating<'a> {
+    pub(super) steps: Steps<'a>,
+    pub(super) host: &'a str,
+    pub(super) reason: &'a str,
+}
+
+impl Updating<'_> {
+    /// The result of a step, with words for the run. `None`: a command does the step.
+    pub(super) fn carry_out(&self, step: UpdateStep) -> Option<Result<Option<String>, Stopped>> {
+        let done = match step {
+            UpdateStep::Check => self.until(SETTLES, || self.against_leaving(true)),
+            UpdateStep::Recheck => self.until(SETTLES, || self.against_leaving(false)),
+            UpdateStep::Install => return Some(self.install()),
+            UpdateStep::Reboot => self.reboot(),
+            UpdateStep::Return => self
+                .until(Duration::from_millis(self.steps.cluster.update.boot_timeout.0), || {
+                    Ok(pending(Effect::Member(self.host))?.map(Obstacle::Fault).into_iter().collect())
+                }),
+            UpdateStep::Verify => self.verify(),
+            UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::Home => return None,
+        };
+        Some(done.map(|()| None))
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.steps.cluster.update.timeout.0)
+    }
+
+    /// Waits until `read` finds no obstacle. A fault may last for `patience`.
+    fn until(
+        &self,
+        patience: Duration,
+        read: impl Fn() -> Result<Vec<Obstacle>, String>,
+    ) -> Result<(), Stopped> {
+        let (begun, mut worked) = (Instant::now(), Instant::now());
+        loop {
+            let found = read().unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
+            if found.is_empty() {
+                return Ok(());
+            }
+            let words = found.iter().map(Obstacle::words).collect::<Vec<_>>().join(". ");
+            if found.iter().any(|one| matches!(one, Obstacle::Work(_))) && begun.elapsed() < self.timeout() {
+                worked = Instant::now();
+            }
+            if worked.elapsed() > patience || found.iter().any(|one| matches!(one, Obstacle::Lasting(_))) {
+                return Err(words.into());
+            }
+            self.steps.run.step(&words);
+            self.steps.run.pause(LOOK)?;
+        }
+    }
+
+    fn against_leaving(&self, is_first: bool) -> Result<Vec<Obstacle>, String> {
+        let status = agent::status()?;
+        let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
+        let mut found = obstacles::of_cluster(self.host, &members, is_first);
+        let forecast = predict(Path::new(SOCKET), Going::Host(self.host), Departure::Leave);
+        found.extend(Reboot::of(self.host, forecast).against.into_iter().map(Obstacle::Fault));
+        // A move or a reboot would end a backup.
+        let saving = agent::send(&routes::saving().at(self.host))?.losses;
+        found.extend(
+            saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {}", self.host))),
+        );
+        Ok(found)
+    }
+
+    fn install(&self) -> Result<Option<String>, Stopped> {
+        let Steps { cluster, plan, run } = self.steps;
+        let system = [SCRIPT, "install"].map(str::to_owned);
+        let words = cluster.update.program.as_deref().unwrap_or(&system);
+        let said = installing::run(
+            run,
+            &format!("run {} of plan {}", plan.number, plan.plan),
+            words,
+            self.timeout(),
+        )?;
+        let is_needed = self.steps.program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLES)??.is_some();
+        match (cluster.update.reboots, is_needed) {
+            (Reboots::Never, true) => {
+                return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
+            }
+            (Reboots::Always, _) | (Reboots::IfNeeded, true) => {
+                std::fs::write(WANTS_REBOOT, "").map_err(at(Path::new(WANTS_REBOOT)))?
+            }
+            (Reboots::Never | Reboots::IfNeeded, false) => {}
+        }
+        Ok(said)
+    }
+
+    /// The shutdown ends this process, and another host goes on with the plan.
+    fn reboot(&self) -> Result<(), Stopped> {
+        let run = self.steps.run;
+        if run.does(Command::new("systemctl").args(["is-enabled", "--quiet", "palisade"])).is_err() {
+            return Err(format!(
+                "the agent would not start at the boot. Run `systemctl enable palisade` on {}",
+                self.host
+            )
+            .into());
+        }
+        // The updates may have taken an hour.
+        self.until(SETTLES, || self.against_leaving(false))?;
+        run.does(Command::new("systemctl").args(["reboot", "--no-block"]))?;
+        self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
+    }
+
+    fn verify(&self) -> Result<(), Stopped> {
+        let Steps { cluster, run, .. } = self.steps;
+        let is_ready = || self.until(SETTLES, || Ok(obstacles::of_host(cluster, &agent::status()?)));
+        is_ready()?;
+        // Without a reboot, a standby still runs the previous version of PostgreSQL.
+        let (me, status) = (cluster.host_named(self.host).map(|host| host.id), agent::status()?);
+        let databases = cluster.workloads.iter().filter(|workload| {
+            me.is_some_and(|me| workload.hosts.contains(&me))
+                && workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)))
+                && status.workload_named(&workload.name).is_some_and(|state| state.is_wanted())
+        });
+        for database in databases {
+            let mut restart = crate::palisade()?;
+            restart.args([
+                "copy",
+                "restart",
+                &database.name,
+                "--standby",
+                self.host,
+                "--reason",
+                self.reason,
+            ]);
+            run.within(self.timeout(), &mut restart, b"")?.0.succeeded()?;
+        }
+        if let Some(check) = &cluster.update.check {
+            self.steps.program(check, self.timeout())??;
+        }
+        is_ready()
+    }
+}
+
+/// Why an effect is not there.
+fn pending(mut effect: Effect<'_>) -> Result<Option<String>, String> {
+    Ok(match effect.progress(&agent::status()?) {
+        Progress::Done(_) => None,
+        Progress::Failed(why) | Progress::Pending(why) | Progress::Stuck(why) => Some(why),
+    })
+}

@@ -1,0 +1,157 @@
+//! What keeps the update of a host from going on, by the statuses of the hosts. Pure.
+
+use palisade_client::Status;
+use palisade_client::status::{CheckState, StartRefusal};
+use palisade_core::config::Cluster;
+
+/// A reason to wait or to stop, in words.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// It ends by itself, and may take long.
+    Work(String),
+    /// It may end within seconds.
+    Fault(String),
+    /// Only an operator can end it.
+    Lasting(String),
+}
+
+impl Obstacle {
+    pub(super) fn words(&self) -> &str {
+        let (Self::Work(words) | Self::Fault(words) | Self::Lasting(words)) = self;
+        words
+    }
+}
+
+/// What the forecast does not tell: a workload that fails on an updated host. `is_first`: the plan has not drained `host` yet.
+pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<Obstacle> {
+    let mut found = Vec::new();
+    match members.iter().find(|member| member.host == host).and_then(|its| its.host_named(host)) {
+        None => found.push(Obstacle::Fault(format!("{host} is not a member"))),
+        Some(its) if its.drained && is_first => found.push(Obstacle::Lasting(format!(
+            "{host} is drained, and the update would end that drain. If that is right, run `palisade host undrain {host}`"
+        ))),
+        Some(_) => {}
+    }
+    for Status { host: member, workloads, .. } in members {
+        for workload in workloads.iter().filter(|workload| workload.is_wanted()) {
+            let name = &workload.name;
+            if let Some(why) = &workload.last_failure {
+                found.push(Obstacle::Lasting(format!(
+                    "{name} has failed on {member} within the last 10 min: {why}"
+                )));
+            } else if workload.check.as_ref().is_some_and(|check| check.state != CheckState::Answers) {
+                found.push(Obstacle::Fault(format!("{name} does not answer on {member}")));
+            }
+        }
+    }
+    found
+}
+
+/// Why the updated host, whose status this is, could not take its workloads back.
+pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
+    let host = &status.host;
+    let mut found: Vec<Obstacle> =
+        status.not_armed.iter().map(|why| Obstacle::Fault(format!("{host} is not armed: {why}"))).collect();
+    let me = cluster.host_named(host).map(|host| host.id);
+    for workload in
+        cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)))
+    {
+        let name = &workload.name;
+        let Some(state) = status.workload_named(name).filter(|state| state.is_wanted()) else { continue };
+        // These say nothing about the host, or the copies tell more.
+        let harmless = [
+            StartRefusal::Drained,
+            StartRefusal::Moving,
+            StartRefusal::Memory,
+            StartRefusal::LacksWrites,
+            StartRefusal::LacksDataToRead,
+        ];
+        if state.refusals.iter().flatten().any(|refusal| !harmless.contains(refusal)) {
+            let why = state.lacks.clone().unwrap_or_else(|| format!("see `palisade status` on {host}"));
+            found.push(Obstacle::Fault(format!("{host} could not start {name}: {why}")));
+        }
+        let Some(copy) = state.copies.as_ref().and_then(|copies| copies.of(host)) else { continue };
+        // Writes never wait for such a copy, so it is never complete.
+        let follows = copy.state.is_usable() && (workload.is_async || copy.age_ms.is_some());
+        if let Some(why) = copy
+            .server
+            .as_ref()
+            .and_then(|server| server.ended_with.as_ref())
+            .or(copy.cannot_take_over.as_ref())
+        {
+            found.push(Obstacle::Fault(format!("the copy of {name} on {host} cannot take over: {why}")));
+        } else if !copy.complete && !follows {
+            found.push(Obstacle::Work(format!("the copy of {name} on {host} does not have all data")));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::status::{CheckStatus, CopiesStatus, CopyStatus, HostStatus, WorkloadStatus};
+
+    use super::*;
+
+    /// The kinds of the obstacles before the drain, after it, and after the update.
+    fn kinds(change: fn(&mut Status)) -> [String; 3] {
+        let cluster = crate::backup::testing::cluster(
+            "[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"",
+        );
+        let mut status = Status {
+            host: "a".to_owned(),
+            hosts: vec![HostStatus { name: "a".to_owned(), ..HostStatus::default() }],
+            workloads: vec![WorkloadStatus {
+                name: "db".to_owned(),
+                desired: "running".into(),
+                ..WorkloadStatus::default()
+            }],
+            ..Status::default()
+        };
+        change(&mut status);
+        let members = std::slice::from_ref(&status);
+        let kind = |found: Vec<Obstacle>| found.iter().map(|one| format!("{one:?}").remove(0)).collect();
+        [of_cluster("a", members, true), of_cluster("a", members, false), of_host(&cluster, &status)]
+            .map(kind)
+    }
+
+    fn copy(status: &mut Status) -> &mut CopyStatus {
+        let copy = CopyStatus { host: "a".to_owned(), state: "standby".into(), ..CopyStatus::default() };
+        &mut status.workloads[0]
+            .copies
+            .insert(CopiesStatus { hosts: vec![copy], ..CopiesStatus::default() })
+            .hosts[0]
+    }
+
+    #[test]
+    fn an_update_waits_for_work_and_stops_at_a_fault() {
+        assert_eq!(kinds(|_| {}), ["", "", ""]);
+        assert_eq!(kinds(|status| status.hosts[0].drained = true), ["L", "", ""]);
+        assert_eq!(kinds(|status| status.host = "b".to_owned()), ["F", "F", ""]);
+        assert_eq!(
+            kinds(|status| status.workloads[0].last_failure = Some("it ended".to_owned())),
+            ["L", "L", ""]
+        );
+        assert_eq!(
+            kinds(|status| status.workloads[0].check =
+                Some(CheckStatus { state: CheckState::Waiting, why: None })),
+            ["F", "F", ""]
+        );
+        assert_eq!(
+            kinds(|status| status.workloads[0].refusals = Some(vec![StartRefusal::Drained])),
+            ["", "", ""]
+        );
+        assert_eq!(
+            kinds(|status| status.workloads[0].refusals =
+                Some(vec![StartRefusal::Drained, StartRefusal::Lacks])),
+            ["", "", "F"]
+        );
+        assert_eq!(kinds(|status| copy(status).complete = false), ["", "", "W"]);
+        assert_eq!(kinds(|status| copy(status).complete = true), ["", "", ""]);
+        assert_eq!(kinds(|status| copy(status).age_ms = Some(900)), ["", "", ""]);
+        assert_eq!(
+            kinds(|status| copy(status).cannot_take_over = Some("no library".to_owned())),
+            ["", "", "F"]
+        );
+    }
+}

@@ -1,0 +1,78 @@
+---
+- name: Ask the host about itself
+  ansible.builtin.command: palisade remote look
+  register: palisade_look
+  changed_when: false
+  check_mode: false
+
+- name: Note what the host reports
+  vars:
+    palisade_own: "{{ palisade_look.stdout | from_json }}"
+    palisade_text: "{{ palisade_own.configuration | default('', true) }}"
+    palisade_key: 'id *= *(\d+), *file *= *"([^"]+)"'
+    palisade_in_cluster: '(?ms)^\[cluster\].*?^keys *= *\[.*?\]'
+    palisade_in_witness: '(?ms)^\[witness\].*?^keys *= *\[.*?\]'
+    palisade_revision: '(?m)^revision *= *(\d+)'
+  ansible.builtin.set_fact:
+    palisade_facts:
+      machine: "{{ palisade_own.machine }}"
+      guid: "{{ palisade_own.bmc.guid | default(none) }}"
+      runs: "{{ palisade_own.agent }}"
+      is_ours: "{{ palisade_text.startswith('# Ansible writes this file for cluster ' ~ palisade_cluster ~ '.') }}"
+      is_free: "{{ palisade_text is not search('(?m)^ *keys') or 'EDIT THIS FILE' in palisade_text }}"
+      revision: "{{ '%010d' % (palisade_text | regex_findall(palisade_revision) | first | default(0) | int) }}"
+      cluster_keys: "{{ palisade_text | regex_findall(palisade_in_cluster) | join | regex_findall(palisade_key) }}"
+      witness_keys: "{{ palisade_text | regex_findall(palisade_in_witness) | join | regex_findall(palisade_key) }}"
+
+- name: Leave another cluster alone
+  ansible.builtin.assert:
+    quiet: true
+    that: palisade_facts.is_ours or palisade_facts.is_free
+    fail_msg: >-
+      This role has not written /etc/palisade/cluster.toml for cluster {{ palisade_cluster }}, and does not replace it. To take the file over,
+      put its settings into the inventory, and make this its first line: "# Ansible writes this file for cluster {{ palisade_cluster }}."
+
+- name: Check that the GUID of the BMC is known
+  ansible.builtin.assert:
+    quiet: true
+    that: not palisade_bmc or palisade_bmc.kind | default('ipmi') != 'ipmi' or palisade_bmc.guid | default(palisade_facts.guid, true)
+    fail_msg: This host cannot ask its BMC. Run `modprobe -a ipmi_si ipmi_devintf`, or write the BMC's `guid` into palisade_bmc
+
+# Ansible validates a file only in a real run.
+- name: Check the settings
+  ansible.builtin.command:
+    cmd: palisade remote unable
+    stdin: "{{ lookup('ansible.builtin.template', 'cluster.toml.j2') }}"
+  changed_when: false
+  check_mode: false
+
+- name: Give each host the keys
+  ansible.builtin.include_tasks: key.yml
+  loop: "{{ (palisade_keys.cluster + palisade_keys.witness) | map('last') | list }}"
+  loop_control:
+    loop_var: palisade_key_file
+
+- name: Write the passwords
+  vars:
+    palisade_passwords: |
+      {% set all = dict(palisade_secrets) %}
+      {% for name in palisade_members if hostvars[name].palisade_bmc.password is defined %}
+      {% set _ = all.update({'bmc-' ~ name ~ '.pass': hostvars[name].palisade_bmc.password}) %}
+      {% endfor %}
+      {{ all }}
+  ansible.builtin.copy:
+    content: "{{ item.value }}"
+    dest: /etc/palisade/{{ item.key }}
+    mode: "0600"
+  loop: "{{ palisade_passwords | dict2items }}"
+  no_log: true
+  register: palisade_written_secrets
+
+- name: Write the configuration
+  ansible.builtin.template:
+    src: cluster.toml.j2
+    dest: /etc/palisade/cluster.toml
+    mode: "0644"
+    backup: "{{ palisade_facts.is_ours }}"
+    validate: palisade check config %s
+  register: palisade_written
