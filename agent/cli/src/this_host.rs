@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, Workload};
+use palisade_os::config_file;
 use palisade_os::program::{self, TimeLimit};
 
 use super::command::Failure;
@@ -28,7 +30,8 @@ pub(crate) fn host_name() -> Result<String, Failure> {
     })
 }
 
-/// The addresses that other machines could reach, each with the first address of its network.
+/// The addresses that other machines could reach, each with the first address of its network. Those of workloads are left out, because they
+/// move on to other hosts.
 pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
     let found = getifaddrs().map_err(|error| Failure::failed(format!("no interfaces: {error}")))?;
     let outer = found.filter(|interface| {
@@ -44,7 +47,10 @@ pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
             Ipv4Addr::from_bits(address.to_bits() & mask.unwrap_or(Ipv4Addr::BROADCAST).to_bits()),
         ))
     });
-    Ok(addresses.collect())
+    let cluster = config_file::load(Path::new(config_file::CONFIG));
+    let workloads = cluster.iter().flat_map(|cluster| &cluster.workloads);
+    let moving: Vec<_> = workloads.flat_map(Workload::addresses).collect();
+    Ok(addresses.filter(|(address, _)| !moving.contains(&IpAddr::V4(*address))).collect())
 }
 
 /// The own address from which this host reaches another one.
