@@ -17,9 +17,9 @@ use crate::{orders, terminal};
 
 /// Install the updates of one host after the other, while the workloads run on the other hosts (a rolling update).
 ///
-/// Each host is drained, updated with apt, dnf or the `program` of [update], and rebooted if that is needed. When its copies have all data,
-/// its workloads move home, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on if this
-/// host reboots: `palisade plan show update-all` shows how far it is.
+/// Each host is drained, updated with apt, dnf or the `program` of `[update]`, and rebooted if that is needed. When its copies have all
+/// data, its workloads move home, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on
+/// if this host reboots: `palisade plan show update-all` shows how far it is.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The only host to update. By default, all hosts.
