@@ -60,7 +60,7 @@ pub(crate) const TABLE: Table = Table::new(
                 "how long the workloads may take to stop when a UPS runs out. The rest is then killed, and the host shuts down. Make it shorter than the battery lasts from `upsmon`'s order on",
             ),
             Setting::new("push_by", "ssh or agents", "ssh", "\"agents\"").means(
-                "with `agents`, a host accepts the files of `palisade push` from the agents of the other hosts. Whoever has the cluster key can then run any program as root on every host",
+                "with `agents`, a host accepts the files of `palisade push` from the agents of the other hosts. A person with the cluster key can then run any program as root on every host",
             ),
             Setting::new("revision", "0 to 4294967295", "0", "3").means(
                 "`palisade push` raises it when it goes on without a host that is off. That host cannot join before it has the same revision",

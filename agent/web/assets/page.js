@@ -42,7 +42,7 @@ function adopt(old, fresh) {
 function connect() {
   isLeaving = false;
   source?.close();
-  // A hidden tab is woken late, which is no silence of the server.
+  // The browser wakes a hidden tab late. That does not mean that the server is silent.
   if (pause && !root.classList.contains("lost")) heard = performance.now();
   pause = clearTimeout(pause);
   source = new EventSource(location.href);

@@ -36,7 +36,7 @@ impl Redaction {
             let value = value.trim().trim_matches(['"', '\'']);
             let parts =
                 [Some(value), value.rsplit_once([' ', ':']).map(|(_, last)| last)].into_iter().flatten();
-            // A path, or the rest of a URL, is no secret by itself.
+            // A path, or the rest of a URL, is not secret by itself.
             let parts =
                 parts.filter(|part| (part.len() >= PART_MIN || names_secret(name)) && !part.starts_with('/'));
             parts.for_each(|part| self.add(part.as_bytes()));

@@ -87,7 +87,7 @@ fn a_start_that_waits_for_a_dead_disk_is_given_back() {
     assert_eq!(bench.acts, []);
 }
 
-/// ARCHITECTURE, "Workloads": after three failures another host is placed; that is no verdict for ever. A workload that dies a moment after
+/// ARCHITECTURE, "Workloads": after three failures another host is placed; the first may be tried again. A workload that dies a moment after
 /// each start fails as often as one that never starts.
 #[test]
 fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operator_says_so() {
