@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use palisade_client::guests::FromKeeper;
 use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::config::Cluster;
+use palisade_core::config::{Cluster, Workload};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
@@ -41,6 +41,8 @@ const LOOK_SOON: Duration = Duration::from_secs(2);
 const EARLY: Duration = Duration::from_secs(20);
 /// How often the executor reads whether workloads would start by themselves (L2).
 const AUTOSTART: Duration = Duration::from_secs(30);
+/// For how long the readings of new guests are awaited. `palisade keep-guests` reports a storage that hangs before that.
+const READINGS_WITHIN: Duration = Duration::from_secs(20);
 /// Looks at the same time. Each may start a process, and 256 processes at once would slow down the host.
 const LOOKS_AT_ONCE: usize = 8;
 
@@ -130,6 +132,9 @@ struct Entry {
     leftover: Option<String>,
     /// Whether the state of the workload was read since the agent has started or has taken this configuration.
     was_read: bool,
+    /// Until then, a guest that a reload has added is reported as stopped only after all readings. This host refuses a guest until it has them,
+    /// and no host starts it before that report. Otherwise the guest would start on the host that reads fastest, and not on its first host.
+    awaits_readings: Option<Instant>,
     /// The condition of its guest, as the engine knows it.
     condition: Condition,
 }
@@ -144,6 +149,7 @@ impl Entry {
             waiting: None,
             leftover: None,
             was_read: false,
+            awaits_readings: None,
             condition: Condition::Ordinary,
         }
     }
@@ -234,6 +240,11 @@ impl Executor {
                 None => Entry::new(spec, &self.host),
             };
             entry.was_read = false;
+            // At the start of the agent both configurations are the same, so its first heartbeat waits for no reading.
+            if workload.has_guest() && !self.cluster.workload(workload.id).is_some_and(Workload::has_guest) {
+                entry.awaits_readings =
+                    (!running.contains(workload.id)).then(|| Instant::now() + READINGS_WITHIN);
+            }
             self.entries.insert(workload.id, entry);
         }
         self.host.copies.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
@@ -282,7 +293,17 @@ impl Executor {
 
     fn take_from_keeper(&mut self, message: FromKeeper) -> Option<Report> {
         match message {
-            FromKeeper::Read(domain, reading) => self.guests.take(&domain, reading),
+            FromKeeper::Read(domain, reading) => {
+                let report = self.guests.take(&domain, reading);
+                if self.guests.are_complete() {
+                    let entries = self.entries.iter_mut();
+                    let waited = entries.filter_map(|(id, entry)| entry.awaits_readings.take().map(|_| *id));
+                    for id in waited.collect::<Vec<_>>() {
+                        self.begin_if_idle(id, Task::Order(WorkloadAction::Look));
+                    }
+                }
+                report
+            }
             FromKeeper::Memory(bytes) => Some(Report::GuestMemory(bytes)),
             FromKeeper::Changed(domain) => {
                 let id = self.guests.workload_of(&domain)?;
@@ -485,6 +506,11 @@ impl Executor {
             Observed::Unknown { why } => RunState::Unknown(why),
         };
         let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
+        let awaits_readings =
+            self.entries.get(&id)?.awaits_readings.is_some_and(|until| Instant::now() < until);
+        if seen == RunState::Stopped && may_run_here && awaits_readings && !self.guests.are_complete() {
+            return None;
+        }
         match &seen {
             RunState::Running => self.begin_checks(id, false),
             RunState::Unknown(_) => {}

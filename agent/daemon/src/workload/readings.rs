@@ -33,6 +33,11 @@ impl Readings {
         self.0.get(domain).map(|(id, _)| *id)
     }
 
+    /// Whether each guest has a reading.
+    pub(super) fn are_complete(&self) -> bool {
+        self.0.values().all(|(_, reading)| reading.is_some())
+    }
+
     /// Reports the reading of a workload when all its guests have one.
     pub(super) fn take(&mut self, domain: &str, reading: GuestReading) -> Option<Report> {
         let (id, last) = self.0.get_mut(domain)?;
