@@ -369,7 +369,7 @@ impl Systemd {
         self.manager("KillUnit", unit, &(unit, "all", 9_i32)).await.map(drop)
     }
 
-    /// Forgets that a unit failed, so that its name is free again.
+    /// Forgets that a unit failed, and how often it was started. The name of a transient unit is then free again.
     pub(crate) async fn reset_failed(&self, unit: &str) -> Result<(), BusError> {
         match self.manager("ResetFailedUnit", unit, &unit).await {
             Err(error) if !error.is_no_such_unit() => Err(error),

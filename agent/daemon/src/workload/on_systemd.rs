@@ -61,7 +61,16 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
             assert_eq!(start(&workload).await, Ok(Observed::Running));
             assert_eq!(workload.kill().await, Ok(Observed::Stopped));
         }
-        write_unit(unit, "[Service]\nExecStart=/bin/sleep 1000\n");
+        // It crashes until systemd gives up. A kill can cause that too, if systemd restarts the unit before it hears of the stop.
+        write_unit(
+            unit,
+            "[Unit]\nStartLimitIntervalSec=1h\n[Service]\nExecStart=/bin/sleep 1000\nRestart=always\nRestartSec=0\n",
+        );
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        while !Process::new("systemctl").args(["is-failed", "--quiet", unit]).status().unwrap().success() {
+            // It fails between two starts.
+            drop(Process::new("systemctl").args(["kill", "--signal=KILL", unit]).output());
+        }
         assert_eq!(start(&workload).await, Ok(Observed::Running));
         assert_eq!(workload.stop().await, Ok(Observed::Stopped));
     });

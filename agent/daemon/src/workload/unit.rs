@@ -77,11 +77,13 @@ impl Drive for Unit {
         let work = async {
             let systemd = self.host.systemd().await?;
             // If its services have ended while the unit is still active, a start would do nothing.
-            let parts = systemd.parts(&self.name).await?;
-            if parts.is_some_and(|parts| !parts.is_empty())
-                && systemd.state(&self.name).await?.0 == ActiveState::Active
-            {
+            let parts = systemd.parts(&self.name).await?.unwrap_or_default();
+            if !parts.is_empty() && systemd.state(&self.name).await?.0 == ActiveState::Active {
                 systemd.stop(&self.name).await?;
+            }
+            // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts itself.
+            for unit in std::iter::once(&self.name).chain(&parts) {
+                systemd.reset_failed(unit).await?;
             }
             systemd.start(&self.name).await
         };
