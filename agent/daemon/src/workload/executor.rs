@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use palisade_client::guests::FromKeeper;
 use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::config::{Cluster, Workload};
+use palisade_core::config::Cluster;
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
@@ -41,8 +41,6 @@ const LOOK_SOON: Duration = Duration::from_secs(2);
 const EARLY: Duration = Duration::from_secs(20);
 /// How often the executor reads whether workloads would start by themselves (L2).
 const AUTOSTART: Duration = Duration::from_secs(30);
-/// For how long the readings of new guests are awaited. `palisade keep-guests` reports a storage that hangs before that.
-const READINGS_WITHIN: Duration = Duration::from_secs(20);
 /// Looks at the same time. Each may start a process, and 256 processes at once would slow down the host.
 const LOOKS_AT_ONCE: usize = 8;
 
@@ -132,9 +130,6 @@ struct Entry {
     leftover: Option<String>,
     /// Whether the state of the workload was read since the agent has started or has taken this configuration.
     was_read: bool,
-    /// Until then, a guest that a reload has added is reported as stopped only after all readings. This host refuses a guest until it has them,
-    /// and no host starts it before that report. Otherwise the guest would start on the host that reads fastest, and not on its first host.
-    awaits_readings: Option<Instant>,
     /// The condition of its guest, as the engine knows it.
     condition: Condition,
 }
@@ -149,7 +144,6 @@ impl Entry {
             waiting: None,
             leftover: None,
             was_read: false,
-            awaits_readings: None,
             condition: Condition::Ordinary,
         }
     }
@@ -240,16 +234,12 @@ impl Executor {
                 None => Entry::new(spec, &self.host),
             };
             entry.was_read = false;
-            // At the start of the agent both configurations are the same, so its first heartbeat waits for no reading.
-            if workload.has_guest() && !self.cluster.workload(workload.id).is_some_and(Workload::has_guest) {
-                entry.awaits_readings =
-                    (!running.contains(workload.id)).then(|| Instant::now() + READINGS_WITHIN);
-            }
             self.entries.insert(workload.id, entry);
         }
         self.host.copies.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
         let guests = self.host.keeper.configure(&cluster, self.me, &self.host, &self.from_keeper.0);
         self.unread.extend(self.guests.reload(&cluster, guests));
+        self.guests.await_new(&self.cluster, running);
         self.checks.reload(&cluster);
         self.autostart.reload(&cluster);
         self.cluster = cluster;
@@ -295,12 +285,8 @@ impl Executor {
         match message {
             FromKeeper::Read(domain, reading) => {
                 let report = self.guests.take(&domain, reading);
-                if self.guests.are_complete() {
-                    let entries = self.entries.iter_mut();
-                    let waited = entries.filter_map(|(id, entry)| entry.awaits_readings.take().map(|_| *id));
-                    for id in waited.collect::<Vec<_>>() {
-                        self.begin_if_idle(id, Task::Order(WorkloadAction::Look));
-                    }
+                for id in self.guests.no_longer_awaited() {
+                    self.begin_if_idle(id, Task::Order(WorkloadAction::Look));
                 }
                 report
             }
@@ -488,6 +474,7 @@ impl Executor {
         let seen = match found {
             Observed::Running => RunState::Running,
             Observed::Paused => RunState::Paused,
+            Observed::Stopped if self.guests.is_awaited(id) => return None,
             Observed::Stopped => RunState::Stopped,
             Observed::Partly { what } => RunState::Partly(what),
             // The workload has ended only when the rest is cleared away, too.
@@ -506,11 +493,6 @@ impl Executor {
             Observed::Unknown { why } => RunState::Unknown(why),
         };
         let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
-        let awaits_readings =
-            self.entries.get(&id)?.awaits_readings.is_some_and(|until| Instant::now() < until);
-        if seen == RunState::Stopped && may_run_here && awaits_readings && !self.guests.are_complete() {
-            return None;
-        }
         match &seen {
             RunState::Running => self.begin_checks(id, false),
             RunState::Unknown(_) => {}

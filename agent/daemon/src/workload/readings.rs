@@ -1,49 +1,77 @@
 //! The readings of guests, by workload. A workload may have several guests, and the engine gets one reading for them all.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use palisade_client::guests::Guest;
 use palisade_core::action::WorkloadReport;
-use palisade_core::config::Cluster;
+use palisade_core::config::{Cluster, Workload};
 use palisade_core::guest::{GuestReading, GuestReport};
-use palisade_proto::WorkloadId;
+use palisade_proto::{WorkloadId, WorkloadSet};
 
 use super::Report;
 
-/// By the name of the guest.
+/// For how long the readings of new guests are awaited. `palisade keep-guests` reports a storage that hangs before that.
+const AWAITED_MAX: Duration = Duration::from_secs(20);
+
 #[derive(Default)]
-pub(super) struct Readings(BTreeMap<String, (WorkloadId, Option<GuestReading>)>);
+pub(super) struct Readings {
+    /// By the name of the guest.
+    each: BTreeMap<String, (WorkloadId, Option<GuestReading>)>,
+    /// The workloads that a reload has added, and until when they wait for the readings.
+    awaited: BTreeMap<WorkloadId, Instant>,
+}
 
 impl Readings {
     /// Takes the guests of a configuration, and reports the new ones as unread.
     pub(super) fn reload(&mut self, cluster: &Cluster, guests: Vec<Guest>) -> Vec<Report> {
-        let (mut old, mut reports) = (std::mem::take(&mut self.0), Vec::new());
+        let (mut old, mut reports) = (std::mem::take(&mut self.each), Vec::new());
         for Guest { domain, workload, .. } in guests {
             let Some(id) = cluster.workload_named(&workload).map(|workload| workload.id) else { continue };
             let known = old.remove(&domain).filter(|(before, _)| *before == id);
             reports.extend(
                 known.is_none().then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Unread))),
             );
-            self.0.insert(domain, known.unwrap_or((id, None)));
+            self.each.insert(domain, known.unwrap_or((id, None)));
         }
         reports
     }
 
     pub(super) fn workload_of(&self, domain: &str) -> Option<WorkloadId> {
-        self.0.get(domain).map(|(id, _)| *id)
+        self.each.get(domain).map(|(id, _)| *id)
     }
 
-    /// Whether each guest has a reading.
-    pub(super) fn are_complete(&self) -> bool {
-        self.0.values().all(|(_, reading)| reading.is_some())
+    /// Notes the guests that the configuration `before` did not have. There are none at the start of the agent, whose first heartbeat must
+    /// not wait for a storage.
+    pub(super) fn await_new(&mut self, before: &Cluster, running: &WorkloadSet) {
+        let is_new = |id: &WorkloadId| {
+            !running.contains(*id) && !before.workload(*id).is_some_and(Workload::has_guest)
+        };
+        let new = self.each.values().map(|(id, _)| *id).filter(is_new);
+        self.awaited.extend(new.map(|id| (id, Instant::now() + AWAITED_MAX)));
+    }
+
+    /// Whether a new guest must not be reported as stopped yet. No host starts it before that report, and this host refuses it while a
+    /// reading is missing. So an earlier report would send the guest to the host that reads fastest, instead of its first host.
+    pub(super) fn is_awaited(&self, id: WorkloadId) -> bool {
+        self.awaited.get(&id).is_some_and(|until| Instant::now() < *until) && !self.are_complete()
+    }
+
+    /// Returns the new guests once, when the last reading has come.
+    pub(super) fn no_longer_awaited(&mut self) -> Vec<WorkloadId> {
+        if self.are_complete() { std::mem::take(&mut self.awaited).into_keys().collect() } else { Vec::new() }
+    }
+
+    fn are_complete(&self) -> bool {
+        self.each.values().all(|(_, reading)| reading.is_some())
     }
 
     /// Reports the reading of a workload when all its guests have one.
     pub(super) fn take(&mut self, domain: &str, reading: GuestReading) -> Option<Report> {
-        let (id, last) = self.0.get_mut(domain)?;
+        let (id, last) = self.each.get_mut(domain)?;
         let (id, mut all) = (*id, GuestReading::default());
         last.replace(reading.clone()).is_none_or(|before| before != reading).then_some(())?;
-        for (_, one) in self.0.values().filter(|(of, _)| *of == id) {
+        for (_, one) in self.each.values().filter(|(of, _)| *of == id) {
             let one = one.clone()?;
             all.memory = all.memory.saturating_add(one.memory);
             all.has_lost_storage |= one.has_lost_storage;
