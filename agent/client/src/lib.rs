@@ -8,6 +8,7 @@ pub mod copies;
 pub mod copy_words;
 pub mod drills;
 pub mod effect;
+pub mod failback;
 pub mod forecast;
 pub mod format;
 pub mod guests;

@@ -2,13 +2,11 @@
 //!
 //! A run lasts while such a workload is away. Only the run knows for how long a host has been fit, so a new run waits the whole time again.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::home::{Away, away};
+use palisade_client::failback::{Watch, waiting};
 use palisade_client::jobs::ms;
-use palisade_client::status::HostHealth;
 use palisade_core::config::Cluster;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -21,14 +19,6 @@ struct Failback;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     if waiting(cluster, status).is_empty() { Vec::new() } else { vec![Box::new(Failback)] }
-}
-
-/// The workloads with `failback` that are away from a home that is a member.
-fn waiting<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
-    let waits = |away: &Away<'_>| {
-        away.workload.failback.is_some() && status.view.iter().any(|host| host == away.home)
-    };
-    away(cluster, status).into_iter().filter(waits).collect()
 }
 
 impl Job for Failback {
@@ -77,148 +67,5 @@ impl Job for Failback {
             }
             run.pause(LOOK)?;
         }
-    }
-}
-
-/// What a run has seen of each workload that is away.
-#[derive(Default)]
-struct Watch(BTreeMap<String, Seen>);
-
-struct Seen {
-    /// The life of its home.
-    life: Option<String>,
-    /// Since when it could move home.
-    fit_since_ms: Option<u64>,
-    /// Each attempt interrupts the workload, so one that has failed is not repeated.
-    has_failed: bool,
-}
-
-impl Watch {
-    /// The workload that has to move home now. `local` is the day of the week and the minute of the day.
-    fn due(
-        &mut self,
-        cluster: &Cluster,
-        status: &Status,
-        now_ms: u64,
-        local: Option<(u8, u16)>,
-    ) -> Option<String> {
-        let all = waiting(cluster, status);
-        let is_down = |name: &str| status.workload_named(name).is_some_and(|one| one.is_down());
-        self.0.retain(|name, seen| {
-            all.iter().any(|away| away.workload.name == *name) || (seen.has_failed && is_down(name))
-        });
-        let is_busy = status
-            .notes
-            .iter()
-            .any(|head| head.runs_on.is_some() && (head.plan().is_some() || head.drill().is_some()))
-            || status.hosts.iter().any(|host| host.state.is_lost());
-        let mut due = None;
-        for away in all {
-            let (name, home) = (&away.workload.name, status.host_named(away.home)?);
-            let new = || Seen { life: home.incarnation.clone(), fit_since_ms: None, has_failed: false };
-            let seen = self.0.entry(name.clone()).or_insert_with(new);
-            if seen.life != home.incarnation {
-                *seen = new();
-            }
-            let is_fit = away.obstacle(status).is_none()
-                && home.health != Some(HostHealth::Failed)
-                && !seen.has_failed;
-            seen.fit_since_ms = is_fit.then(|| seen.fit_since_ms.unwrap_or(now_ms));
-            let failback = away.workload.failback.as_ref()?;
-            let has_waited =
-                seen.fit_since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= failback.after.0);
-            if has_waited
-                && !is_busy
-                && local.is_some_and(|(day, minute)| failback.hours.contain(day, minute))
-            {
-                due = due.or_else(|| Some(name.clone()));
-            }
-        }
-        due
-    }
-
-    fn moved(&mut self, name: &str, has_succeeded: bool) {
-        if let Some(seen) = self.0.get_mut(name) {
-            (seen.fit_since_ms, seen.has_failed) = (None, !has_succeeded);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use palisade_client::status::{HostStatus, NoteHead, WorkloadStatus};
-
-    use super::*;
-
-    const NIGHT: Option<(u8, u16)> = Some((0, 23 * 60));
-    const MINUTE: u64 = 60_000;
-
-    fn cluster() -> Cluster {
-        crate::backup::testing::cluster(
-            "[[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.2:1\"]\n\
-             [[workload]]\nid = 1\nname = \"web\"\nhosts = [\"a\", \"b\"]\nsystemd = \"web.service\"\n\
-             [[workload]]\nid = 2\nname = \"db\"\nhosts = [\"a\", \"b\"]\nsystemd = \"db.service\"\n\
-             failback = \"10min\"\nfailback_hours = \"22:00-06:00\"",
-        )
-    }
-
-    /// Both workloads run on b.
-    fn status() -> Status {
-        let host = |name: &str| HostStatus {
-            name: name.to_owned(),
-            state: "member".into(),
-            ..HostStatus::default()
-        };
-        let workload = |name: &str| WorkloadStatus {
-            name: name.to_owned(),
-            desired: "running".into(),
-            on: vec!["b".to_owned()],
-            can_run_on: Some(vec!["a".to_owned()]),
-            ..WorkloadStatus::default()
-        };
-        Status {
-            quorate: true,
-            view: vec!["a".to_owned(), "b".to_owned()],
-            hosts: ["a", "b"].map(host).to_vec(),
-            workloads: ["web", "db"].map(workload).to_vec(),
-            ..Status::default()
-        }
-    }
-
-    #[test]
-    fn the_time_begins_anew_after_each_trouble_of_the_home() {
-        let troubles: [fn(&mut Status); 5] = [
-            |status| status.hosts[0].drained = true,
-            |status| status.hosts[0].health = Some(HostHealth::Failed),
-            |status| status.hosts[0].incarnation = Some("another".to_owned()),
-            |status| status.workloads[1].can_run_on = Some(Vec::new()),
-            |status| drop(status.view.remove(0)),
-        ];
-        for (number, trouble) in troubles.into_iter().enumerate() {
-            let (cluster, mut watch, mut troubled) = (cluster(), Watch::default(), status());
-            trouble(&mut troubled);
-            let looks = [(0, status()), (9, troubled), (10, status()), (19, status()), (20, status())];
-            let due = looks.map(|(minute, status)| watch.due(&cluster, &status, minute * MINUTE, NIGHT));
-            assert_eq!(due, [None, None, None, None, Some("db".to_owned())], "{number}");
-        }
-    }
-
-    #[test]
-    fn a_failback_waits_for_its_hours_and_for_a_plan_and_is_tried_once() {
-        let (cluster, mut watch, mut busy) = (cluster(), Watch::default(), status());
-        busy.notes.push(NoteHead {
-            name: "plan-x".to_owned(),
-            runs_on: Some("a".to_owned()),
-            ..NoteHead::default()
-        });
-        assert_eq!(watch.due(&cluster, &status(), 0, NIGHT), None);
-        assert_eq!(watch.due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
-        assert_eq!(watch.due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
-        assert_eq!(watch.due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
-        watch.moved("db", false);
-        assert_eq!(
-            [63, 999].map(|minute| watch.due(&cluster, &status(), minute * MINUTE, NIGHT)),
-            [None, None]
-        );
     }
 }
