@@ -227,6 +227,13 @@ fn prepare(database: &Database) -> Result<(), String> {
         return Err("the database `postgres` has a publication or a logical slot, which would get the rows"
             .to_owned());
     }
+    // An interrupted drill leaves its table, which belongs to Palisade's own role.
+    let foreign = format!(
+        "select from pg_class where oid = to_regclass('{TABLE}') and pg_get_userbyid(relowner) <> '{COPY_ROLE}'"
+    );
+    if answer(&mut database.psql(&format!("select exists ({foreign})"))?)?.trim() != "f" {
+        return Err(format!("the database `postgres` has a {TABLE} that is not Palisade's. Rename it"));
+    }
     let create = format!(
         "drop table if exists {TABLE}; create table {TABLE} (n bigint); alter table {TABLE} owner to {COPY_ROLE}"
     );
