@@ -189,7 +189,8 @@ computing() {
     usual "simulation and exploration" cargo nextest run --locked --cargo-profile sim -p palisade-simulation --features mutants \
         --no-fail-fast --status-level all
     usual "mutants" "$target/sim/mutants" ${deep:+--search}
-    usual "mutants in regression tests" cargo nextest run --locked -p palisade-core --features mutants --test regressions mutants::
+    # With `-p`, the libraries would get other features than in the unit tests, and would be built again.
+    usual "mutants in regression tests" cargo nextest run --locked --features palisade-core/mutants --test regressions mutants::
     deep "simulation: 20000 histories" "$target/sim/sim" --seeds 0..20000
     deep "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
     deep "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites

@@ -50,7 +50,8 @@ impl Binaries {
 pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
     for name in ["palisade-agent", "palisade-jobs", "palisade-web", "palisade"] {
         let (from, to) = (palisade.with_file_name(name), dir.join(name));
-        if from.exists() {
+        // A link saves a copy of 70 MB for each host. So nothing may write into these files.
+        if from.exists() && fs::hard_link(&from, &to).is_err() {
             let fresh = to.with_extension("new");
             fs::copy(&from, &fresh).during(fresh.display())?;
             fs::rename(&fresh, &to).during(to.display())?;

@@ -307,11 +307,29 @@ impl Lab {
         both.map_or(Ok(()), |(watch, workload)| watch.leads_to(&self.hardware, workload, host))
     }
 
-    /// Waits until `there` says so; it is asked at every change of a journal or a workload's log, and each 25 ms.
+    /// Waits until `there` says so. A costly question is asked less often, because it takes the processors from the hosts.
     ///
     /// # Errors
     /// The time is over; the error says what was missing last.
     pub fn wait_until(
+        &self,
+        limit: Duration,
+        what: &str,
+        mut there: impl FnMut(&Self) -> Result<()>,
+    ) -> Result<()> {
+        let (deadline, mut look) = (Instant::now() + limit, Duration::ZERO);
+        self.watch_until(limit, what, |lab| {
+            wait::rest(look, deadline);
+            let asked = Instant::now();
+            there(lab).inspect_err(|_| look = asked.elapsed())
+        })
+    }
+
+    /// The same, but `there` is asked at every change of a journal or a workload's log, and each 25 ms.
+    ///
+    /// # Errors
+    /// The time is over; the error says what was missing last.
+    pub fn watch_until(
         &self,
         limit: Duration,
         what: &str,

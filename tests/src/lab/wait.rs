@@ -15,6 +15,9 @@ const QUICK_TICK_MS: u16 = 2;
 const SLOW_TICK_MS: u16 = 200;
 /// Between two looks when no file changed: what is asked over the API changes without a file.
 const TICK_MS: u16 = 25;
+/// The pause after a look is so many times as long as the look, and at most this long.
+const REST_FACTOR: u32 = 9;
+const REST_MAX: Duration = Duration::from_millis(300);
 
 /// Looks every 2 ms until `there` or the deadline; says whether it came.
 pub fn until_quick(deadline: Instant, there: impl FnMut() -> bool) -> bool {
@@ -45,6 +48,11 @@ pub fn pause(time: Duration) {
         let left_ms = u16::try_from(left.as_millis()).unwrap_or(u16::MAX).max(1);
         let _ = poll(&mut [], left_ms);
     }
+}
+
+/// Pauses after a look that has taken this time, so that looking uses a small share of a processor.
+pub fn rest(look: Duration, deadline: Instant) {
+    pause((look * REST_FACTOR).min(REST_MAX).min(deadline.saturating_duration_since(Instant::now())));
 }
 
 /// Wakes when a host wrote to its journal or a workload to its log, and at least every 25 ms.

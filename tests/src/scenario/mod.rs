@@ -107,7 +107,7 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
         Kind::Always(condition, time) => {
             let end = Instant::now() + *time;
             let mut broken = None;
-            lab.wait_until(*time + ALWAYS_SLACK, "not looked at", |lab| {
+            lab.watch_until(*time + ALWAYS_SLACK, "not looked at", |lab| {
                 broken = check::check(lab, mark, condition).err();
                 if broken.is_some() || Instant::now() >= end { Ok(()) } else { Err(Trouble::new("not over")) }
             })?;
