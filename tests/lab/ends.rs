@@ -40,6 +40,7 @@ fn ends_without_a_trace(mut lab: Child, its: u32, signal: Signal) {
 }
 
 #[test]
+#[ignore = "needs root and the packages of the lab"]
 fn a_lab_whose_process_is_ended_is_removed() {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         let mut lab = lab(&["up", HARDWARE]);
@@ -53,6 +54,7 @@ fn a_lab_whose_process_is_ended_is_removed() {
 }
 
 #[test]
+#[ignore = "needs root and the packages of the lab"]
 fn a_scenario_ends_with_the_process_that_plays_several() {
     let lab = lab(&["scenario", "silent-death-three"]);
     let children = Path::new("/proc").join(lab.id().to_string()).join("task");

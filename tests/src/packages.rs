@@ -17,6 +17,7 @@ done
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_package_that_apt_removes_comes_back_and_one_that_stays_missing_is_named() {
     let dir = std::env::temp_dir().join(format!("palisade-packages-{}", std::process::id()));
     shell::make_dir(&dir).unwrap();

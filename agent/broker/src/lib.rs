@@ -401,6 +401,7 @@ mod tests {
 
     /// Two clusters of one name at one broker.
     #[test]
+    #[ignore = "needs mosquitto"]
     fn two_clients_of_one_name_are_told_of_each_other() {
         run(async {
             let broker = palisade_testing::broker::Broker::start(None);

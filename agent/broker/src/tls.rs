@@ -221,6 +221,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl and mosquitto"]
     fn only_the_broker_of_the_ca_is_believed_and_only_a_host_of_the_ca_is_let_in() {
         let (ours, others) = (Ca::new(), Ca::new());
         for ca in [&ours, &others] {
@@ -258,6 +259,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl and mosquitto"]
     fn safe_6_what_cannot_be_used_is_named_and_no_key_is_shown() {
         let ca = Ca::new();
         ca.sign("a", "DNS:a");

@@ -366,6 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root, because any other user takes the way through sudo"]
     fn a_word_stays_one_word_on_the_other_host() {
         let word = "it's \"$HOME\" `id` \\ ; x";
         let line = remote_line(&["printf", "%s|", word, ""]);

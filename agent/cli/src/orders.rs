@@ -236,6 +236,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_order_is_taken_refused_or_about_nobody() {
         assert_eq!(order(Verb::Fence, "b").unwrap(), ExitCode::SUCCESS);
         for (verb, host, status, message) in [
@@ -249,6 +250,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_order_without_danger_is_given_at_once() {
         let dir = TempDir::new();
         let socket = agent(&dir);

@@ -72,6 +72,7 @@ mod tests {
 
     /// `systemctl reload` fails with this.
     #[test]
+    #[ignore = "needs root"]
     fn a_reload_that_is_refused_fails_with_the_reason() {
         let dir = palisade_agent::testing::TempDir::new();
         let failure = reload(&palisade_agent::testing::agent::agent(&dir), None).unwrap_err();

@@ -293,6 +293,7 @@ mod tests {
 
     /// A configuration with one key, laid out, taken, and put back; then again after a run that ended in the middle.
     #[test]
+    #[ignore = "needs root"]
     fn files_are_checked_before_they_are_taken_and_can_be_put_back() {
         let dir = TempDir::new();
         let at = |name: &str| dir.path().join(name);
@@ -354,6 +355,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_unit_that_this_host_lacks_is_named() {
         let machine = identity::machine_uuid().expect("this test needs root");
         let text = format!(

@@ -311,6 +311,7 @@ mod tests {
 
     /// SAFE-7
     #[test]
+    #[ignore = "needs openssh-client"]
     fn a_signature_of_ssh_keygen_names_its_operator_and_no_other_does() {
         let dir = TempDir::new();
         let (anna, bert) = (key(&dir, "anna", "ed25519"), key(&dir, "bert", "ed25519"));
@@ -358,6 +359,7 @@ mod tests {
 
     /// SAFE-7
     #[test]
+    #[ignore = "needs openssh-client"]
     fn a_signature_cut_short_or_changed_anywhere_is_refused() {
         let dir = TempDir::new();
         let anna = key(&dir, "anna", "ed25519");

@@ -137,6 +137,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn as_root_everything_is_had_and_nothing_of_it_inherited() {
         let mut saw = applied_in_a_process(&[]);
         // A container's root may lack CAP_SYS_RESOURCE; then that one thing is refused, by name.

@@ -174,6 +174,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs qemu-utils"]
     fn a_definition_is_doubted_if_another_image_of_its_disk_was_written_since() {
         let dir = tempfile::tempdir().unwrap();
         let [base, top, copy] = ["base", "top", "copy"].map(|name| dir.path().join(name));
@@ -215,6 +216,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs qemu-utils"]
     fn a_damaged_header_or_a_circle_ends_the_chain() {
         let dir = tempfile::tempdir().unwrap();
         let [base, top] = ["aaa", "top"].map(|name| dir.path().join(name));

@@ -143,6 +143,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_file_gets_its_owner_and_mode_and_a_link_is_not_followed() {
         let folder = tempfile::tempdir().unwrap();
         let (path, target) = (folder.path().join("file"), folder.path().join("target"));

@@ -312,6 +312,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_file_that_others_can_reach_is_refused_with_the_way_out() {
         let dir = TempDir::new().unwrap();
         for (mode, shown) in [(0o640, "0640"), (0o604, "0604"), (0o620, "0620"), (0o666, "0666")] {
@@ -329,6 +330,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn what_is_no_secret_is_refused_with_the_way_out() {
         let dir = TempDir::new().unwrap();
         let path = file(&dir, b"x", 0o600);

@@ -123,6 +123,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl and mosquitto"]
     fn a_clock_in_1970_does_not_keep_the_witness_from_its_broker() {
         let (directory, port) = (Directory::new(), free_port());
         let ca = Ca::new(&directory);

@@ -373,6 +373,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssh-client"]
     fn an_order_is_made_and_signed_by_two() {
         let dir = TempDir::new();
         for name in ["anna", "bert"] {
@@ -448,6 +449,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs mosquitto"]
     fn an_order_that_nobody_answers_is_sent_again() {
         let (dir, broker) = (TempDir::new(), Broker::start(None));
         let key = keys::key(&dir, "anna", "ed25519");
@@ -464,6 +466,7 @@ mod tests {
 
     /// A broker that does not answer, and one's own configuration.
     #[test]
+    #[ignore = "needs openssh-client"]
     fn an_order_that_does_not_go_out_is_said_to_be_none() {
         let dir = TempDir::new();
         let key = keys::key(&dir, "anna", "ed25519");

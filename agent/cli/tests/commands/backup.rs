@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::backup_host::{Host, backup};
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_backup_is_made_on_the_host_that_runs_the_workload() {
     let of_db = "workload = \"db\"";
     let host = Host::start(
@@ -40,6 +41,7 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.create_repository("shop");
@@ -75,6 +77,7 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
 
 /// The example of the manual.
 #[test]
+#[ignore = "needs root and restic"]
 fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     let manual = include_str!("../../../manual/11-backups.md");
     let example = manual.split("```sh\n#!/bin/sh\n").nth(1).unwrap().split("```").next().unwrap();
@@ -164,6 +167,7 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_incomplete() {
     let around = "workload = \"db\"\nexclude = [\"*.tmp\"]\nbefore = [\"/bin/sh\", \"/run/before\"]\n\
                   after = [\"/bin/sh\", \"-c\", \"echo $PALISADE_RESULT >>/run/results\"]";

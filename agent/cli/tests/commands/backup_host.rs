@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::common::Agent;
 
 /// The longest wait for an expected change, on a busy machine too.
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(120);
 
 /// A host whose data is in memory, and whose repositories are on the disk of this machine.
 pub(crate) struct Host {

@@ -39,6 +39,7 @@ fn has(said: &str, part: &str) {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn only_the_backups_of_this_cluster_count_and_are_deleted() {
     let host = host();
     host.shell(
@@ -78,6 +79,7 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
     let host = host();
     host.palisade("backup run shop");
@@ -115,6 +117,7 @@ fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_repository_is_known_by_its_id() {
     let host = host();
     let ready = format!("{} run ready-for-backups 2>&1 || true", env!("CARGO_BIN_EXE_palisade-jobs"));

@@ -65,6 +65,7 @@ const OTHER: &str = "b123456789abcdefa123456789abcde2";
 const NOBODYS: &str = "c123456789abcdefa123456789abcde3";
 
 #[test]
+#[ignore = "needs openipmi"]
 fn paths_in_order_are_proven_without_harm() {
     let (a, b) = (Bmc::sim(), second());
     let dir = tempfile::tempdir().unwrap();
@@ -81,6 +82,7 @@ fn paths_in_order_are_proven_without_harm() {
 
 /// SAFE-4: a path whose BMC is another's is not proven; neither is any that cannot be logged in to. SAFE-6: no password is shown.
 #[test]
+#[ignore = "needs openipmi"]
 fn each_broken_path_is_named_with_its_reason() {
     let (a, b) = (Bmc::sim(), second());
     // Bound and never answered: silent as a BMC that hangs.

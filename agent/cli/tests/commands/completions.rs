@@ -12,6 +12,7 @@ use crate::common;
 const PALISADE: &str = env!("CARGO_BIN_EXE_palisade");
 
 #[test]
+#[ignore = "needs tmux"]
 fn bash_completes_commands_and_options() {
     let dir = tempfile::tempdir().unwrap();
     let beside = Path::new(PALISADE).parent().unwrap().display();
@@ -43,27 +44,33 @@ fn every_shell_has_a_script() {
 }
 
 #[test]
+#[ignore = "needs man-db"]
 fn each_manual_page_renders_without_a_warning() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man1");
     assert!(Command::new(PALISADE).arg("man").arg(&pages).status().unwrap().success());
-    let mut names = Vec::new();
-    for page in std::fs::read_dir(&pages).unwrap() {
-        let page = page.unwrap().path();
-        names.push(page.file_name().unwrap().to_string_lossy().into_owned());
-        // As Debian's lintian looks at a page.
+    let files: Vec<_> = std::fs::read_dir(&pages).unwrap().map(|page| page.unwrap().path()).collect();
+    // As Debian's lintian looks at a page.
+    let warnings = |page: &std::path::Path| {
         let mut man = Command::new("man");
         man.env("LC_ALL", "C.UTF-8").env("MANROFFSEQ", "").env("MANWIDTH", "80");
         let output =
-            man.args(["--warnings", "-E", "UTF-8", "-l", "-Tutf8", "-Z"]).arg(&page).output().unwrap();
+            man.args(["--warnings", "-E", "UTF-8", "-l", "-Tutf8", "-Z"]).arg(page).output().unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && said.is_empty(), "{}: {said}", page.display());
+        (!output.status.success() || !said.is_empty()).then(|| format!("{}: {said}", page.display()))
+    };
+    // Starting `man` takes longer than rendering a page, so it gets all pages as one.
+    let all = dir.path().join("all.1");
+    std::fs::write(&all, files.iter().map(|page| std::fs::read(page).unwrap()).collect::<Vec<_>>().concat())
+        .unwrap();
+    if let Some(of_all) = warnings(&all) {
+        panic!("{}", files.iter().find_map(|page| warnings(page)).unwrap_or(of_all));
     }
-    names.sort();
+    let names: Vec<_> = files.iter().map(|page| page.file_name().unwrap().to_str().unwrap()).collect();
     for name in
         ["palisade.1", "palisade-fence.1", "palisade-audit-verify.1", "palisade-why.1", "palisade.toml.5"]
     {
-        assert!(names.iter().any(|found| found == name), "{name}: {names:?}");
+        assert!(names.contains(&name), "{name}: {names:?}");
     }
     let mut man = Command::new("man");
     man.env("LC_ALL", "C.UTF-8").env("MANWIDTH", "80").env("MANPAGER", "cat");

@@ -98,6 +98,7 @@ fn a_directory_without_a_journal_does_not_hold() {
 
 /// SAFE-4: proven by a reading after the off. SAFE-5: the intent stands before the answer.
 #[test]
+#[ignore = "needs openipmi"]
 fn a_host_is_fenced_read_off_and_on_record() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
@@ -131,6 +132,7 @@ fn a_host_is_fenced_read_off_and_on_record() {
 }
 
 #[test]
+#[ignore = "needs openipmi"]
 fn without_the_operators_word_on_the_quorum_nothing_is_sent() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
@@ -150,6 +152,7 @@ fn without_the_operators_word_on_the_quorum_nothing_is_sent() {
 
 /// At a terminal the host's name is asked for, which may take as long as a quorum needs to come back.
 #[test]
+#[ignore = "needs openipmi"]
 fn the_agent_is_asked_for_its_quorum_again_once_the_name_is_typed() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
@@ -190,6 +193,7 @@ fn the_agent_is_asked_for_its_quorum_again_once_the_name_is_typed() {
 
 /// SAFE-4: an acknowledgement is no proof. SAFE-5: no intent on the disk, no order.
 #[test]
+#[ignore = "needs openipmi"]
 fn a_bmc_that_lies_or_a_journal_that_cannot_be_written_is_no_success() {
     let bmc = Bmc::sim();
     bmc.knob("lie", "");
@@ -215,6 +219,7 @@ fn a_bmc_that_lies_or_a_journal_that_cannot_be_written_is_no_success() {
 }
 
 #[test]
+#[ignore = "needs openipmi"]
 fn a_level_that_cannot_prove_gives_way_to_the_next() {
     let bmc = Bmc::sim();
     // Bound and never answered: silent as a BMC that hangs.

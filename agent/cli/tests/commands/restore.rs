@@ -46,6 +46,7 @@ fn is_refused(host: &Host, options: &str, why: &str) {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_restore_overwrites_nothing() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.palisade("backup run shop --init");
@@ -116,6 +117,7 @@ fn mounts_stay(host: &Host) {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_mount_below_the_path_stays_and_what_is_set_aside_in_it_is_not_saved() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     mounts_stay(&host);
@@ -125,6 +127,7 @@ fn a_mount_below_the_path_stays_and_what_is_set_aside_in_it_is_not_saved() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn own_programs_restore_around_mounts_and_harmful_places_are_rejected() {
     let host = with_tar(&["/run/shop"]);
     mounts_stay(&host);
@@ -154,6 +157,7 @@ fn own_programs_restore_around_mounts_and_harmful_places_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_missing_folder_comes_back_with_its_way_while_the_workload_runs() {
     let host = with_tar(&["/run/shop"]);
     // The fake agent rejects every order.
@@ -168,6 +172,7 @@ fn a_missing_folder_comes_back_with_its_way_while_the_workload_runs() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn the_room_of_several_disks_is_checked_beforehand() {
     let host = with_tar(&["/run/one", "/run/two"]);
     shell(
@@ -180,6 +185,7 @@ fn the_room_of_several_disks_is_checked_beforehand() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
     let host = with_tar(&["/run/shop"]);
     host.palisade("backup run shop");
@@ -211,6 +217,7 @@ fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.agent.says("workloads", json!([]));
@@ -227,6 +234,7 @@ fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are() {
     let settings = backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], ");
     let host = Host::start(&settings.replace("every = \"never\"", "folder = \"/run/small/scratch\""));
@@ -258,6 +266,7 @@ fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are(
 }
 
 #[test]
+#[ignore = "needs root and restic"]
 fn a_success_of_restic_counts_only_if_the_files_are_as_they_were_saved() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     // As on a file system that ignores a mode, and after an error that restic ignores.

@@ -22,6 +22,7 @@ fn is_as_before(terminal: &Terminal, round: &str) {
 }
 
 #[test]
+#[ignore = "needs tmux"]
 fn a_live_view_follows_the_agent_the_terminals_size_and_gives_the_terminal_back() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("agent.sock");

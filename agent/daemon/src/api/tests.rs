@@ -209,6 +209,7 @@ fn monitoring_gets_health_readiness_and_metrics() {
 
 /// Through the socket, with the command line's own client: the file's mode, the kernel's word on who asks, garbage.
 #[test]
+#[ignore = "needs root"]
 fn the_socket_serves_and_outlives_garbage() {
     let dir = TempDir::new();
     let path = dir.path().join("agent.sock");
@@ -251,6 +252,7 @@ fn the_socket_serves_and_outlives_garbage() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_says_nothing_keeps_no_operator_out() {
     let dir = TempDir::new();
     let path = agent(&dir);
@@ -306,6 +308,7 @@ fn a_disk_that_hangs_takes_one_thread_of_those_who_ask_why() {
 
 /// With curl, as people look; and no order gets in this way.
 #[test]
+#[ignore = "needs curl"]
 fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
     run(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -348,6 +351,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
 
 /// promtool knows the conventions: names, units, help, types.
 #[test]
+#[ignore = "needs prometheus"]
 fn promtool_finds_nothing_to_say_about_the_metrics() {
     let mut status = status();
     let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
@@ -375,6 +379,7 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_client_without_an_agent_is_told_what_to_do() {
     let dir = TempDir::new();
     let said =

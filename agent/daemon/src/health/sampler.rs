@@ -264,12 +264,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs iputils-ping"]
     fn loopback_answers_an_echo() {
         assert!(matches!(seen("kind = \"gateway\"\naddress = \"127.0.0.1\""), Sample::Answered { .. }));
     }
 
     /// A host that has lost its address or its route: the most usual way to lose a gateway.
     #[test]
+    #[ignore = "needs root"]
     fn without_a_way_there_is_no_gateway() {
         let alone = std::thread::spawn(|| {
             // SAFETY: this thread alone gets a network namespace of its own, in which nothing is up; it ends with it.
@@ -285,6 +287,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs libvirt-clients"]
     fn libvirts_test_hypervisor_answers() {
         let seen = seen("kind = \"libvirt\"\nuri = \"test:///default\"");
         assert!(matches!(&seen, Sample::Exit { code: Some(0), said, .. } if said == "test"), "{seen:?}");

@@ -112,6 +112,7 @@ fn event(n: u32) -> Box<Event> {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
     run(async {
         let broker = Broker::start(None);
@@ -149,6 +150,7 @@ fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
 
 /// The last events, such as the stop of the agent, are published before the agent ends.
 #[test]
+#[ignore = "needs mosquitto"]
 fn the_last_events_before_the_end_are_handed_over() {
     run(async {
         let broker = Broker::start(None);
@@ -179,6 +181,7 @@ fn the_last_events_before_the_end_are_handed_over() {
 
 /// The broker is killed, events go on, the agent itself restarts meanwhile, and the broker comes back.
 #[test]
+#[ignore = "needs mosquitto"]
 fn events_outlast_the_broker_and_the_agent() {
     run(async {
         let broker = Broker::start(None);

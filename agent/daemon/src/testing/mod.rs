@@ -4,3 +4,14 @@ pub mod agent;
 pub mod flight;
 
 pub use palisade_testing::{TempDir, broker, keys, run};
+
+/// Keeps a test that would reset a machine, or kill its guests, from running on one that matters. The lab installs the tests as `/opt/unit`.
+#[cfg(test)]
+pub(crate) fn assert_disposable_machine() {
+    let program = std::env::current_exe().unwrap();
+    assert_eq!(
+        program,
+        std::path::Path::new("/opt/unit"),
+        "this test harms its machine. Run it only on one that you throw away"
+    );
+}

@@ -232,6 +232,7 @@ mod in_a_guest {
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
     fn fed_it_holds_and_stopped_it_leaves_the_host_alone() {
+        crate::testing::assert_disposable_machine();
         assert_eq!(sysfs("state"), "inactive");
         let watchdog = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap();
         assert_eq!((sysfs("state").as_str(), sysfs("timeout").as_str()), ("active", "4"));
@@ -255,6 +256,7 @@ mod in_a_guest {
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
     fn a_timeout_that_it_cannot_do_is_refused_and_it_is_stopped() {
+        crate::testing::assert_disposable_machine();
         let refused = Watchdog::open(Path::new(FIRST), Duration::from_secs(100_000)).unwrap_err();
         assert!(
             matches!(refused, WatchdogError::Device { step: "cannot set the watchdog's time-out", .. }),
@@ -266,6 +268,7 @@ mod in_a_guest {
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
     fn a_pretimeout_is_refused_and_it_is_stopped() {
+        crate::testing::assert_disposable_machine();
         let mut device = Kernel(File::options().write(true).open(FIRST).unwrap());
         device.set_timeout_s(4).unwrap();
         assert_eq!(device.integer(2, ioctls::set_pretimeout).unwrap(), 2);
@@ -279,6 +282,7 @@ mod in_a_guest {
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
     fn nowayout_is_refused_before_it_is_opened() {
+        crate::testing::assert_disposable_machine();
         std::fs::write(sysfs_of(Path::new(FIRST)).join("nowayout"), "1").unwrap();
         let refused = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap_err();
         assert!(matches!(refused, WatchdogError::NoWayOut { .. }), "{refused}");
@@ -289,6 +293,7 @@ mod in_a_guest {
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
     fn fed_until_killed() {
+        crate::testing::assert_disposable_machine();
         let watchdog = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap();
         std::fs::write("/tmp/armed", std::process::id().to_string()).unwrap();
         feed_for(&watchdog, PAST * 100);

@@ -87,6 +87,7 @@ async fn witness(port: u16) {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn asks_are_answered_again_after_the_broker_was_away() {
     run(async {
         let broker = Broker::start(None);

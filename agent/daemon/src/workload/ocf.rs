@@ -245,6 +245,7 @@ mod tests {
 
     /// Configured time-outs come first, then those of the agent. They hold from the first look on.
     #[test]
+    #[ignore = "needs root"]
     fn a_resource_has_the_time_outs_of_its_agent() {
         let dir = TempDir::new();
         let host = Arc::new(Host::placed(Options::new(dir.path().to_owned()), ProcessPlace::Sessions));

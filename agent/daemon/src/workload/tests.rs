@@ -134,6 +134,7 @@ pub(super) async fn start(workload: &Parts) -> Result<Observed, TaskError> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_workload_starts_runs_and_stops() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run(async {
@@ -152,6 +153,7 @@ fn a_workload_starts_runs_and_stops() {
 
 /// The first one is a resource agent of Debian's package, which keeps a file for as long as it runs.
 #[test]
+#[ignore = "needs root"]
 fn several_parts_start_in_order_and_end_together() {
     let bench = Bench::in_cgroup();
     let resource = |options: &[(&str, String)]| {
@@ -182,6 +184,7 @@ fn several_parts_start_in_order_and_end_together() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn safe_6_a_workload_sees_nothing_of_the_agents_environment_nor_its_protection() {
     let bench = Bench::in_cgroup();
     // The agent's value is another one than the workload's; raised, because that takes no privilege.
@@ -213,6 +216,7 @@ esac
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_start_that_fails_or_hangs_leaves_nothing_running() {
     for (end, start_timeout, said) in [
         ("exit 1", LONG, "exit status 1"),
@@ -233,6 +237,7 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_start_reads_as_running_once_it_does_and_as_it_reads_if_it_never_does() {
     let late = SERVICE.replace("    echo $! > pid\n", "    (sleep 0.3; echo $! > pid) &\n");
     let never = SERVICE.replace("    echo $! > pid\n", "");
@@ -246,6 +251,7 @@ fn a_start_reads_as_running_once_it_does_and_as_it_reads_if_it_never_does() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_that_is_missing_is_named() {
     let bench = Bench::in_cgroup();
     let mut spec = bench.spec(SERVICE);
@@ -274,6 +280,7 @@ fn a_program_that_is_missing_is_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn safe_12_what_a_workload_says_while_it_runs_is_bounded() {
     let bench = Bench::in_cgroup();
     run(async {
@@ -297,6 +304,7 @@ fn safe_12_what_a_workload_says_while_it_runs_is_bounded() {
 
 /// It ends only once what it has said is dropped.
 #[test]
+#[ignore = "needs root"]
 fn safe_12_what_a_start_program_says_is_bounded() {
     let talks = "head -c 5000000 /dev/zero\n\
         while [ \"$(stat -c %s workload-7.out)\" -ge 5000000 ]; do sleep 0.01; done";
@@ -310,6 +318,7 @@ fn safe_12_what_a_start_program_says_is_bounded() {
 
 /// If a part fails to start, the parts before it are stopped again, in reverse.
 #[test]
+#[ignore = "needs root"]
 fn the_parts_of_a_workload_start_and_end_together() {
     let bench = Bench::in_cgroup();
     run(async {

@@ -178,6 +178,7 @@ fn another_chain_from_the_beginning_is_not_that_of_the_head() {
 }
 
 #[test]
+#[ignore = "needs openssh-client"]
 fn an_operators_signature_is_held_against_the_words_and_the_keys() {
     let dir = TempDir::new();
     let key = |name: &str| {
@@ -227,6 +228,7 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
 
 /// A remote order stands in the record as its signers signed it.
 #[test]
+#[ignore = "needs openssh-client"]
 fn a_remote_order_is_held_against_its_signatures() {
     let dir = TempDir::new();
     let operators =

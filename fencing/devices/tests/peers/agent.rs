@@ -108,6 +108,7 @@ async fn one_at_a_time_speaks_with_an_address_and_an_order_goes_before_a_proof()
 }
 
 #[tokio::test]
+#[ignore = "needs fence-agents"]
 async fn debians_dummy_is_switched_and_read() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("state");
@@ -124,6 +125,7 @@ async fn debians_dummy_is_switched_and_read() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn debians_agent_for_ipmi_switches_a_real_bmc() {
     let bmc = Bmc::sim();
     let port = bmc.address.port().to_string();
@@ -195,6 +197,7 @@ async fn safe_4_only_what_says_off_is_off() {
 }
 
 #[tokio::test]
+#[ignore = "needs fence-agents"]
 async fn an_agent_that_would_not_do_what_is_written_is_not_used() {
     let folder = tempfile::tempdir().unwrap();
     let program = fake(folder.path(), "echo \"$action\" >>done; echo 'Status: ON'");

@@ -34,7 +34,7 @@ use redfish_peers::{Fake, UUID};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-const WAIT: Duration = Duration::from_secs(5);
+const WAIT: Duration = Duration::from_secs(60);
 /// Less than any of the commands may take; what is slower than this is silence.
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -138,6 +138,7 @@ impl Kind {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn ipmi() {
     let bmc = Bmc::pyghmi();
     Kind::new("ipmi").goes_through_the_table(bmc.device(CipherSuite::Suite17)).await;
@@ -151,6 +152,7 @@ async fn redfish() {
 }
 
 #[tokio::test]
+#[ignore = "needs fence-agents"]
 async fn agent() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("state").display().to_string();
@@ -163,6 +165,7 @@ async fn agent() {
 }
 
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn hypervisor_by_its_monitor() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = hypervisor_peers::qemu(&dir).await;
@@ -171,6 +174,7 @@ async fn hypervisor_by_its_monitor() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and libvirt-daemon-system"]
 async fn hypervisor_by_libvirt() {
     let dir = TempDir::new().unwrap();
     let (_daemon, _keeper, uri) = hypervisor_peers::libvirt(&dir).await;
@@ -180,6 +184,7 @@ async fn hypervisor_by_libvirt() {
 
 /// snmpd tells an interface's operational status some seconds late, and a port is off only if that says so, too.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn switch() {
     let _agent = switch_peers::agent().await;
     let kind = Kind { reads_off_within: switch_peers::DEADLINE, ..Kind::new("switch") };
@@ -187,6 +192,7 @@ async fn switch() {
 }
 
 #[tokio::test]
+#[ignore = "needs haproxy"]
 async fn haproxy() {
     let balancer = haproxy_peers::balancer().await;
     let device = balancer.device("b", haproxy_peers::HOST_B);
@@ -196,6 +202,7 @@ async fn haproxy() {
 /// tgtd has no PREEMPT AND ABORT: an off is refused, and leaves the host's paths open. At LIO, which has it, `lio_*` of scsi.rs
 /// show what an off comes to.
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn scsi() {
     let (_tgt, places) = Tgt::start(2);
     let (a, b) = (iscsi::Host::new("a", &places, 1), iscsi::Host::new("b", &places, 1));
@@ -211,6 +218,7 @@ async fn scsi() {
 
 /// What opens a host's own paths never cuts them.
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn scsi_of_the_host_itself() {
     let (_tgt, places) = Tgt::start(2);
     let a = iscsi::Host::new("a", &places, 2);
@@ -221,18 +229,21 @@ async fn scsi_of_the_host_itself() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn nft() {
     let lab = Lab::new();
     Kind::slow("nft").goes_through_the_table(points::nft(&lab.ssh(), &["10.0.0.2", "fd00::2"])).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn route() {
     let lab = checking(1);
     Kind::slow("route").goes_through_the_table(points::route(&lab.ssh(), &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn lun() {
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);

@@ -66,6 +66,7 @@ async fn by_hand(socket: &Path, command: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn a_machine_is_ended_read_off_and_started_anew_at_its_monitor() {
     // As libvirt starts its machines, and many a script: this one would end with its first reset.
     for options in [&[][..], &["-no-reboot"]] {
@@ -89,6 +90,7 @@ async fn is_ended_read_off_and_started_anew(options: &[&str]) {
 
 /// SAFE-4: whoever continues a paused machine continues the life in it.
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn safe_4_a_paused_machine_is_on_until_its_life_is_ended() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
@@ -103,6 +105,7 @@ async fn safe_4_a_paused_machine_is_on_until_its_life_is_ended() {
 
 /// SAFE-4, SAFE-2
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn another_machine_and_an_order_without_a_quorum_are_left_alone() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
@@ -124,6 +127,7 @@ async fn another_machine_and_an_order_without_a_quorum_are_left_alone() {
 
 /// A process that is gone is no reading: its socket may be another's, its path mistyped.
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn a_monitor_that_is_gone_or_busy_proves_nothing() {
     let dir = TempDir::new().unwrap();
     let (machine, socket) = qemu(&dir).await;
@@ -174,6 +178,7 @@ async fn with_leftovers(dir: &TempDir, socket: &Path) -> std::path::PathBuf {
 
 /// SAFE-4: what the machine was when somebody else asked is no reading, and keeps nobody from one.
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn safe_4_an_answer_to_an_earlier_client_is_passed_over() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = qemu(&dir).await;
@@ -182,6 +187,7 @@ async fn safe_4_an_answer_to_an_earlier_client_is_passed_over() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and libvirt-daemon-system"]
 async fn a_domain_is_destroyed_read_off_and_started_by_libvirt() {
     let dir = TempDir::new().unwrap();
     let (_daemon, _keeper, uri) = libvirt(&dir).await;

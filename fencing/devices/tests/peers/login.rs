@@ -49,6 +49,7 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_path_is_proven_with_both_suites_and_both_privileges() {
     for (bmc, suite) in all() {
         let proven = Proven { identity: Identity(GUID.into()), may_fence: true, reads: Reading::On };
@@ -67,6 +68,7 @@ async fn a_path_is_proven_with_both_suites_and_both_privileges() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_wrong_password_is_a_refused_login() {
     for (bmc, suite) in all() {
         let failure = refusal(&bmc, with_user(&bmc, suite, (USER, "Secret"), Privilege::Operator)).await;
@@ -79,6 +81,7 @@ async fn a_wrong_password_is_a_refused_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_wrong_user_is_a_refused_login() {
     for (bmc, suite) in all() {
         let failure = refusal(&bmc, with_user(&bmc, suite, ("nobody", PASSWORD), Privilege::Operator)).await;
@@ -88,6 +91,7 @@ async fn a_wrong_user_is_a_refused_login() {
 
 /// Silence does not count as a refusal: the next order would wait half a minute for nothing.
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_bmc_that_is_silent_after_the_users_name_has_not_refused() {
     let bmc = Bmc::start(Kind::Pyghmi, &Setup { silent_user: true, ..Setup::default() });
     let failure =
@@ -99,6 +103,7 @@ async fn a_bmc_that_is_silent_after_the_users_name_has_not_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_login_of_two_seconds_a_step_works() {
     let bmc = Bmc::pyghmi();
     bmc.knob("slow_login", "2");
@@ -111,6 +116,7 @@ async fn a_login_of_two_seconds_a_step_works() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
     let setup = Setup { kg: Some("sixteen-byte-key"), ..Setup::default() };
     for (kind, suite) in [
@@ -133,6 +139,7 @@ async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_user_who_may_only_look_is_a_privilege_too_low() {
     // Not on ipmi_sim: it lets any user of RMCP+ have any level (ipmitool can power off with such a user, too).
     for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
@@ -147,6 +154,7 @@ async fn a_user_who_may_only_look_is_a_privilege_too_low() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
     for (bmc, suite) in all() {
         let other = "b123456789abcdefa123456789abcde1";
@@ -164,6 +172,7 @@ async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
 
 /// Nothing is ordered from it, and the next try may find it with one: BMCs that have just started tell none.
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
     for guid in ["00000000000000000000000000000000", "ffffffffffffffffffffffffffffffff"] {
         for kind in [Kind::Sim, Kind::Pyghmi] {
@@ -186,6 +195,7 @@ async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
 
 /// Supermicro's boards tell their UUID in another byte order after an update of the firmware.
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_guid_in_another_byte_order_is_the_same() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -198,6 +208,7 @@ async fn a_guid_in_another_byte_order_is_the_same() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_bmc_without_the_suite_has_no_common_cipher() {
     let bmc = Bmc::sim(); // knows no SHA-256
     let failure = refusal(&bmc, bmc.config(CipherSuite::Suite17)).await;
@@ -205,6 +216,7 @@ async fn a_bmc_without_the_suite_has_no_common_cipher() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_bmc_that_answers_with_another_suite_is_not_followed() {
     for (asked, forced) in [(CipherSuite::Suite17, 3), (CipherSuite::Suite3, 17)] {
         let bmc = Bmc::start(Kind::Pyghmi, &Setup { force_suite: Some(forced), ..Setup::default() });
@@ -214,6 +226,7 @@ async fn a_bmc_that_answers_with_another_suite_is_not_followed() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_closed_port_is_unreachable_and_said_soon() {
     let mut bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -227,6 +240,7 @@ async fn a_closed_port_is_unreachable_and_said_soon() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_stopped_bmc_is_no_answer_at_the_deadline() {
     for (bmc, suite) in all() {
         let mut warm = bmc.device(suite);

@@ -120,6 +120,7 @@ fn stored(lab: &Lab, block: u8) -> u8 {
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn a_session_that_writes_is_ended_and_let_in_again_and_a_neighbours_goes_on() {
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);
@@ -156,6 +157,7 @@ async fn a_session_that_writes_is_ended_and_let_in_again_and_a_neighbours_goes_o
 
 /// SAFE-4: each of these lets the initiator in, or might.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn safe_4_a_target_that_lets_in_otherwise_is_not_off() {
     let lab = Lab::new();
     let tgtd = tgtd(&lab);
@@ -221,6 +223,7 @@ impl Drop for Frozen<'_> {
 
 /// SAFE-4: what the target has taken on is not revoked before it has been done.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn safe_4_a_write_under_way_keeps_the_reading_from_off() {
     let lab = Lab::new();
     let path = lab.dir.path().display();
@@ -247,6 +250,7 @@ async fn safe_4_a_write_under_way_keeps_the_reading_from_off() {
 
 /// SAFE-2
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);
@@ -305,6 +309,7 @@ fn acl(lab: &Lab, initiator: &str) -> String {
 
 /// Not the kernel: what is asked and ordered fits the tree, and comes back as it was.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn an_acl_of_lio_is_removed_kept_and_made_anew() {
     let lab = Lab::new();
     configfs(&lab);

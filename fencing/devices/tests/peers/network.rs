@@ -57,6 +57,7 @@ async fn rounds(bmc: &Bmc, device: &mut Ipmi, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn five_percent_loss_and_five_percent_duplication_are_survived() {
     for (seed, (bmc, suite)) in (1..).zip(all()) {
         let dice = Dice::new(seed);
@@ -76,6 +77,7 @@ async fn five_percent_loss_and_five_percent_duplication_are_survived() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_7_stale_answers_are_never_taken_for_fresh_ones() {
     for (bmc, suite) in all() {
         let mut old: Vec<Vec<u8>> = Vec::new();
@@ -93,6 +95,7 @@ async fn safe_7_stale_answers_are_never_taken_for_fresh_ones() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_7_forged_answers_change_nothing() {
     for (bmc, suite) in all() {
         // An unauthenticated "off" for every request number precedes each answer, under the right session id.
@@ -129,6 +132,7 @@ async fn safe_7_forged_answers_change_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn damaged_answers_are_garbage_at_the_deadline() {
     for (bmc, suite) in all() {
         let damage = Arc::new(AtomicBool::new(false));
@@ -162,6 +166,7 @@ async fn damaged_answers_are_garbage_at_the_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn random_datagrams_change_nothing() {
     let bmc = Bmc::pyghmi();
     let dice = Dice::new(11);
@@ -188,6 +193,7 @@ async fn random_datagrams_change_nothing() {
 
 /// An order is never repeated on its own: not unless a later question was answered.
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_silent_path_carries_one_copy_of_an_order() {
     let bmc = Bmc::sim();
     let silent = Arc::new(AtomicBool::new(false));

@@ -14,6 +14,7 @@ fn victims(lab: &Lab) -> Nft {
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
     let lab = Lab::new();
     let mut device = victims(&lab);
@@ -58,6 +59,7 @@ async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
 
 /// Also behind an address that is translated: a service that the host forwards to its victim.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn a_translated_address_is_no_way_around() {
     let lab = Lab::new();
     lab.host.sh(
@@ -78,6 +80,7 @@ async fn a_translated_address_is_no_way_around() {
 
 /// SAFE-4: each of these lets something through, and an off puts it right.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_a_table_that_was_changed_by_hand_is_not_off() {
     let lab = Lab::new();
     let mut device = victims(&lab);
@@ -108,6 +111,7 @@ async fn safe_4_a_table_that_was_changed_by_hand_is_not_off() {
 
 /// SAFE-2
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = Lab::new();
     let mut device = victims(&lab);
@@ -132,6 +136,7 @@ fn at_home(lab: &Lab, command: Command) -> Result<Response, Failure> {
 
 /// Peers go on hearing each other, also where an address is to be found anew, and nothing else passes.
 #[test]
+#[ignore = "needs root, openssh-server and nftables"]
 fn a_host_keeps_its_peer_out_and_still_hears_it() {
     let lab = Lab::new();
     let Ok(Response::Proven(proven)) = at_home(&lab, Command::Prove) else { panic!("not proven") };

@@ -37,6 +37,7 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn off_is_ordered_once_and_read_back() {
     for (bmc, suite) in all() {
         let mut device = bmc.device(suite);
@@ -53,6 +54,7 @@ async fn off_is_ordered_once_and_read_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
@@ -78,6 +80,7 @@ async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_busy_bmc_is_asked_again_and_then_named() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -88,6 +91,7 @@ async fn a_busy_bmc_is_asked_again_and_then_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_failing_chassis_is_a_refusal() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -98,6 +102,7 @@ async fn a_failing_chassis_is_a_refusal() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_4_a_lying_bmc_is_reported_as_it_reads() {
     for (bmc, suite) in all() {
         let mut device = bmc.device(suite);
@@ -109,6 +114,7 @@ async fn safe_4_a_lying_bmc_is_reported_as_it_reads() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_slow_bmc_is_ordered_once_and_a_later_on_stays() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -126,6 +132,7 @@ async fn a_slow_bmc_is_ordered_once_and_a_later_on_stays() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_slow_off_is_acknowledged_within_a_longer_deadline() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -136,6 +143,7 @@ async fn a_slow_off_is_acknowledged_within_a_longer_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_restarted_bmc_is_logged_in_to_again_within_the_command() {
     for (mut bmc, suite) in all() {
         let mut device = bmc.device(suite);
@@ -149,6 +157,7 @@ async fn a_restarted_bmc_is_logged_in_to_again_within_the_command() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_bmc_that_restarts_during_an_order_still_takes_it() {
     let mut bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -175,6 +184,7 @@ async fn a_bmc_that_restarts_during_an_order_still_takes_it() {
 
 /// As OpenBMC, which answers a knock at once, and an order once D-Bus has been round.
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn a_bmc_that_answers_orders_seconds_later_keeps_its_session() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
@@ -191,6 +201,7 @@ async fn a_bmc_that_answers_orders_seconds_later_keeps_its_session() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_cancelled_command_leaves_a_working_device() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
@@ -208,6 +219,7 @@ async fn a_cancelled_command_leaves_a_working_device() {
 /// The first copy of an off is held back on the way, a second one gets through. When the first arrives at last, after an
 /// on, it must change nothing.
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
     let bmc = Bmc::sim();
     let hold = Arc::new(Mutex::new(false));
@@ -284,6 +296,7 @@ async fn first_copy_lost(and_then: fn(&SendDeadline)) -> (Bmc, Result<Response, 
 
 /// The question that follows an unanswered off is answered after the quorum was lost: the off is not sent again.
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
     let (bmc, outcome, mut device, _proxy) = first_copy_lost(SendDeadline::end).await;
     assert_eq!(outcome, Err(Failure::Cancelled));
@@ -295,6 +308,7 @@ async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn an_off_whose_giver_keeps_the_quorum_is_sent_again() {
     let (bmc, outcome, _device, _proxy) = first_copy_lost(|send_deadline| send_deadline.set(3)).await;
     assert_eq!(outcome, Ok(Response::Acknowledged));
@@ -303,6 +317,7 @@ async fn an_off_whose_giver_keeps_the_quorum_is_sent_again() {
 
 /// The quorum is lost while the login that the order needs is under way: not even the first copy leaves.
 #[tokio::test]
+#[ignore = "needs openipmi"]
 async fn safe_2_no_off_leaves_after_a_login_that_outlasted_the_quorum() {
     let bmc = Bmc::sim();
     let send_deadline = SendDeadline::new(2, || 1);

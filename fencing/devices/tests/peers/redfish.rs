@@ -33,6 +33,7 @@ fn with_session(fake: &Fake) -> Redfish {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl and sushy-tools"]
 async fn the_emulator_switches_the_system_of_this_uuid_over_tls_in_its_own_time() {
     let sushy = Sushy::start();
     // Before the service is known, it shows its certificate.
@@ -173,6 +174,7 @@ async fn an_order_too_soon_after_the_last_one_is_given_again() {
 
 /// Openssl's own server, which can be told to know nothing newer.
 #[tokio::test]
+#[ignore = "needs openssl and mosquitto"]
 async fn an_old_tls_is_named_with_the_way_out() {
     let sushy = Sushy::start();
     let old = sushy.old_tls();

@@ -9,6 +9,7 @@ use palisade_devices::Device as _;
 use palisade_ladder::{Command, Failure, Reading, Response};
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
     for way in [1, 2] {
         let lab = checking(way);
@@ -55,6 +56,7 @@ async fn packets_stop_and_flow_again_and_a_neighbour_is_left_alone() {
 
 /// SAFE-4: routes alone let in what needs no answer.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_where_sources_are_not_checked_nothing_is_ordered_nor_off() {
     let lab = checking(1);
     let mut device = route(&lab.ssh(), &["10.0.0.2"]);
@@ -80,6 +82,7 @@ async fn safe_4_where_sources_are_not_checked_nothing_is_ordered_nor_off() {
 
 /// SAFE-4: each of these leaves a way, and what an off can put right, it does.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_routes_that_were_changed_by_hand_are_not_off() {
     let lab = checking(1);
     let mut device = route(&lab.ssh(), &["10.0.0.2", "10.0.0.3"]);
@@ -111,6 +114,7 @@ async fn safe_4_routes_that_were_changed_by_hand_are_not_off() {
 /// SAFE-4: the kernel's answer for the way to an address is one for the ordinary type of service. A rule before ours that is for
 /// another one, at a lower number or at ours and there before, lets in what the answer does not show.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_a_rule_before_ours_for_some_packets_alone_is_no_off() {
     for priority in [5, 10] {
         let lab = checking(1);
@@ -145,6 +149,7 @@ async fn safe_4_a_rule_before_ours_for_some_packets_alone_is_no_off() {
 
 /// SAFE-4: one that is for a single type of service leaves the others to the routes of everybody.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_a_route_for_some_packets_alone_is_no_off() {
     let lab = checking(1);
     let mut device = route(&lab.ssh(), &["10.0.0.2"]);
@@ -171,6 +176,7 @@ async fn safe_4_a_route_for_some_packets_alone_is_no_off() {
 
 /// SAFE-2
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_2_an_order_without_a_quorum_changes_nothing() {
     let lab = checking(1);
     let mut device = route(&lab.ssh(), &["10.0.0.2"]);

@@ -43,6 +43,7 @@ const RESERVE_FOR_ONE: (u8, u8) = (0x01, 0x01);
 const CLEAR: (u8, u8) = (0x03, 0);
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_life_opens_its_paths_and_nobody_else_writes() {
     let (_tgt, places) = Tgt::start(2);
     let (a, b) = (Host::new("a", &places, 2), Host::new("b", &places, 1));
@@ -60,6 +61,7 @@ async fn a_life_opens_its_paths_and_nobody_else_writes() {
 
 /// What its kernel could not bring to the disk while it was cut would come now.
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_host_that_was_cut_in_this_boot_is_not_let_in_before_it_reboots() {
     let (_tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
@@ -76,6 +78,7 @@ async fn a_host_that_was_cut_in_this_boot_is_not_let_in_before_it_reboots() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_path_is_proven_by_reservation_and_own_key_and_nothing_changes() {
     let (_tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
@@ -97,6 +100,7 @@ async fn a_path_is_proven_by_reservation_and_own_key_and_nothing_changes() {
 
 /// SAFE-4
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn another_logical_unit_behind_a_path_gets_no_order() {
     let (_tgt, places) = Tgt::start(2);
     // The kernel's note of the name is from before somebody mapped another unit there.
@@ -120,6 +124,7 @@ async fn another_logical_unit_behind_a_path_gets_no_order() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_target_that_cannot_abort_is_refused_in_so_many_words() {
     let (_tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
@@ -133,6 +138,7 @@ async fn a_target_that_cannot_abort_is_refused_in_so_many_words() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn an_order_names_a_life_of_the_devices_host_and_never_its_own() {
     let (_tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
@@ -153,6 +159,7 @@ async fn an_order_names_a_life_of_the_devices_host_and_never_its_own() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_reservation_of_another_kind_is_told_and_left_alone() {
     let (_tgt, places) = Tgt::start(1);
     let (a, x) = (Host::new("a", &places, 1), Host::new("x", &places, 1));
@@ -167,6 +174,7 @@ async fn a_reservation_of_another_kind_is_told_and_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn silence_ends_by_the_deadline() {
     let (tgt, places) = Tgt::start(1);
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
@@ -187,6 +195,7 @@ async fn silence_ends_by_the_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn a_target_that_is_gone_and_a_missing_disk_are_named() {
     let (mut tgt, places) = Tgt::start(1);
     let a = Host::new("a", &places, 1);
@@ -201,6 +210,7 @@ async fn a_target_that_is_gone_and_a_missing_disk_are_named() {
 
 /// SAFE-2: between two paths the quorum may be lost.
 #[tokio::test]
+#[ignore = "needs root and tgt"]
 async fn safe_2_each_order_is_checked_right_before_it_is_sent() {
     let (_tgt, places) = Tgt::start(1);
     let a = Host::new("a", &places, 2);

@@ -33,6 +33,7 @@ fn device(ssh: &str) -> Nft {
 
 /// SAFE-4: whoever has another host key gets no order, and no login.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_another_host_key_is_another_host() {
     let lab = Lab::new();
     for (file, words) in [("other_known_hosts", "SHA256:"), ("empty_known_hosts", "ED25519")] {
@@ -47,6 +48,7 @@ async fn safe_4_another_host_key_is_another_host() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn a_key_that_is_not_let_in_is_a_refused_login() {
     let lab = Lab::new();
     for identity in ["other_id", "missing", "known_hosts"] {
@@ -64,6 +66,7 @@ async fn a_key_that_is_not_let_in_is_a_refused_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn a_login_without_a_shell_or_without_rights_is_told() {
     let lab = Lab::new();
     let key = fs::read_to_string(lab.path("id.pub")).unwrap();
@@ -125,6 +128,7 @@ impl Proxy {
 
 /// SAFE-2: an order that the network keeps back until its deadline is over is not carried out when it arrives at last.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
     static HOLD: Mutex<Option<watch::Sender<bool>>> = Mutex::new(None);
     let lab = Lab::new();
@@ -152,6 +156,7 @@ async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
 
 /// A connection that breaks off anywhere is no answer, and never off.
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn half_an_answer_is_none() {
     let lab = Lab::new();
     assert_eq!(run(&mut device(&lab.ssh()), Command::Off).await, Ok(Response::Acknowledged));

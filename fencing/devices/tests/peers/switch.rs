@@ -82,6 +82,7 @@ async fn proven(device: &mut Switch) -> (String, bool) {
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn a_port_is_closed_read_off_and_opened_by_every_login() {
     let _agent = agent().await;
     for login in [community("writer"), user("sha1", "sha1", AUTH, PRIV), user("sha2", "sha256", AUTH, PRIV)] {
@@ -105,6 +106,7 @@ async fn a_port_is_closed_read_off_and_opened_by_every_login() {
 /// The far end closed: the port is told to be open, and has no link. SAFE-4: it is not off. Nor is it cut: what is opened for a host
 /// that is still down reads on, or that host would wait for its own link.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn safe_4_a_port_without_a_link_is_not_off_and_one_that_is_opened_without_a_link_reads_on() {
     let _agent = agent().await;
     let mut far = at_port(AGENT, "far1", "host-c", &community("writer"));
@@ -122,6 +124,7 @@ async fn safe_4_a_port_without_a_link_is_not_off_and_one_that_is_opened_without_
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn who_may_only_read_is_told_apart_and_refused() {
     let _agent = agent().await;
     for login in [community("reader"), user("viewer", "sha1", AUTH, PRIV)] {
@@ -135,6 +138,7 @@ async fn who_may_only_read_is_told_apart_and_refused() {
 
 /// Version 2c has no word for a wrong community; version 3 has.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn a_wrong_login_is_refused_where_snmp_can_say_so() {
     let _agent = agent().await;
     let second = Duration::from_secs(1);
@@ -159,6 +163,7 @@ async fn a_wrong_login_is_refused_where_snmp_can_say_so() {
 
 /// SAFE-4, SAFE-2
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn another_port_and_an_order_without_a_quorum_are_left_alone() {
     let _agent = agent().await;
     let (by_name, by_index) = (
@@ -188,6 +193,7 @@ async fn another_port_and_an_order_without_a_quorum_are_left_alone() {
 
 /// SAFE-4: after a boot the port's name stands at another index, and another port at its old one.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn a_port_is_looked_up_anew_in_each_command() {
     let before = agent().await;
     let mut device = writer(AGENT);
@@ -233,6 +239,7 @@ async fn relay(mut passes: impl FnMut(bool, &[u8]) -> bool + Send + 'static) {
 
 /// As Junos and RouterOS have it: the object is there, and nobody can set it.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn a_switch_that_closes_no_port_by_snmp_is_no_matter_of_rights() {
     drop(agent().await);
     let _agent = boot_with(&format!("override 1.3.6.1.2.1.2.2.1.7.{} integer 1\n", index("sw1"))).await;
@@ -249,6 +256,7 @@ async fn a_switch_that_closes_no_port_by_snmp_is_no_matter_of_rights() {
 
 /// As a switch with several addresses does, whose answers come from the one that is nearest to whom it answers.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn answers_from_another_of_its_addresses_are_the_switchs() {
     let _agent = agent().await;
     let near = UdpSocket::bind(RELAY).await.unwrap();
@@ -277,6 +285,7 @@ fn kind(message: &[u8]) -> u8 {
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn an_order_that_is_lost_is_sent_again_and_one_whose_answer_is_lost_is_not() {
     let _agent = agent().await;
     let (orders, order) = std::sync::mpsc::channel();
@@ -313,6 +322,7 @@ async fn an_order_that_is_lost_is_sent_again_and_one_whose_answer_is_lost_is_not
 
 /// A failure after a copy has left never says that nothing was done.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn an_order_is_in_doubt_when_its_port_becomes_another_ones() {
     let _agent = agent().await;
     relay(|there, message| {
@@ -333,6 +343,7 @@ async fn an_order_is_in_doubt_when_its_port_becomes_another_ones() {
 
 /// SAFE-2: the quorum is looked at before each copy.
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn safe_2_no_further_copy_leaves_once_the_quorum_is_lost() {
     let _agent = agent().await;
     let (orders, order) = std::sync::mpsc::channel();
@@ -350,6 +361,7 @@ async fn safe_2_no_further_copy_leaves_once_the_quorum_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn answers_to_other_questions_and_lost_ones_change_nothing() {
     let _agent = agent().await;
     let mut held: Vec<u8> = Vec::new();

@@ -219,6 +219,7 @@ async fn proxy(peer: SocketAddr) -> (Proxy, Condition, SocketAddr) {
 }
 
 #[tokio::test]
+#[ignore = "needs pyghmi"]
 async fn ipmi() {
     let bmc = Bmc::pyghmi();
     let device = |address| {
@@ -235,11 +236,13 @@ async fn a_switch(login: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn switch_with_a_community() {
     a_switch(&community("writer")).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root and snmpd"]
 async fn switch_with_a_user() {
     a_switch(&user("sha2", "sha256", AUTH, PRIV)).await;
 }
@@ -255,6 +258,7 @@ async fn redfish() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl and mosquitto"]
 async fn redfish_over_tls() {
     let sushy = Sushy::start();
     let names = Names { garbage: &["garbage"], half: &["garbage", "unreachable"] };
@@ -265,6 +269,7 @@ async fn redfish_over_tls() {
 }
 
 #[tokio::test]
+#[ignore = "needs qemu-system-x86"]
 async fn hypervisor_by_its_monitor() {
     let dir = TempDir::new().unwrap();
     let (_machine, socket) = hypervisor_peers::qemu(&dir).await;
@@ -278,6 +283,7 @@ async fn hypervisor_by_its_monitor() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and libvirt-daemon-system"]
 async fn hypervisor_by_libvirt() {
     let dir = TempDir::new().unwrap();
     let (_daemon, _keeper, uri) = hypervisor_peers::libvirt(&dir).await;
@@ -292,6 +298,7 @@ async fn hypervisor_by_libvirt() {
 }
 
 #[tokio::test]
+#[ignore = "needs haproxy"]
 async fn haproxy() {
     let balancer = haproxy_peers::balancer().await;
     for near in [Place::Socket(balancer.dir.path().join("wire")), Place::any()] {
@@ -315,18 +322,21 @@ async fn over_ssh<P: Point>(kind: &str, lab: &Lab, device: impl Fn(&str) -> Enfo
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn nft() {
     let lab = Lab::new();
     over_ssh("nft", &lab, |ssh| points::nft(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and nftables"]
 async fn route() {
     let lab = checking(1);
     over_ssh("route", &lab, |ssh| points::route(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, openssh-server and tgt"]
 async fn lun() {
     let lab = Lab::new();
     let _tgtd = tgtd(&lab);

@@ -56,6 +56,7 @@ fn written_bytes(witness: &Process) -> u64 {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn it_serves_from_a_read_only_root_and_writes_nothing() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -78,6 +79,7 @@ fn it_serves_from_a_read_only_root_and_writes_nothing() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn power_cuts_at_any_moment_cost_no_more_than_the_silence_after_a_start() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);

@@ -16,6 +16,7 @@ const RSS_KIB_MAX: u64 = 3 * 1000 * 1000 / 1024;
 const CLUSTERS: usize = 1000;
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_thousand_small_clusters_fit_three_megabytes_also_after_a_reload() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);

@@ -17,6 +17,7 @@ const LEASE_MS: u64 = 400;
 const LEASE: &str = "400ms";
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn one_half_is_served_and_the_other_is_not() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -39,6 +40,7 @@ fn one_half_is_served_and_the_other_is_not() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_broker_that_comes_back_is_subscribed_to_again() {
     let (directory, port) = (Directory::new(), free_port());
     let first = broker(&directory, port);
@@ -59,6 +61,7 @@ fn a_broker_that_comes_back_is_subscribed_to_again() {
 /// "cold asks: only if it has been up for, and has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s)": without its
 /// broker it hears none, and that says nothing.
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_witness_that_was_cut_off_does_not_consent_to_a_cold_start_at_once() {
     let (directory, port) = (Directory::new(), free_port());
     let first = broker(&directory, port);
@@ -76,6 +79,7 @@ fn a_witness_that_was_cut_off_does_not_consent_to_a_cold_start_at_once() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn the_broker_may_come_after_the_witness() {
     let (directory, port) = (Directory::new(), free_port());
     let mut witness = witness(&config(&directory, port, &["edge-a"], LEASE));
@@ -86,6 +90,7 @@ fn the_broker_may_come_after_the_witness() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -121,6 +126,7 @@ fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_damaged_file_of_one_cluster_does_not_keep_the_witness_from_the_others() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -142,6 +148,7 @@ fn a_damaged_file_of_one_cluster_does_not_keep_the_witness_from_the_others() {
 
 /// PROTOCOL, counterexample 13, through the real process: the witness restarts during a split of two.
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_restarted_witness_is_silent_and_then_serves_incumbents_only() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -171,6 +178,7 @@ fn a_restarted_witness_is_silent_and_then_serves_incumbents_only() {
 
 /// SAFE-7: a replayed, delayed or forged message changes nothing and is counted.
 #[test]
+#[ignore = "needs mosquitto"]
 fn safe_7_what_is_not_authentic_and_fresh_is_dropped_and_counted() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -233,6 +241,7 @@ fn safe_7_what_is_not_authentic_and_fresh_is_dropped_and_counted() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_retained_ask_is_no_ask() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);
@@ -250,6 +259,7 @@ fn a_retained_ask_is_no_ask() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
 fn a_message_that_is_too_large_is_dropped_counted_and_named() {
     let (directory, port) = (Directory::new(), free_port());
     let _broker = broker(&directory, port);

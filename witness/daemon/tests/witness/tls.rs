@@ -10,6 +10,7 @@ use parts::host::Host;
 use parts::{Directory, config_at, free_port, tls_broker, witness};
 
 #[test]
+#[ignore = "needs openssl and mosquitto"]
 fn only_the_broker_of_the_ca_is_believed_and_only_a_witness_of_the_ca_is_let_in() {
     let (directory, others) = (Directory::new(), Directory::new());
     for of in [&directory, &others] {

@@ -388,6 +388,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl and mosquitto"]
     fn a_broker_lets_the_hosts_in_or_says_why_not() {
         let ca = Ca::new();
         ca.sign("broker", "IP:127.0.0.1");

@@ -73,6 +73,7 @@ fn rules_and_dashboard_name_metrics_that_exist() {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn promtool_tests_the_rules() {
     for arguments in [
         &["check", "rules", "palisade.rules.yml"][..],

@@ -199,6 +199,7 @@ fn resident_bytes() -> u64 {
 /// Mosquitto is killed, two minutes of load go by without it, it comes back, is stopped and started once more while the hosts
 /// catch up, and central monitoring has every event, in order per host, once by id. Meanwhile a host tries to speak for another.
 #[test]
+#[ignore = "needs openssl and mosquitto"]
 fn two_minutes_of_load_without_a_broker_cost_nothing() {
     let site = Site::new();
     run(async {

@@ -61,6 +61,7 @@ fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interfac
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_address_is_taken_announced_and_given_up() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -99,6 +100,7 @@ fn described(dir: &TempDir, text: &str) -> AddressStatus {
 
 /// As one that hung after it was told to start the workload, and goes on when another host has the address.
 #[test]
+#[ignore = "needs root"]
 fn safe_1_a_host_without_a_quorum_takes_no_address() {
     on_a_cable(|_| {
         let dir = TempDir::new();
@@ -113,6 +115,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_address_that_another_machine_has_is_not_taken() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -154,6 +157,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -180,6 +184,7 @@ fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
 
 /// Clients reach either of the two.
 #[test]
+#[ignore = "needs root"]
 fn another_machine_that_takes_the_address_later_is_an_alarm() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -217,6 +222,7 @@ fn another_machine_that_takes_the_address_later_is_an_alarm() {
 
 /// A mistyped address must not take the host off its network.
 #[test]
+#[ignore = "needs root"]
 fn an_address_that_the_agent_has_not_added_is_never_removed() {
     on_a_cable(|_| {
         let dir = TempDir::new();
@@ -239,6 +245,7 @@ fn an_address_that_the_agent_has_not_added_is_never_removed() {
 
 /// As systemd-networkd, NetworkManager and `ifup` do when they configure an interface anew.
 #[test]
+#[ignore = "needs root"]
 fn an_address_that_another_program_removes_is_back_at_once() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -291,6 +298,7 @@ fn an_address_that_another_program_removes_is_back_at_once() {
 
 /// SAFE-1: another host may have the address by then.
 #[test]
+#[ignore = "needs root"]
 fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() {
     on_a_cable(|_| {
         let dir = TempDir::new();
@@ -320,6 +328,7 @@ fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() 
 
 /// An IPv6 address that was added last is the first choice for what the host sends, unless it is deprecated.
 #[test]
+#[ignore = "needs root"]
 fn a_host_does_not_speak_as_its_workload() {
     on_a_cable(|_| {
         let dir = TempDir::new();
@@ -337,6 +346,7 @@ fn a_host_does_not_speak_as_its_workload() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_interface_that_works_is_taken() {
     on_a_cable(|neighbour| {
         ip(&format!("link add second type veth peer name another netns {neighbour}"));
@@ -355,6 +365,7 @@ fn the_interface_that_works_is_taken() {
 
 /// A switch with ARP suppression, an access point with proxy ARP.
 #[test]
+#[ignore = "needs root"]
 fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -401,6 +412,7 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
 
 /// As a bridge gets another one with a new port.
 #[test]
+#[ignore = "needs root"]
 fn an_address_is_announced_by_the_mac_address_that_its_interface_has_now() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
@@ -425,6 +437,7 @@ fn an_address_is_announced_by_the_mac_address_that_its_interface_has_now() {
 
 /// Linux deletes the other addresses of a network together with the first one.
 #[test]
+#[ignore = "needs root"]
 fn an_address_goes_without_the_others_of_its_network() {
     on_a_cable(|_| {
         let dir = TempDir::new();

@@ -120,6 +120,7 @@ fn driver(uri: &str, xml: PathBuf) -> Driver {
 }
 
 #[test]
+#[ignore = "needs root and libvirt-daemon-system"]
 fn a_domain_is_created_read_shut_down_and_destroyed() {
     let libvirt = Libvirt::new();
     let driver = libvirt.driver(XML);
@@ -151,6 +152,7 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
 
 /// SAFE-1: what libvirt was asked it does, also once nobody waits any more.
 #[test]
+#[ignore = "needs root and libvirt-daemon-system"]
 fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
     // One worker for whatever takes long; looks and kills have others.
     let libvirt = Libvirt::with("min_workers = 1\nmax_workers = 1\n");
@@ -204,6 +206,7 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
 #[test]
 #[ignore = "needs libvirt's system daemon and QEMU"]
 fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
+    crate::testing::assert_disposable_machine();
     let dir = TempDir::new();
     let path = dir.path().join("db.xml");
     std::fs::write(&path, "<domain type='qemu'><name>db</name><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc'>hvm</type></os><devices><emulator>/usr/bin/qemu-system-x86_64</emulator></devices></domain>").unwrap();
@@ -237,6 +240,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
 }
 
 #[test]
+#[ignore = "needs root and libvirt-daemon-system"]
 fn safe_9_a_domain_on_autostart_is_found() {
     let libvirt = Libvirt::new();
     let driver = libvirt.driver(XML);
@@ -252,6 +256,7 @@ fn safe_9_a_domain_on_autostart_is_found() {
 }
 
 #[test]
+#[ignore = "needs libvirt-clients"]
 fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
     let nowhere = driver("test+unix:///default?socket=/nonexistent/sock", "/nonexistent/db.xml".into());
     run(async {
@@ -278,6 +283,7 @@ fn only_a_guest_that_was_never_paused_was_never_handed_over() {
 
 /// `virsh shutdown 1` shuts down the domain with the id 1, whatever its name is.
 #[test]
+#[ignore = "needs root and libvirt-daemon-system"]
 fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one() {
     let libvirt = Libvirt::new();
     let path = libvirt.dir.path();

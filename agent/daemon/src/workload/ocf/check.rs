@@ -153,6 +153,7 @@ mod tests {
 
     /// With the agents of Debian's package.
     #[test]
+    #[ignore = "needs resource-agents and nginx"]
     fn an_agents_metadata_decides_and_its_own_check_is_a_hint() {
         let srv = [("device", "/dev/null"), ("directory", "/srv"), ("fstype", "ext4")];
         let wrong = |why| Some((true, why));

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         bench.script("service", SERVICE);

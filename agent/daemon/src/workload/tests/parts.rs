@@ -37,6 +37,7 @@ fn kill(pid: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_has_ended_starts_again_with_what_comes_after_it() {
     let bench = Bench::in_cgroup();
     run(async {
@@ -71,6 +72,7 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
 
 /// A part that has not stopped counts as running, whatever the state of the others.
 #[test]
+#[ignore = "needs root"]
 fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
     let bench = Bench::in_cgroup();
     let fails = SERVICE.replace("stop) ", "stop) exit 5; ");
@@ -101,6 +103,7 @@ pub(super) fn resource(agent: &str, options: &[(&str, &str)]) -> PartSpec {
 
 /// `dnsupdate` is such an agent: what it has written into the DNS stays there, and every host sees it.
 #[test]
+#[ignore = "needs root"]
 fn a_resource_that_every_host_sees_runs_where_it_was_started() {
     const RECORD: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $1 $OCF_RESKEY_CRM_meta_timeout >>told\n\
         case \"$1\" in\nstart) touch record ;;\n\
@@ -129,6 +132,7 @@ fn a_resource_that_every_host_sees_runs_where_it_was_started() {
 
 /// With agents of Debian's package: one whose own check fails, and one that lacks what it needs.
 #[test]
+#[ignore = "needs root"]
 fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
     let bench = Bench::in_cgroup();
     let path = |name: &str| bench.dir.path().join(name).display().to_string();
@@ -166,6 +170,7 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_resource_whose_monitor_hangs_twice_has_failed() {
     const HANGS: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
         case \"$1\" in\nstart) touch runs ;;\nstop) rm -f runs hangs ;;\n\
@@ -196,6 +201,7 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
 
 /// A start program is not interrupted, since nobody would know what it has left. What comes after it does not start any more.
 #[test]
+#[ignore = "needs root"]
 fn a_stop_ends_a_start_between_two_parts() {
     let bench = Bench::in_cgroup();
     let slow =
@@ -222,6 +228,7 @@ fn mount(arguments: &[&str]) {
 
 /// Below a bind mount is a whole file system, with the agent and the operator's shell.
 #[test]
+#[ignore = "needs root"]
 fn an_unmount_spares_what_does_not_use_the_mount() {
     // SAFETY: it concerns this thread alone, which ends with the test.
     assert_eq!(unsafe { nix::libc::unshare(nix::libc::CLONE_NEWNS) }, 0);
@@ -252,6 +259,7 @@ fn an_unmount_spares_what_does_not_use_the_mount() {
 
 /// It may run on, and needs the parts before it until it has ended.
 #[test]
+#[ignore = "needs root"]
 fn a_part_that_may_run_keeps_those_before_it_until_it_is_stopped() {
     let bench = Bench::in_cgroup();
     let untold = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");

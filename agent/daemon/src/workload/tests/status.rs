@@ -1,12 +1,11 @@
 //! Looks at a workload, by status programs of all kinds.
 
-use std::path::Path;
-
 use super::super::command::Command;
 use super::super::driver::Driver;
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn an_exit_status_is_read_as_the_lsb_says() {
     for (status, read) in [
         ("exit 0", Some(Observed::Running)),
@@ -27,6 +26,7 @@ fn an_exit_status_is_read_as_the_lsb_says() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_status_program_that_talks_without_end_is_bounded() {
     let bench = Bench::in_cgroup();
     run(async {
@@ -44,6 +44,7 @@ fn a_status_program_that_talks_without_end_is_bounded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_status_program_that_hangs_is_unknown_and_killed() {
     let bench = Bench::in_cgroup();
     run(async {
@@ -63,10 +64,17 @@ fn a_status_program_that_hangs_is_unknown_and_killed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
     // A frozen process does not die: as near to a process on a dead NFS mount as a test gets.
-    let freezer = Path::new("/sys/fs/cgroup/freezer").join(format!("palisade-test-{}", std::process::id()));
-    fs::create_dir(&freezer).expect("this test needs the freezer of cgroup v1");
+    // Only the freezer of cgroup v1 does that, which Debian does not mount by itself.
+    let hierarchy = std::env::temp_dir().join(format!("palisade-freezer-{}", std::process::id()));
+    fs::create_dir(&hierarchy).unwrap();
+    let mut mount = std::process::Command::new("mount");
+    let mounted = mount.args(["-t", "cgroup", "-o", "freezer", "freezer"]).arg(&hierarchy).status();
+    assert!(mounted.unwrap().success(), "this test needs the freezer of cgroup v1");
+    let freezer = hierarchy.join(format!("palisade-test-{}", std::process::id()));
+    fs::create_dir(&freezer).unwrap();
     let bench = Bench::in_cgroup();
     run(async {
         let path = freezer.display();
@@ -98,10 +106,13 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
         }
     });
     fs::remove_dir(&freezer).unwrap();
+    assert!(std::process::Command::new("umount").arg(&hierarchy).status().unwrap().success());
+    fs::remove_dir(&hierarchy).unwrap();
 }
 
 /// SAFE-12: such looks come again and again, and hold a thread each.
 #[test]
+#[ignore = "needs root"]
 fn while_a_look_for_a_program_hangs_no_other_one_is_begun() {
     let bench = Bench::in_cgroup();
     run(async {

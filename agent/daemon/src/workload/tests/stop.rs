@@ -4,6 +4,7 @@ use super::super::cgroup::Cgroup;
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run(async {
@@ -18,6 +19,7 @@ fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_a_graceful_stop_leaves_behind_is_swept_up() {
     let bench = Bench::in_cgroup();
     run(async {
@@ -30,6 +32,7 @@ fn what_a_graceful_stop_leaves_behind_is_swept_up() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
     let short = Duration::from_millis(200);
     for (stop, stop_timeout, said) in [
@@ -51,6 +54,7 @@ fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_cgroup_kill_every_process_is_met_one_by_one() {
     let parent = TestCgroup::new();
     let below = parent.0.join("below");
@@ -78,6 +82,7 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
     let parent = TestCgroup::new();
     let cgroup = Cgroup::at(parent.0.join("w"));

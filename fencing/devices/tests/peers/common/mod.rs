@@ -29,7 +29,7 @@ pub const GUID: &str = "a123456789abcdefa123456789abcde1";
 pub const USER: &str = "admin";
 pub const PASSWORD: &str = "secret";
 /// A BMC that does not answer in this time will not.
-const START_WAIT: Duration = Duration::from_secs(30);
+const START_WAIT: Duration = Duration::from_secs(120);
 const START_TRIES: u32 = 5;
 
 /// Name, password, IPMI privilege level.

@@ -33,7 +33,7 @@ const ROOT: &str = "/redfish/v1/";
 const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 /// `secret`, as htpasswd writes it with bcrypt.
 const HTPASSWD: &str = "admin:$2b$04$e59YmiJ3oCWCg3ZNB61O1OQU0Z7SGRdKmBCZMNvuNZXnagKKUZ1Ra\n";
-const START_WAIT: Duration = Duration::from_secs(20);
+const START_WAIT: Duration = Duration::from_secs(120);
 
 /// `tls` has the lines of `cluster.toml` about the certificate. Without them, the device uses plain HTTP.
 pub(crate) fn device(

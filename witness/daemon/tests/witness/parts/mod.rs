@@ -20,7 +20,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The limit of every wait: far beyond what it takes on a loaded machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 
 /// A directory of its own for one test, removed afterwards.
 pub(crate) struct Directory(PathBuf);

@@ -58,6 +58,7 @@ fn programs_answer_in_english() {
 }
 
 #[test]
+#[ignore = "needs root and openssh-client"]
 fn secrets_that_cannot_serve_are_named() {
     let dir = TempDir::new();
     let path = |name: &str| dir.path().join(name);
@@ -114,6 +115,7 @@ fn secrets_that_cannot_serve_are_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_root_it_says_that_it_needs_root() {
     let dir = TempDir::new();
     let key = dir.path().join("key");
@@ -184,6 +186,7 @@ fn write_secret(path: &Path, text: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn schedules_are_said_back_in_words() {
     let text = summary(&configuration(&with_jobs(&TempDir::new(), JOBS)).unwrap());
     let schedules: Vec<&str> =
@@ -201,6 +204,7 @@ fn schedules_are_said_back_in_words() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
     let dir = TempDir::new();
     let cluster = configuration(&with_jobs(&dir, JOBS)).unwrap();
@@ -229,6 +233,7 @@ fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
 
 /// The other hosts still have the previous file while they check.
 #[test]
+#[ignore = "needs root"]
 fn a_push_is_judged_by_the_new_environment() {
     let dir = TempDir::new();
     let config = with_jobs(&dir, JOBS);

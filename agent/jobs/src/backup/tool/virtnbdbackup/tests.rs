@@ -47,6 +47,7 @@ fn files_in(folder: &Path) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs qemu-utils"]
 fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     use std::os::unix::fs::MetadataExt;
     let (root, own, run) = (tempfile::tempdir().unwrap(), maker("one"), Run::for_questions());
