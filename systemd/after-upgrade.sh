@@ -12,6 +12,8 @@ if /usr/bin/palisade check config >/dev/null 2>&1; then
     "$restart" try-restart palisade.service >/dev/null
     # A job that is under way goes on.
     "$restart" try-restart palisade-jobs.service >/dev/null
+    # Keepers outlive the agent. The command names those that it has to leave alone.
+    /usr/bin/palisade copy restart-keepers || true
 else
     echo "palisade: the agent still runs the previous version, because the new one rejects the configuration. See 'palisade check config', then run 'systemctl restart palisade'" >&2
 fi

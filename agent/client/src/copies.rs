@@ -77,6 +77,12 @@ pub fn keeper_socket(run_dir: &Path, kind: &str, name: &str) -> PathBuf {
     run_dir.join(format!("copy-{kind}-{name}.sock"))
 }
 
+/// The supervisor of the program at this socket holds a lock on this file for as long as it runs.
+#[must_use]
+pub fn supervisor_lock(keeper_socket: &Path) -> PathBuf {
+    keeper_socket.with_added_extension("lock")
+}
+
 /// This file exists while the standby that is kept at this socket is open for a guest that arrives.
 #[must_use]
 pub fn open_mark(keeper_socket: &Path) -> PathBuf {
@@ -159,4 +165,10 @@ pub struct CopyDetails {
     /// The newest reading of the database server.
     #[serde(default)]
     pub server: Option<ServerStatus>,
+    /// The program's version of Palisade. Absent before 0.4.0.
+    #[serde(default)]
+    pub version: Option<String>,
+    /// The program's process id, which the agent learns from the socket.
+    #[serde(skip)]
+    pub pid: Option<i32>,
 }

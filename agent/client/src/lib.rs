@@ -26,6 +26,7 @@ pub mod routes;
 pub mod statement;
 pub mod tokens;
 pub mod verdict;
+pub mod versions;
 mod words;
 
 use serde::{Deserialize, Serialize};

@@ -1,12 +1,14 @@
 //! The loop that every kind of data has in common: it takes the agent's orders, and looks at the data in between.
 
 use std::mem::discriminant;
+use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
 };
+use palisade_client::versions::VERSION;
 use palisade_core::action::CopyOrder;
 use palisade_proto::HostId;
 
@@ -24,6 +26,9 @@ const ATTEMPT: Duration = Duration::from_secs(1);
 pub(crate) trait Store {
     /// The user whose rights the keeper needs. `None`: those of root.
     fn user(&self) -> Option<&'static str>;
+
+    /// Ends the work that an earlier keeper at this socket has left behind, and that would do harm.
+    fn replace_keeper(&mut self, _socket: &Path) {}
 
     /// Whether the data accepts writes on this host, or is about to.
     fn is_primary(&self) -> bool;
@@ -177,7 +182,8 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
         said = why;
         let details = store.details();
         if details != told {
-            agent.tell(&CopyMessage::Details(Box::new(details.clone())));
+            let version = Some(VERSION.to_owned());
+            agent.tell(&CopyMessage::Details(Box::new(CopyDetails { version, ..details.clone() })));
             told = details;
         }
     }

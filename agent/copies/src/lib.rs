@@ -71,6 +71,7 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         Verb::Keep => {
             let (events, received) = channel();
             link::listen(socket, events)?;
+            store.replace_keeper(socket);
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
@@ -98,7 +99,7 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
 
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
 fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
-    let path = socket.with_added_extension("lock");
+    let path = palisade_client::copies::supervisor_lock(socket);
     let lock = std::fs::File::create(&path).map_err(files::at(&path))?;
     // The agent starts another one if it finds no keeper in such a moment.
     if lock.try_lock().is_err() {

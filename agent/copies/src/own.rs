@@ -2,11 +2,12 @@
 //!
 //! The data never waits for its copies, so no standby counts as complete. One takes over only if its loss is accepted.
 
+mod orphan;
 mod program;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use palisade_client::copies::{CopyDetails, CopySettings};
@@ -46,6 +47,8 @@ pub(crate) struct Own {
     promotion: Option<Running>,
     following: Option<HostId>,
     follow: Option<Running>,
+    /// Where a keeper records the process of `follow`.
+    follow_file: Option<PathBuf>,
     next_follow: Instant,
     /// `follow` may overwrite data that only this host has.
     may_replace: bool,
@@ -70,6 +73,7 @@ impl Own {
             promotion: None,
             following: None,
             follow: None,
+            follow_file: None,
             next_follow: now,
             may_replace: false,
             keeps_old: false,
@@ -154,9 +158,9 @@ impl Own {
         let old = if self.keeps_old { format!("old-{}", file.register.term) } else { String::new() };
         environment.insert("PALISADE_KEEP_AS", old);
         let does = format!("copies from {}", there.name);
-        self.follow = Some(program::start(&self.programs.follow, &environment)?);
+        let pid = self.follow.insert(program::start(&self.programs.follow, &environment)?).id();
         self.details.does = does;
-        Ok(())
+        self.follow_file.as_ref().map_or(Ok(()), |file| orphan::record(file, pid))
     }
 
     fn look_at_follow(&mut self, agent: &Agent) -> Result<(), String> {
@@ -270,6 +274,10 @@ fn millis(time: Duration) -> u64 {
 impl Store for Own {
     fn user(&self) -> Option<&'static str> {
         None
+    }
+
+    fn replace_keeper(&mut self, socket: &Path) {
+        orphan::end(self.follow_file.insert(socket.with_added_extension("follow")));
     }
 
     fn is_primary(&self) -> bool {

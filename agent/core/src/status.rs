@@ -20,7 +20,7 @@ use crate::config::{Level, Policy};
 use crate::health::Verdict;
 
 pub use alarms::{ActiveAlarm, AlarmStatus};
-pub use copies::{CopiesStatus, CopyStatus, ServerStatus, Takeover};
+pub use copies::{CopiesStatus, CopyStatus, KeeperStatus, ServerStatus, Takeover};
 pub use drills::Exempt;
 pub use guests::{GuestStatus, MigrationStatus};
 pub use notes::NoteHead;
@@ -46,6 +46,9 @@ pub struct Status {
     pub cluster: String,
     /// This host.
     pub host: String,
+    /// The version of Palisade that this host's agent runs. Absent before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// This life's name.
     pub incarnation: String,
     /// Whether this life is admitted.

@@ -17,6 +17,7 @@ commands! {
     Origin(origin),
     Setup(setup),
     Upgrade(upgrade),
+    RestartKeepers(restart_keepers),
 }
 
 /// Show the copies of workloads' data, restart or reload their servers, make one anew, or turn a single database into two copies.

@@ -4,7 +4,8 @@ mod watch;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use palisade_client::forecast::{Going, predict};
@@ -15,7 +16,7 @@ use palisade_client::verdict::{
     Condition, Problem, Reboot, Verdict, ailing, could_start_on, outlook, unhealthy_probe_in_words,
     without_watchdog,
 };
-use palisade_client::{SOCKET, routes};
+use palisade_client::{SOCKET, routes, versions};
 use palisade_core::health::Verdict as Grade;
 
 use super::copy;
@@ -27,6 +28,8 @@ use crate::time::interval;
 const NOT_SAFE: u8 = 3;
 /// Of `--check`: something is down.
 const DOWN: u8 = 2;
+/// In an incident, the versions of the other hosts are not worth a longer wait.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a day, a time of day alone would mislead.
 const DAY_MS: u64 = 86_400_000;
 
@@ -85,12 +88,16 @@ fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
     if json {
         print(&text);
     } else {
+        let members = ask_members(socket, &status);
         copy::ask_others(socket, &mut status);
         palisade_client::guests::ask_their_hosts(socket, &mut status);
         let is_well = Verdict::of_members(&status, &others).condition == Condition::Well;
         let predictions =
             if is_well { routes::outlook().send(socket).unwrap_or_default() } else { Vec::new() };
         print(&render(&status, &others, &predictions, SystemTime::now()));
+        let members: Vec<Status> = members.collect();
+        let notes = versions::notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
+        notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
     }
     Ok(Verdict::of_members(&status, &others))
 }
@@ -98,6 +105,16 @@ fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
 /// A heartbeat only says that its host has a problem.
 fn ask_ailing(socket: &Path, status: &Status) -> Vec<Status> {
     ailing(status).filter_map(|host| socket::status_at(socket, host).ok()).collect()
+}
+
+/// Asks all other members at once. The iterator has the answers that arrive in time.
+fn ask_members(socket: &Path, status: &Status) -> impl Iterator<Item = Status> + use<> {
+    let (deadline, (answers, received)) = (Instant::now() + MEMBERS_TIMEOUT, channel());
+    for host in status.view.iter().filter(|host| **host != status.host) {
+        let (socket, host, answers) = (socket.to_owned(), host.clone(), answers.clone());
+        std::thread::spawn(move || socket::status_at(&socket, &host).map(|there| drop(answers.send(there))));
+    }
+    std::iter::from_fn(move || received.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
 }
 
 fn reboot(socket: &Path, host: &str, json: bool) -> Ended {

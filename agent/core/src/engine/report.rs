@@ -264,6 +264,7 @@ impl Engine {
                 .collect(),
             alarms,
             alarm_codes,
+            version: None,
             jobs: Vec::new(),
             notes: Vec::new(),
             exempt: self.exempt_status(now),

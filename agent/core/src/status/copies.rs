@@ -75,6 +75,19 @@ pub struct CopyStatus {
     /// The database server that has this copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerStatus>,
+    /// The process that keeps this copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeper: Option<KeeperStatus>,
+}
+
+/// The process that keeps a copy. It goes on when the agent restarts, so it may be of another version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeeperStatus {
+    /// Its process id.
+    pub pid: i32,
+    /// Its version of Palisade. Absent before 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 /// The newest reading of a database server. Restarts and reloads are confirmed by it.

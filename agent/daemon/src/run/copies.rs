@@ -8,7 +8,7 @@ use palisade_client::span;
 use palisade_core::Input;
 use palisade_core::action::CopyReport;
 use palisade_core::record::{AlarmCode, Subject};
-use palisade_core::status::{CopyStatus, Status};
+use palisade_core::status::{CopyStatus, KeeperStatus, Status};
 use palisade_proto::{Time, WorkloadId};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -93,6 +93,7 @@ fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
     copy.restart_pending.clone_from(&details.restart_pending);
     copy.notes.clone_from(&details.notes);
     copy.server.clone_from(&details.server);
+    copy.keeper = details.pid.map(|pid| KeeperStatus { pid, version: details.version.clone() });
     if !copy.is_primary() {
         copy.replay_behind_bytes = details.replay_behind_bytes;
         // The engine has said what keeps the host itself from a start, and for how long.

@@ -227,6 +227,7 @@ impl Agent {
     /// The engine's view, and what only the shell knows.
     pub(super) fn status(&mut self, now: Time) -> Status {
         let mut status = self.engine.status(now);
+        status.version = Some(palisade_client::versions::VERSION.to_owned());
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
         self.add_copy_details(&mut status, now);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();

@@ -98,6 +98,12 @@ impl Running {
         Self { output_max, ..self }
     }
 
+    /// Its process id.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// The moment of its start.
     #[must_use]
     pub fn begun(&self) -> Instant {

@@ -108,7 +108,7 @@ impl Servers<'_> {
         match (copy.answered, &copy.server) {
             (false, _) => Some(format!("{host} does not report its copy. See `palisade status` on {host}")),
             (true, None) => Some(format!(
-                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, end the process with the arguments `keep-copy keep` on {host}, which then starts again"
+                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, run `palisade copy restart-keepers` on {host}"
             )),
             (true, Some(_)) => None,
         }

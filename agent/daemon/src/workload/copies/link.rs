@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palisade_client::copies::{
-    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
+    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_proto::WorkloadId;
@@ -27,6 +27,8 @@ use crate::workload::report::Report;
 pub(super) const AGAIN: Duration = Duration::from_millis(100);
 /// How long the program may take until it begins with a command. It does nothing that takes long at other times.
 pub(super) const BEGINS: Duration = Duration::from_secs(10);
+/// A supervisor that has not brought its program back within this time is replaced.
+const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failed start of the program.
 const LATER: Duration = Duration::from_secs(5);
 /// A line of the program is never longer.
@@ -245,6 +247,7 @@ impl Link {
         let mut commands = self.received.lock().await;
         // Under systemd, a start ends the program of the start before. So each one gets twice the time, until the program answers.
         let (mut next_start, mut patience) = (tokio::time::Instant::now(), AGAIN);
+        let mut connected = tokio::time::Instant::now();
         while !reports.is_closed() {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) => {
@@ -254,8 +257,11 @@ impl Link {
                     }
                     // Nobody answers what was asked before.
                     self.state().asked.clear();
-                    (next_start, patience) = (tokio::time::Instant::now(), AGAIN);
+                    connected = tokio::time::Instant::now();
+                    (next_start, patience) = (connected, AGAIN);
                 }
+                // Under systemd, a start would stop the database together with the supervisor, which is about to start the program.
+                Err(_) if connected.elapsed() < SUPERVISOR_TIMEOUT && self.is_supervised() => {}
                 Err(_) if tokio::time::Instant::now() < next_start => {}
                 Err(_) => {
                     let keeper = self.state().keeper.clone();
@@ -276,6 +282,11 @@ impl Link {
         }
     }
 
+    fn is_supervised(&self) -> bool {
+        let lock = std::fs::File::open(supervisor_lock(&self.socket));
+        lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
+    }
+
     async fn speak(
         &self,
         id: WorkloadId,
@@ -292,6 +303,7 @@ impl Link {
         {
             send(stream, &command).await?;
         }
+        let pid = stream.peer_cred()?.pid();
         let (mut read, mut silence) = (Vec::new(), Silence::default());
         let mut signs = tokio::time::interval(SIGN_OF_LIFE_INTERVAL);
         signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -318,7 +330,10 @@ impl Link {
                     }
                     while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
                         let line: Vec<u8> = read.drain(..=end).collect();
-                        let message = serde_json::from_slice(&line)?;
+                        let mut message = serde_json::from_slice(&line)?;
+                        if let CopyMessage::Details(details) = &mut message {
+                            details.pid = pid;
+                        }
                         silence.end(matches!(message, CopyMessage::Begun(SIGN_OF_LIFE)));
                         self.hear(id, message, reports).await;
                     }

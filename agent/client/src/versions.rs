@@ -1,0 +1,166 @@
+//! Which agents and keepers run another version of Palisade, and which keepers can be restarted without harm. This module is pure.
+//!
+//! A keeper is the process that keeps a host's copy of a workload's data. It outlives the agent, so it also outlives an upgrade.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::all_of;
+use crate::status::{CopyRole, KeeperStatus, Status, WorkloadStatus};
+
+/// The version of this program.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The version that an agent or a keeper has told, in words.
+#[must_use]
+pub fn in_words(version: Option<&str>) -> String {
+    version.map_or_else(|| "a version before 0.4.0".to_owned(), |version| format!("version {version}"))
+}
+
+/// Sentences about the agents that do not run the `installed` version, and about the keepers that do not run the version of their agent.
+/// `hosts` has the status of each host that has answered.
+#[must_use]
+pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
+    let mut by_version: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
+    for status in hosts.iter().filter(|status| status.version.as_deref() != Some(installed)) {
+        by_version.entry(status.version.as_deref()).or_default().insert(&status.host);
+    }
+    let agents = by_version.into_iter().map(|(version, hosts)| {
+        let hosts = Vec::from_iter(hosts);
+        let (agents, run) = if hosts.len() == 1 { ("agent", "runs") } else { ("agents", "run") };
+        format!(
+            "The {agents} on {} {run} {}, and version {installed} is installed on this host",
+            all_of(&hosts),
+            in_words(version)
+        )
+    });
+    let keepers = hosts.iter().flat_map(|status| {
+        outdated_keepers(status).into_iter().map(|outdated| {
+            format!(
+                "The keeper of {} on {host} runs {}. Run `palisade copy restart-keepers` on {host}",
+                all_of(&outdated.workloads),
+                in_words(outdated.keeper.version.as_deref()),
+                host = status.host
+            )
+        })
+    });
+    agents.chain(keepers).collect()
+}
+
+/// A keeper that runs another version than the agent of its host.
+#[derive(Debug, PartialEq, Eq)]
+pub struct OutdatedKeeper<'a> {
+    /// Its process and its version.
+    pub keeper: &'a KeeperStatus,
+    /// The workloads whose data it keeps. All DRBD resources of a host have one keeper.
+    pub workloads: Vec<&'a str>,
+    /// Why a restart would destroy work or delay a takeover now.
+    pub obstacle: Option<String>,
+}
+
+/// The outdated keepers of the host that has given this status.
+#[must_use]
+pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
+    let mut by_process: BTreeMap<i32, OutdatedKeeper<'_>> = BTreeMap::new();
+    for workload in &status.workloads {
+        let Some(copy) = workload.copies.as_ref().and_then(|copies| copies.of(&status.host)) else {
+            continue;
+        };
+        let Some(keeper) = copy.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
+            continue;
+        };
+        let first = OutdatedKeeper { keeper, workloads: Vec::new(), obstacle: None };
+        let outdated = by_process.entry(keeper.pid).or_insert(first);
+        outdated.workloads.push(&workload.name);
+        outdated.obstacle = outdated.obstacle.take().or_else(|| obstacle(status, workload, &copy.state));
+    }
+    by_process.into_values().collect()
+}
+
+fn obstacle(status: &Status, workload: &WorkloadStatus, role: &CopyRole) -> Option<String> {
+    let name = &workload.name;
+    let migrates = workload.guest.as_ref().is_some_and(|guest| guest.migration.is_some());
+    if !status.quorate {
+        return Some("this host has no quorum".to_owned());
+    }
+    if migrates || !workload.not_yet_on.is_empty() || !workload.waits_for.is_empty() {
+        return Some(format!("{name} is starting, stopping or moving"));
+    }
+    match role {
+        CopyRole::Primary | CopyRole::Standby => None,
+        // A full copy takes hours, and would begin again.
+        CopyRole::Partial | CopyRole::Absent => Some(format!("the copy of {name} is not complete yet")),
+        CopyRole::Unknown | CopyRole::Other(_) => Some(format!("the state of the copy of {name} is unknown")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{CopiesStatus, CopyStatus, GuestStatus, MigrationStatus};
+
+    /// A host whose keepers are given by their workload, their process and their version.
+    fn host(name: &str, version: Option<&str>, keepers: &[(&str, i32, Option<&str>)]) -> Status {
+        let workload = |&(workload, pid, version): &(&str, i32, Option<&str>)| {
+            let keeper = Some(KeeperStatus { pid, version: version.map(str::to_owned) });
+            let copy =
+                CopyStatus { host: name.into(), state: CopyRole::Standby, keeper, ..Default::default() };
+            let copies = Some(CopiesStatus { hosts: vec![copy], ..Default::default() });
+            WorkloadStatus { name: workload.into(), copies, ..Default::default() }
+        };
+        Status {
+            host: name.into(),
+            quorate: true,
+            version: version.map(str::to_owned),
+            workloads: keepers.iter().map(workload).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn agents_and_keepers_of_other_versions_are_named() {
+        let now = Some("0.5.0");
+        let a = host("a", now, &[("shop", 7, now), ("mail", 8, None), ("wiki", 8, None)]);
+        // The keeper of b has the version of its agent, so its restart would change nothing.
+        let b = host("b", Some("0.4.0"), &[("shop", 7, Some("0.4.0"))]);
+        assert_eq!(
+            notes("0.5.0", &[&a, &host("d", None, &[]), &b, &host("c", None, &[])]),
+            [
+                "The agents on c and d run a version before 0.4.0, and version 0.5.0 is installed on this host",
+                "The agent on b runs version 0.4.0, and version 0.5.0 is installed on this host",
+                "The keeper of mail and wiki on a runs a version before 0.4.0. Run `palisade copy restart-keepers` on a",
+            ]
+        );
+        assert_eq!(notes("0.4.0", &[&b]), [""; 0]);
+    }
+
+    #[test]
+    fn a_keeper_is_not_restarted_while_any_of_its_workloads_needs_it() {
+        fn role(status: &mut Status, role: CopyRole) {
+            status.workloads[1].copies.as_mut().unwrap().hosts[0].state = role;
+        }
+        let moves = Some("wiki is starting, stopping or moving");
+        let cases: [(fn(&mut Status), _); 8] = [
+            (|_| (), None),
+            (|status| role(status, CopyRole::Primary), None),
+            (|status| role(status, CopyRole::Partial), Some("the copy of wiki is not complete yet")),
+            (|status| role(status, CopyRole::Unknown), Some("the state of the copy of wiki is unknown")),
+            (|status| status.quorate = false, Some("this host has no quorum")),
+            (|status| status.workloads[1].not_yet_on.push("b".into()), moves),
+            (|status| status.workloads[1].waits_for.push("b".into()), moves),
+            (
+                |status| {
+                    let migration = Some(MigrationStatus::default());
+                    status.workloads[1].guest = Some(GuestStatus { migration, ..Default::default() });
+                },
+                moves,
+            ),
+        ];
+        for (change, expected) in cases {
+            let mut status =
+                host("a", Some("0.4.0"), &[("mail", 8, None), ("wiki", 8, None), ("www", 8, None)]);
+            change(&mut status);
+            let [outdated] = outdated_keepers(&status).try_into().unwrap();
+            assert_eq!(outdated.obstacle.as_deref(), expected);
+        }
+    }
+}
