@@ -41,9 +41,11 @@ pub mod workload;
 use std::path::Path;
 use std::process::ExitCode;
 
-// A program whose rules can be broken guards nobody.
-const _: () =
-    assert!(!palisade_proto::mutant::MUTABLE, "the Cargo feature `mutants` may be used only in tests");
+// The rules of a release cannot be broken.
+const _: () = assert!(
+    cfg!(debug_assertions) || !palisade_proto::mutant::MUTABLE,
+    "build palisade-proto without debug assertions"
+);
 
 /// The program `palisade-agent`. Its only argument is the configuration file, which `palisade agent` names.
 #[must_use]

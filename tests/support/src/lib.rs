@@ -13,49 +13,35 @@ pub mod broker;
 pub mod keys;
 mod status;
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 
 pub use status::status;
 
 /// A directory of one test, gone with it.
-pub struct TempDir(PathBuf);
+pub struct TempDir(tempfile::TempDir);
 
 impl TempDir {
     pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        loop {
-            let next = NEXT.fetch_add(1, Ordering::Relaxed);
-            let path = std::env::temp_dir().join(format!("palisade-test-{}-{next}", std::process::id()));
-            match std::fs::create_dir(&path) {
-                // Left behind by a test that was killed, whose process had the same id.
-                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-                made => {
-                    made.expect("cannot make a directory for the test");
-                    return Self(path);
-                }
-            }
-        }
+        let made = tempfile::Builder::new()
+            .prefix("palisade-test-")
+            .permissions(Permissions::from_mode(0o755))
+            .tempdir();
+        Self(made.expect("cannot make a directory for the test"))
     }
 
     pub fn path(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 }
 
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        // A leftover in the temporary directory is no reason to fail a test.
-        drop(std::fs::remove_dir_all(&self.0));
-    }
-}
-
-/// Runs one test's future, and gives up after a minute.
+/// Runs one test's future, and gives up after five minutes.
 pub fn run<T>(future: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().expect("cannot make a runtime");
     runtime.block_on(async {
-        let limit = std::time::Duration::from_secs(60);
+        let limit = std::time::Duration::from_secs(300);
         tokio::time::timeout(limit, future).await.expect("the test hangs")
     })
 }

@@ -43,8 +43,11 @@ const THREAD_STACK_BYTES: usize = 256 * 1024;
 /// Exit status for a wrong command line or configuration.
 const EXIT_USAGE: u8 = 2;
 
-// A program whose rules can be broken guards nobody.
-const _: () = assert!(!palisade_proto::mutant::MUTABLE, "the feature `mutants` is only for tests");
+// The rules of a release cannot be broken.
+const _: () = assert!(
+    cfg!(debug_assertions) || !palisade_proto::mutant::MUTABLE,
+    "build palisade-proto without debug assertions"
+);
 
 /// The program.
 #[must_use]

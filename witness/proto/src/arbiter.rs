@@ -82,7 +82,6 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
         if ask.kind != AskKind::Beacon && !ask.view.contains(ask.from) {
             return Err(Ignored::NotInOwnView);
         }
-        #[cfg(feature = "mutants")]
         if mutant::on(Mutant::WitnessSkipsSilence) {
             self.voter.end_silence();
         }

@@ -139,8 +139,7 @@ impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
     }
 
     /// Ends the silent period before its time.
-    #[cfg(feature = "mutants")]
-    pub fn end_silence(&mut self) {
+    pub(crate) fn end_silence(&mut self) {
         self.may_grant_from = Time(0);
     }
 

@@ -1,11 +1,8 @@
 //! The witness's rules (PROTOCOL, "Witness"), and the counterexamples of PROTOCOL that concern the witness.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
-
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::name;
+use crate::common::name;
 use palisade_proto::arbiter::{BEACON_TTL, SmallArbiter};
 use palisade_proto::time::voter_length;
 use palisade_proto::{Arbiter, Ask, AskKind, Drift, Duration, Ignored, Incarnation, Names, Time, Verdict};

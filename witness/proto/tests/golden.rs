@@ -1,9 +1,6 @@
 //! Golden bytes of each wire version, one file a message. They are never edited: other bytes are another version.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-mod common;
-
-use common::{bare, full, name};
+use crate::common::{bare, full, name};
 use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
 use palisade_proto::message::{
     AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence,

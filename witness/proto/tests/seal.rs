@@ -1,6 +1,5 @@
 //! Sealing: only the right key, cluster, kind, sender, life and seq open a datagram.
 #![cfg(feature = "seal")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
 use palisade_proto::seal::{
     Keyring, KeyringError, Kind, OpenError, Opener, RootKey, RootKeyError, SealError, Sealer, Sender,

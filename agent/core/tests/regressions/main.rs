@@ -29,7 +29,7 @@ mod isolation;
 mod leaving;
 mod migration;
 mod moves;
-#[cfg(feature = "mutants")]
+#[cfg(debug_assertions)]
 mod mutants;
 mod neighbours;
 mod packets;

@@ -1,12 +1,26 @@
 //! Rules that are broken on purpose, to see whether the tests of this folder notice it. The simulation and the exploration cannot break them.
 
+#![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
+
 use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{budget, copies, drills, migration, neighbours, power, power_down, sites};
 
-/// A rule is broken for the whole process, so no other test may run in it: nextest gives each test a process of its own.
 #[test]
 fn a_broken_rule_fails_its_test() {
+    // A rule is broken for the whole process, and `cargo test` runs other tests in this one. So the test runs again, alone.
+    const ALONE: &str = "PALISADE_TEST_IS_ALONE";
+    if std::env::var_os(ALONE).is_none() {
+        let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+        let ended = again
+            .args(["--exact", "mutants::a_broken_rule_fails_its_test"])
+            .env(ALONE, "yes")
+            .output()
+            .unwrap();
+        let output = String::from_utf8_lossy(&ended.stdout);
+        assert!(output.contains("ok. 1 passed"), "{output}");
+        return;
+    }
     for mutant in Mutant::IN_REGRESSION_TESTS {
         let test: fn() = match mutant {
             Mutant::ShutDownPoweredOn => {

@@ -1,5 +1,7 @@
 //! `explore [SCENE...]`: every history of a scene within its bounds, over the shipped engines, voters and arbiter.
 
+#![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
+
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -27,7 +29,6 @@ struct Arguments {
     #[arg(long, default_value_t = 80)]
     tail: usize,
     /// Break this rule; a failure is expected.
-    #[cfg(feature = "mutants")]
     #[arg(long)]
     mutant: Option<String>,
 }
@@ -46,7 +47,6 @@ fn main() -> ExitCode {
         eprintln!("explore: there is no scene `{unknown}`; all are: {}", names.join(", "));
         return ExitCode::FAILURE;
     }
-    #[cfg(feature = "mutants")]
     if let Some(name) = &arguments.mutant {
         use palisade_proto::mutant::{Mutant, break_rule};
         let Some(mutant) = Mutant::ALL.iter().find(|mutant| mutant.name() == *name) else {

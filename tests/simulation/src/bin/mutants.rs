@@ -1,7 +1,9 @@
 //! `mutants [NAME...]`: breaks one rule of the shipped code at a time and looks for the first seed, or for the scene of the
 //! exploration, that sees it.
 //!
-//! A mutant that survives is a hole in the checks. Prints the tables of `tests/README.md`.
+//! A mutant that survives is a hole in the checks. Prints a table of the rules.
+
+#![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
 
 use std::process::ExitCode;
 use std::time::Instant;
