@@ -14,11 +14,10 @@ use crate::lab::hardware::{Hardware, Systemd};
 use crate::lab::inside::SHARED;
 use crate::lab::services::WitnessCluster;
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, shell};
+use crate::lab::{Lab, earlier_palisade, shell};
 use crate::scenario;
 
-/// Building the image downloads some 60 MB when it is done for the first time. In the suite, it gets only the processor time that the
-/// scenarios leave.
+/// Building the image downloads some 60 MB when it is done for the first time.
 const BUILD_LIMIT: Duration = Duration::from_secs(1800);
 /// Up within a second, alone.
 const BOOT_LIMIT: Duration = Duration::from_secs(60);
@@ -186,7 +185,14 @@ fn is_up(lab: &Lab, host: &str) -> Result<()> {
 fn install_on(lab: &Lab, host: &str, name: &str) -> Result<()> {
     // The configuration is there already, as a tool that lays out hosts has it.
     let install = format!("dpkg --install {SHARED}/packages/{name}.deb");
-    lab.shell(host, &format!("{install} && systemctl enable --now {name}"))
+    lab.shell(host, &install)?;
+    if let Some(release) = lab.hardware.agent.get(host) {
+        let earlier = lab.dir.join("shared/packages").join(host);
+        shell::make_dir(&earlier)?;
+        crate::lab::install(&earlier_palisade(release)?, &earlier)?;
+        lab.shell(host, &format!("install {SHARED}/packages/{host}/* /usr/bin"))?;
+    }
+    lab.shell(host, &format!("systemctl enable --now {name}"))
 }
 
 /// What agent and witness said on a machine, and systemd of them, also when it has no power.

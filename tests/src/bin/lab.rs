@@ -15,6 +15,7 @@ use palisade_tests::measure::{
     throughput, ups, verdicts,
 };
 use palisade_tests::scenario::{self, parse};
+use palisade_tests::side_by_side::per_processor;
 use palisade_tests::{guests, machines};
 
 /// A lab of real agents, BMCs, broker and witness on this machine.
@@ -22,12 +23,19 @@ use palisade_tests::{guests, machines};
 struct Arguments {
     #[command(subcommand)]
     command: Command,
+    /// Ends with this process, which began it. The last line then says how much processor time it has used.
+    #[arg(long, hide = true)]
+    part_of: Option<i32>,
 }
 
 #[derive(Subcommand)]
 enum Command {
     /// The demonstration: a host dies, is fenced, and its workload comes back.
-    Demo,
+    Demo {
+        /// Also lists each step of the failover.
+        #[arg(long)]
+        records: bool,
+    },
     /// Measures recovery times, what an agent of eight takes, the witness with 1,000 clusters, and BMC orders beside ipmitool's and
     /// fence_ipmilan's.
     Bench {
@@ -174,24 +182,33 @@ enum Command {
         /// Their names, or `all`.
         #[arg(required = true)]
         names: Vec<String>,
-        /// How many at a time.
-        #[arg(long, default_value_t = 3)]
+        /// How many at a time, at most.
+        #[arg(long, default_value_t = per_processor(5))]
+        jobs: usize,
+    },
+    /// Runs commands of the lab side by side, as the processors have time, and says which passed.
+    Together {
+        /// Each command is one argument, such as "play ups" or "drills --count 3".
+        #[arg(required = true)]
+        commands: Vec<String>,
+        /// How many at a time, at most.
+        #[arg(long, default_value_t = per_processor(5))]
         jobs: usize,
     },
     /// Boots virtual machines and checks what needs a kernel of its own, and says which checks passed.
     Guests {
         /// Their names; all when there is none.
         names: Vec<String>,
-        /// How many at a time.
-        #[arg(long, default_value_t = 2)]
+        /// How many at a time, at most.
+        #[arg(long, default_value_t = per_processor(1))]
         jobs: usize,
     },
     /// Boots machines with a real systemd, installs the Debian packages there, plays scenarios, and says which passed.
     Machines {
         /// Their names; all when there is none.
         names: Vec<String>,
-        /// How many at a time.
-        #[arg(long, default_value_t = 2)]
+        /// How many at a time, at most.
+        #[arg(long, default_value_t = per_processor(1))]
         jobs: usize,
     },
     /// Downloads and builds what the guests and these machines boot, so that they need not wait for it later.
@@ -203,9 +220,6 @@ enum Command {
     Play {
         /// Its name.
         name: String,
-        /// (of `scenario` and `machines`) Ends with this process, which began it.
-        #[arg(long, hide = true)]
-        part_of: Option<i32>,
     },
     /// Builds a lab and keeps it until it is interrupted, for a look around.
     Up {
@@ -263,12 +277,18 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let command = Arguments::parse().command;
+    let Arguments { command, part_of } = Arguments::parse();
     match shell::own_program()
-        .and_then(|_| postgres::provide(&postgres::version()))
+        .and_then(|_| part_of.map_or(Ok(()), cleanup::end_with))
+        .and_then(|()| postgres::provide(&postgres::version()))
         .and_then(|()| run(command))
     {
-        Ok(code) => code,
+        Ok(code) => {
+            if part_of.is_some() {
+                println!("{:.1} s CPU", cleanup::processor_time().as_secs_f64());
+            }
+            code
+        }
         Err(trouble) => {
             eprintln!("lab: {trouble}");
             ExitCode::FAILURE
@@ -278,7 +298,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Demo => demo::run()?,
+        Command::Demo { records } => demo::run(records)?,
         Command::Backups { speed: Some(turns), mib, only, .. } => {
             backups::speed(turns, mib, only.as_deref())?
         }
@@ -333,10 +353,8 @@ fn run(command: Command) -> Result<ExitCode> {
             machines::prepare(&names)?;
             guests::checks::prepare()?;
         }
-        Command::Play { name, part_of } => {
-            part_of.map_or(Ok(()), cleanup::end_with)?;
-            scenario::play(&name)?;
-        }
+        Command::Play { name } => scenario::play(&name)?,
+        Command::Together { commands, jobs } => return Ok(code(scenario::run_together(&commands, jobs))),
         Command::Up { hardware } => up(&hardware)?,
         Command::Janitor { id } => cleanup::janitor(&id)?,
         Command::Host { dir } => inside::main(&dir)?,

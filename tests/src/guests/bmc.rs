@@ -3,7 +3,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Rack;
 use super::process::Process;
@@ -100,7 +100,7 @@ impl Bmc {
         let mut process = Process::start(rack, name, &dir, "ipmi_sim", &arguments)?;
         let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, system);
         let is_up = |process: &Process| process.is_open("udp", lan) && process.is_open("tcp", inside);
-        wait::until_quick(Instant::now() + START_LIMIT, || is_up(&process) || process.has_ended());
+        wait::until_quick(wait::deadline(START_LIMIT), || is_up(&process) || process.has_ended());
         if process.has_ended() || !is_up(&process) {
             return Err(process.said(format!("{name}: ipmi_sim (package openipmi) did not open its ports:")));
         }

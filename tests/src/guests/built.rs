@@ -13,7 +13,7 @@ use crate::lab::trouble::{Context, Result, Trouble};
 const LIMIT: Duration = Duration::from_secs(1200);
 
 /// What tests/all.sh builds first, so that nothing is left to be built; beside it the example `reservations`.
-const TESTS: &[&str] = &["test", "--no-run", "--lib", "--bins", "--tests"];
+const TESTS: &[&str] = &["test", "--no-run", "--tests"];
 
 /// Names a file with what cargo said when it built them: asked again, it would wait for another build to end.
 const BUILT: &str = "PALISADE_TESTS_BUILT";

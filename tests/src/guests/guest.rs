@@ -54,7 +54,7 @@ impl Default for Hardware {
     fn default() -> Self {
         Self {
             boots: Kernel::Stable,
-            memory_mib: 384,
+            memory_mib: 768,
             kernel: String::new(),
             devices: Vec::new(),
             files: Files::default(),
@@ -221,13 +221,15 @@ impl Guest {
     /// # Errors
     /// It does not come up.
     pub fn boots(&mut self) -> Result<()> {
-        match self.commands.line(Instant::now() + BOOT_LIMIT) {
+        match self.commands.line(wait::deadline(BOOT_LIMIT)) {
             Ok(Some(word)) if word == "ready" => {
                 self.unanswered = None;
                 Ok(())
             }
             Ok(Some(word)) => Err(self.with_console(format!("its init said: {word}"))),
-            Ok(None) => Err(self.with_console(format!("not up after {} s", BOOT_LIMIT.as_secs()))),
+            Ok(None) => {
+                Err(self.with_console(format!("not up after {} s", wait::limit(BOOT_LIMIT).as_secs())))
+            }
             Err(trouble) => Err(self.with_console(trouble)),
         }
     }
@@ -275,13 +277,15 @@ impl Guest {
             return Err(self.trouble(format!("it has not answered yet to: {before}")));
         }
         self.unanswered = Some(command.to_owned());
-        let answer = self.commands.send(command).and_then(|()| self.answer(Instant::now() + limit));
+        let answer = self.commands.send(command).and_then(|()| self.answer(wait::deadline(limit)));
         match answer {
             Ok(Some(done)) => {
                 self.unanswered = None;
                 Ok(done)
             }
-            Ok(None) => Err(self.trouble(format!("no answer after {} s to: {command}", limit.as_secs()))),
+            Ok(None) => {
+                Err(self.trouble(format!("no answer after {} s to: {command}", wait::limit(limit).as_secs())))
+            }
             Err(trouble) => Err(self.trouble(format!("{command}: {trouble}"))),
         }
     }
@@ -307,6 +311,7 @@ impl Guest {
     /// # Errors
     /// It does not within `limit`, or the guest does not answer.
     pub fn wait_for(&mut self, limit: Duration, condition: &str) -> Result<()> {
+        let limit = wait::limit(limit);
         let seconds = limit.as_secs();
         let command = format!(
             "now() {{ cut -d. -f1 /proc/uptime; }}; end=$(($(now) + {seconds})) pause=0; until {condition}; do [ $(now) -lt $end ] || exit 1; \
@@ -413,7 +418,7 @@ impl Guest {
 
 fn accept(listener: &UnixListener, process: &mut Process) -> Result<UnixStream> {
     let mut connected = None;
-    wait::until_quick(Instant::now() + CONNECT_LIMIT, || {
+    wait::until_quick(wait::deadline(CONNECT_LIMIT), || {
         connected = listener.accept().ok();
         connected.is_some() || process.has_ended()
     });

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Rack;
 use crate::lab::shell;
@@ -78,7 +78,7 @@ impl Process {
         let state = u8::from(frozen).to_string();
         fs::write(self.cgroup.join("cgroup.freeze"), &state).during("cgroup.freeze")?;
         let want = format!("frozen {state}");
-        let so = wait::until_quick(Instant::now() + FREEZE_LIMIT, || {
+        let so = wait::until_quick(wait::deadline(FREEZE_LIMIT), || {
             fs::read_to_string(self.cgroup.join("cgroup.events")).is_ok_and(|events| events.contains(&want))
         });
         if so { Ok(()) } else { Err(Trouble::new(format!("{}: not {want}", self.cgroup.display()))) }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::wire::Wire;
 use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::wait;
 
 /// The monitor answers within milliseconds, unless the machine is busy.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
@@ -23,7 +24,7 @@ impl Qmp {
     /// Says hello on a monitor that has just connected.
     pub(super) fn greet(stream: UnixStream) -> Result<Self> {
         let mut qmp = Self { wire: Wire::new(stream), events: VecDeque::new() };
-        qmp.next(Instant::now() + ANSWER_LIMIT)?.during("QMP: the greeting")?;
+        qmp.next(wait::deadline(ANSWER_LIMIT))?.during("QMP: the greeting")?;
         qmp.order("qmp_capabilities", &json!({}))?;
         Ok(qmp)
     }
@@ -34,7 +35,7 @@ impl Qmp {
     /// QEMU refuses it, does not answer, or has ended.
     pub fn order(&mut self, name: &str, arguments: &Value) -> Result<Value> {
         self.wire.send(&json!({ "execute": name, "arguments": arguments }).to_string()).during(name)?;
-        let deadline = Instant::now() + ANSWER_LIMIT;
+        let deadline = wait::deadline(ANSWER_LIMIT);
         loop {
             let mut word = self.next(deadline).during(name)?.during(format!("QMP: an answer to {name}"))?;
             if let Some(error) = word.get("error") {

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::process::Process;
 use super::{Bmc, Rack};
@@ -68,7 +68,7 @@ impl Redfish {
     /// It does not come up.
     pub fn wait(&mut self) -> Result<()> {
         let (process, address) = (&mut self.process, self.address);
-        wait::until_quick(Instant::now() + START_LIMIT, || {
+        wait::until_quick(wait::deadline(START_LIMIT), || {
             process.is_open("tcp", address) || process.has_ended()
         });
         if process.is_open("tcp", address) {

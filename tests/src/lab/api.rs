@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::power::Machine;
 use super::trouble::{Context, Result, Trouble};
 
-/// An agent answers in milliseconds; a frozen one never does.
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+/// An agent answers in milliseconds, unless it waits for a processor.
+const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
 /// The agent's own view of the cluster (`palisade status --json`).
 ///
@@ -43,6 +43,9 @@ pub fn metric(machine: &Machine, name: &str) -> Result<u64> {
 
 /// The body of what the agent answers to a GET.
 fn ask(machine: &Machine, path: &str) -> Result<String> {
+    if machine.is_frozen() {
+        return Err(Trouble::new(format!("{} hangs", machine.name)));
+    }
     let pid = machine.init_pid()?;
     let socket = format!("/proc/{pid}/root/run/palisade/agent.sock");
     let mut stream = UnixStream::connect(&socket).during(format!("{}: agent.sock", machine.name))?;

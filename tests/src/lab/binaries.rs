@@ -11,7 +11,7 @@ use super::trouble::{Context, Result, Trouble};
 pub struct Binaries {
     /// The command line. The agent lies beside it.
     pub palisade: PathBuf,
-    /// The witness.
+    /// The witness. Only a lab with a witness needs it.
     pub witness: PathBuf,
 }
 
@@ -24,7 +24,7 @@ impl Binaries {
         let lab = shell::own_program()?;
         let dir = lab.parent().during("the lab's directory")?;
         let found = Self { palisade: dir.join("palisade"), witness: dir.join("palisade-witness") };
-        for binary in [&found.palisade, &found.agent(), &found.witness] {
+        for binary in [&found.palisade, &found.agent()] {
             if !binary.exists() {
                 return Err(Trouble::new(format!(
                     "{} is not there; build it: cargo build --bins",
@@ -60,17 +60,34 @@ pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The command line of the version before this one, as `tests/previous.sh` builds it. Its other programs lie beside it.
+/// The command line of an earlier release, as `tests/previous.sh` builds it. Its other programs lie beside it. `release` is a commit, or
+/// `previous` for the one that `tests/previous` names.
 ///
 /// # Errors
 /// It has not been built.
-pub fn previous_palisade() -> Result<PathBuf> {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let named = shell::read(&tests.join("previous"))?;
-    let commit = named.lines().find(|line| !line.starts_with('#')).during("a commit in tests/previous")?;
+pub fn earlier_palisade(release: &str) -> Result<PathBuf> {
+    let commit = if release == "previous" { previous().0 } else { release };
     let palisade = crate::kept().join("previous").join(commit).join("palisade");
     if palisade.exists() {
         return Ok(palisade);
     }
-    Err(Trouble::new(format!("{} is not there; build it: sh tests/previous.sh", palisade.display())))
+    Err(Trouble::new(format!("{} is not there; build it: sh tests/previous.sh {commit}", palisade.display())))
+}
+
+/// The commit and the version of the previous release.
+fn previous() -> (&'static str, &'static str) {
+    let mut lines = include_str!("../../previous").lines().filter(|line| !line.starts_with('#'));
+    (lines.next().unwrap_or_default(), lines.next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    /// With an equal version, apt sees no upgrade, and hosts take each other for the same release.
+    #[test]
+    fn the_version_is_higher_than_that_of_the_previous_release() {
+        let numbers =
+            |version: &str| version.split('.').map(|number| number.parse().unwrap()).collect::<Vec<u32>>();
+        let (now, previous) = (env!("CARGO_PKG_VERSION"), super::previous().1);
+        assert!(numbers(now) > numbers(previous), "raise the version in Cargo.toml above {previous}");
+    }
 }

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::hardware;
 use super::power::Machine;
@@ -86,7 +86,7 @@ impl Bmc {
         self.process = Some(process);
         let open =
             || fs::read_to_string(format!("/proc/{pid}/net/udp")).is_ok_and(|table| self.listens(&table));
-        wait::until_quick(Instant::now() + START_LIMIT, open)
+        wait::until_quick(wait::deadline(START_LIMIT), open)
             .then_some(())
             .ok_or_else(|| Trouble::new(format!("ipmi_sim of {} did not open port 623", self.machine.name)))
     }

@@ -6,12 +6,12 @@ use std::path::Path;
 use super::addresses::Watch;
 use super::bmc::Bmc;
 use super::cluster::{self, Keys};
-use super::hardware::{self, Hardware, Version};
+use super::hardware::{self, Hardware};
 use super::network::Network;
 use super::power::Machine;
 use super::services::{Service, WitnessCluster};
 use super::trouble::{Result, Trouble};
-use super::{Binaries, Lab, cleanup, disk, install, port, previous_palisade, shell, snmp, third_place};
+use super::{Binaries, Lab, cleanup, disk, earlier_palisade, install, port, shell, snmp, third_place};
 use crate::machines;
 
 impl Lab {
@@ -64,6 +64,7 @@ impl Lab {
             spy: None,
             watch: None,
             heard: Vec::new(),
+            logs: Default::default(),
             keys,
             binaries,
             generations,
@@ -118,7 +119,7 @@ impl Lab {
         shell::write(&dir.join("kmsg"), "", 0o644)?;
         shell::write(&dir.join("product_uuid"), &format!("{}\n", hardware::machine_uuid(host_id, 0)), 0o400)?;
         let agent = match self.hardware.agent.get(host) {
-            Some(Version::Previous) => previous_palisade()?,
+            Some(release) => earlier_palisade(release)?,
             None => self.binaries.palisade.clone(),
         };
         install(&agent, &dir)?;

@@ -8,11 +8,13 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::prctl;
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{SigSet, Signal};
+use nix::sys::time::TimeValLike as _;
 use nix::unistd::getppid;
 
 use super::disk;
@@ -32,6 +34,8 @@ const IN_ORDER: &[u8] = b".";
 const KILL_LIMIT: Duration = Duration::from_secs(30);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
+/// The processor time of the labs that this process has removed.
+static HOSTS_USED_US: AtomicU64 = AtomicU64::new(0);
 /// The janitors of this process's labs. Each reads a pipe that ends with this process.
 static JANITORS: Mutex<BTreeMap<String, Child>> = Mutex::new(BTreeMap::new());
 
@@ -57,11 +61,23 @@ pub fn claim() -> Result<String> {
 
 /// Has the janitor remove a lab now, and waits until it has.
 pub fn release(id: &str) {
+    let used = cgroup(id).and_then(|cgroup| shell::read(&cgroup.join("cpu.stat"))).unwrap_or_default();
+    let used = used.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+    HOSTS_USED_US.fetch_add(used.unwrap_or(0), Ordering::Relaxed);
     let janitor = JANITORS.lock().ok().and_then(|mut janitors| janitors.remove(id));
     if let Some(mut janitor) = janitor {
         let _ = janitor.stdin.take().map(|mut pipe| pipe.write_all(IN_ORDER));
         let _ = janitor.wait();
     }
+}
+
+/// The processor time of this process, of the programs that it has run, and of the labs that it has removed.
+#[must_use]
+pub fn processor_time() -> Duration {
+    let usages =
+        [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().filter_map(|who| getrusage(who).ok());
+    let own: i64 = usages.map(|usage| (usage.user_time() + usage.system_time()).num_microseconds()).sum();
+    Duration::from_micros(own.unsigned_abs() + HOSTS_USED_US.load(Ordering::Relaxed))
 }
 
 /// The janitor's whole life: waits until the other end of its standard input is closed, then removes the lab.

@@ -66,7 +66,7 @@ pub struct Hardware {
     pub fencing: toml::Table,
     /// Hosts that begin with another agent than the one under test.
     #[serde(default)]
-    pub agent: BTreeMap<String, Version>,
+    pub agent: BTreeMap<String, String>,
     /// BMCs that differ from an honest one, by host.
     #[serde(default)]
     pub bmc: BTreeMap<String, Bmc>,
@@ -118,14 +118,6 @@ pub struct Sites {
 
 /// The names of the sites.
 pub const SITES: [&str; 2] = ["north", "south"];
-
-/// Which agent a host begins with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Version {
-    /// That of the version before this one (`tests/previous`); `agent a upgrade` puts the one under test in its place.
-    Previous,
-}
 
 /// How one BMC differs from an honest one.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -36,6 +36,7 @@ pub mod writers;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use self::addresses::Watch;
@@ -50,7 +51,7 @@ use self::spy::Spy;
 use self::trouble::{Context, Result, Trouble};
 use crate::machines;
 
-pub use self::binaries::{Binaries, install, previous_palisade};
+pub use self::binaries::{Binaries, earlier_palisade, install};
 
 /// What a person has a host do: a package's installation, or tests, on a busy machine.
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
@@ -97,6 +98,8 @@ pub struct Lab {
     pub watch: Option<Watch>,
     /// What the intruder has heard so far.
     pub heard: Vec<packets::Packet>,
+    /// What has been read of the log of each workload.
+    logs: Mutex<BTreeMap<String, workload::Log>>,
     keys: Keys,
     binaries: Binaries,
     /// How often each host's disk moved into another machine, by id.
@@ -287,14 +290,25 @@ impl Lab {
     /// Every run of a workload so far.
     #[must_use]
     pub fn runs(&self, workload: &str) -> Vec<workload::Run> {
-        workload::runs(&self.dir.join("shared"), workload)
+        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.entry(workload.to_owned())
+            .or_default()
+            .runs(&self.dir.join("shared").join(format!("{workload}.log")))
     }
 
-    /// Where a workload runs right now: the hosts that wrote a line within the last 300 ms.
+    /// Where a workload runs right now: the hosts that wrote a line within the last 300 ms, or whose writer only waits for a processor.
     #[must_use]
     pub fn runs_on(&self, workload: &str) -> Vec<String> {
         let since_ms = clock_ms().saturating_sub(300);
-        self.runs(workload).into_iter().filter(|run| run.last_ms >= since_ms).map(|run| run.host).collect()
+        let runs = self.runs(workload);
+        let is_late = |run: &workload::Run| {
+            runs.last() == Some(run)
+                && self.machine(&run.host).is_ok_and(|host| host.runs_writer(workload, run.pid))
+        };
+        runs.iter()
+            .filter(|run| run.last_ms >= since_ms || is_late(run))
+            .map(|run| run.host.clone())
+            .collect()
     }
 
     /// That the address of a workload, if it has one, leads clients to this host.
@@ -307,7 +321,7 @@ impl Lab {
         both.map_or(Ok(()), |(watch, workload)| watch.leads_to(&self.hardware, workload, host))
     }
 
-    /// Waits until `there` says so. A costly question is asked less often, because it takes the processors from the hosts.
+    /// Waits until `there` says so, which is expected within `limit`: see [`wait::limit`]. A costly question is asked less often, because it takes the processors from the hosts.
     ///
     /// # Errors
     /// The time is over; the error says what was missing last.
@@ -317,7 +331,7 @@ impl Lab {
         what: &str,
         mut there: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        let (deadline, mut look) = (Instant::now() + limit, Duration::ZERO);
+        let (deadline, mut look) = (wait::deadline(limit), Duration::ZERO);
         self.watch_until(limit, what, |lab| {
             wait::rest(look, deadline);
             let asked = Instant::now();
@@ -335,6 +349,7 @@ impl Lab {
         what: &str,
         mut there: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
+        let limit = wait::limit(limit);
         let deadline = Instant::now() + limit;
         let journals = self.machines.values().map(|machine| machine.dir.join("var/journal"));
         // A machine without an agent has none.

@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -173,7 +173,7 @@ impl Machine {
         shell.args(["-c", &boot]).stdin(Stdio::null());
         shell.stdout(log.try_clone().during("console.log")?).stderr(log).process_group(0);
         shell.status().during("booting")?;
-        wait::until_quick(Instant::now() + SWITCH_LIMIT, || self.is_on()).then_some(()).ok_or_else(|| {
+        wait::until_quick(wait::deadline(SWITCH_LIMIT), || self.is_on()).then_some(()).ok_or_else(|| {
             let console = fs::read_to_string(self.dir.join("console.log")).unwrap_or_default();
             let last: Vec<&str> = console.lines().rev().take(CONSOLE_LINES).collect();
             let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
@@ -190,10 +190,26 @@ impl Machine {
         fs::write(&knob, if frozen { "1" } else { "0" }).during(knob.display())
     }
 
+    /// Whether the host hangs.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        fs::read_to_string(self.cgroup.join("cgroup.freeze")).is_ok_and(|frozen| frozen.trim() == "1")
+    }
+
+    /// Whether the process with this number on the host is the writer of this workload, and can go on.
+    #[must_use]
+    pub fn runs_writer(&self, workload: &str, pid: u32) -> bool {
+        let Some(init) = self.first_process().filter(|_| !self.is_frozen()) else { return false };
+        let read =
+            |file| fs::read_to_string(format!("/proc/{init}/root/proc/{pid}/{file}")).unwrap_or_default();
+        read("cmdline").ends_with(&format!("\0workload\0{workload}\0run\0"))
+            && read("stat").rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'S', 'D']))
+    }
+
     fn kill(&self) -> Result<()> {
         let knob = self.cgroup.join("cgroup.kill");
         fs::write(&knob, "1").during(knob.display())?;
-        wait::until_quick(Instant::now() + SWITCH_LIMIT, || !self.is_on())
+        wait::until_quick(wait::deadline(SWITCH_LIMIT), || !self.is_on())
             .then_some(())
             .ok_or_else(|| Trouble::new(format!("{}: still runs after cgroup.kill", self.name)))
     }
@@ -211,7 +227,7 @@ impl Machine {
     /// The host is off, or does not finish its boot.
     pub fn init_pid(&self) -> Result<i32> {
         let mut first = None;
-        wait::until_quick(Instant::now() + SWITCH_LIMIT, || {
+        wait::until_quick(wait::deadline(SWITCH_LIMIT), || {
             first = self.first_process();
             first.is_some() || !self.is_on()
         });

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::network::BROKER_ADDRESS;
 use super::shell;
@@ -88,7 +88,7 @@ impl Service {
         shell::run("nsenter", &[&[netns.as_str()], publish.as_slice()].concat())?;
         let log = self.dir.join(format!("{}.log", self.name));
         let heard = || fs::read_to_string(&log).is_ok_and(|log| log.contains(topic));
-        let heard = wait::until_quick(Instant::now() + START_LIMIT, heard);
+        let heard = wait::until_quick(wait::deadline(START_LIMIT), heard);
         heard.then_some(()).during("central monitoring's subscription")
     }
 
@@ -160,7 +160,7 @@ impl Service {
         let open = || {
             fs::read_to_string(format!("/proc/{pid}/net/{table}")).is_ok_and(|table| table.contains(socket))
         };
-        if wait::until_quick(Instant::now() + START_LIMIT, open) {
+        if wait::until_quick(wait::deadline(START_LIMIT), open) {
             return Ok(());
         }
         let log = fs::read_to_string(self.dir.join(format!("{}.log", self.name))).unwrap_or_default();

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::trouble::{Context, Result, Trouble};
+use super::wait;
 
 /// No program that the lab calls for itself takes longer; `timeout` ends it.
 const CALL_LIMIT_S: u64 = 30;
@@ -43,13 +44,13 @@ pub fn call(program: &str, arguments: &[&str]) -> Result<Finished> {
     call_within(Duration::from_secs(CALL_LIMIT_S), program, arguments)
 }
 
-/// As [`call`], ended after `limit` (exit code 124).
+/// As [`call`], for a program that needs at most `limit`. One that hangs is ended (exit code 124).
 ///
 /// # Errors
 /// The program could not be started.
 pub fn call_within(limit: Duration, program: &str, arguments: &[&str]) -> Result<Finished> {
     let output = Command::new("timeout")
-        .args(["--kill-after=2", &limit.as_secs().max(1).to_string(), program])
+        .args(["--kill-after=2", &wait::limit(limit).as_secs().max(1).to_string(), program])
         .args(arguments)
         .stdin(Stdio::null())
         .output()
@@ -80,7 +81,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
 /// It could not be started, or its exit code was not 0.
 pub fn feed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new("timeout")
-        .args([&CALL_LIMIT_S.to_string(), program])
+        .args([&wait::limit(Duration::from_secs(CALL_LIMIT_S)).as_secs().to_string(), program])
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -1,7 +1,7 @@
 //! Looks over the hosts' shoulders: whether a secret of theirs stands in the arguments or the environment of any process that they
 //! run, where every user of a host could read it, or in what they write down (SAFE-6).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,9 +44,10 @@ impl Spy {
         let look = {
             let (secrets, found, ends) = (secrets.clone(), Arc::clone(&found), Arc::clone(&ends));
             move || {
+                let mut searched = BTreeMap::new();
                 while !ends.load(Ordering::Relaxed) {
                     for cgroup in &cgroups {
-                        look(cgroup, &secrets, &found);
+                        look(cgroup, &secrets, &found, &mut searched);
                     }
                     wait::pause(LOOK_EVERY);
                 }
@@ -89,10 +90,19 @@ impl Drop for Spy {
     }
 }
 
-fn look(cgroup: &Path, secrets: &[(String, String)], found: &Mutex<Found>) {
+/// `searched` has the last arguments and environment of each process. A search takes much longer than a comparison.
+fn look(
+    cgroup: &Path,
+    secrets: &[(String, String)],
+    found: &Mutex<Found>,
+    searched: &mut BTreeMap<String, Vec<u8>>,
+) {
     for pid in fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default().lines() {
         let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let text = [read("cmdline"), read("environ")].concat();
+        if searched.get(pid) == Some(&text) {
+            continue;
+        }
         // Afterwards: a process that turns into another program meanwhile is called by the one whose arguments were read.
         let name = String::from_utf8_lossy(&read("comm")).trim().to_owned();
         if let Ok(mut found) = found.lock() {
@@ -101,9 +111,10 @@ fn look(cgroup: &Path, secrets: &[(String, String)], found: &Mutex<Found>) {
             }
             found.programs.insert(name);
         }
+        searched.insert(pid.to_owned(), text);
     }
     for below in power::leaves(cgroup) {
-        look(&below, secrets, found);
+        look(&below, secrets, found, searched);
     }
 }
 

@@ -19,6 +19,25 @@ const TICK_MS: u16 = 25;
 const REST_FACTOR: u32 = 9;
 const REST_MAX: Duration = Duration::from_millis(300);
 
+/// Whether `PALISADE_TIMED=1` asks for a benchmark: each wait then fails at the time that it names. That needs an idle machine, and the
+/// programs of a release.
+#[must_use]
+pub fn is_timed() -> bool {
+    std::env::var_os("PALISADE_TIMED").is_some_and(|timed| timed == "1")
+}
+
+/// After how long something hangs that is expected within this time. Only a benchmark fails sooner.
+#[must_use]
+pub fn limit(expected: Duration) -> Duration {
+    if is_timed() { expected } else { expected * 2 + Duration::from_secs(60) }
+}
+
+/// The end of the [`limit`] that begins now.
+#[must_use]
+pub fn deadline(expected: Duration) -> Instant {
+    Instant::now() + limit(expected)
+}
+
 /// Looks every 2 ms until `there` or the deadline; says whether it came.
 pub fn until_quick(deadline: Instant, there: impl FnMut() -> bool) -> bool {
     until(deadline, QUICK_TICK_MS.into(), there)

@@ -5,9 +5,8 @@
 //! notice of them. While `/run/NAME.broken` is there, it does not start. If `/run/NAME.slow` is there when it starts, it answers 503 at
 //! first. With `/run/NAME.local`, it listens only on the loopback interface.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -60,7 +59,7 @@ pub fn main(name: &str, order: &str) -> Result<i32> {
         "stop" => {
             let Some(pid) = running(&pid_file) else { return Ok(0) };
             kill(pid, Signal::SIGTERM).during("stopping the writer")?;
-            let gone = wait::until_quick(Instant::now() + STOP_LIMIT, || running(&pid_file).is_none());
+            let gone = wait::until_quick(wait::deadline(STOP_LIMIT), || running(&pid_file).is_none());
             Ok(i32::from(!gone))
         }
         "status" => Ok(if running(&pid_file).is_some() { 0 } else { NOT_RUNNING }),
@@ -130,31 +129,46 @@ pub struct Run {
     pub last_ms: u64,
 }
 
-/// Every run of a workload so far, by its first line.
-#[must_use]
-pub fn runs(shared: &Path, name: &str) -> Vec<Run> {
-    let text = fs::read_to_string(shared.join(format!("{name}.log"))).unwrap_or_default();
-    let mut runs: BTreeMap<(String, String, u32), Run> = BTreeMap::new();
-    for line in text.lines() {
-        let mut words = line.split(' ');
-        let (Some(time_ms), Some(host), Some(boot_id), Some(pid)) =
-            (words.next().and_then(|word| word.parse().ok()), words.next(), words.next(), words.next())
-        else {
-            continue;
-        };
-        let Ok(pid) = pid.parse() else { continue };
-        let run = runs.entry((host.into(), boot_id.into(), pid)).or_insert_with(|| Run {
-            host: host.into(),
-            boot_id: boot_id.into(),
-            pid,
-            first_ms: time_ms,
-            last_ms: time_ms,
+/// The lines of one workload, as far as they have been read. The lab asks fifty times a second, so each line is read only once.
+#[derive(Debug, Default)]
+pub struct Log {
+    bytes: u64,
+    runs: Vec<Run>,
+}
+
+impl Log {
+    /// Every run in this file so far, by its first line.
+    pub fn runs(&mut self, path: &Path) -> Vec<Run> {
+        let mut new = String::new();
+        // The file is missing until the first start.
+        let _ = fs::File::open(path).and_then(|mut file| {
+            file.seek(SeekFrom::Start(self.bytes))?;
+            file.read_to_string(&mut new)
         });
-        run.last_ms = time_ms;
+        for line in new.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+            self.bytes += line.len() as u64;
+            self.add(line);
+        }
+        self.runs.sort_by_key(|run| run.first_ms);
+        self.runs.clone()
     }
-    let mut runs: Vec<Run> = runs.into_values().collect();
-    runs.sort_by_key(|run| run.first_ms);
-    runs
+
+    fn add(&mut self, line: &str) -> Option<()> {
+        let mut words = line.split_whitespace();
+        let time_ms = words.next()?.parse().ok()?;
+        let (host, boot_id, pid) = (words.next()?, words.next()?, words.next()?.parse().ok()?);
+        match self.runs.iter_mut().find(|run| run.pid == pid && run.host == host && run.boot_id == boot_id) {
+            Some(run) => run.last_ms = time_ms,
+            None => self.runs.push(Run {
+                host: host.into(),
+                boot_id: boot_id.into(),
+                pid,
+                first_ms: time_ms,
+                last_ms: time_ms,
+            }),
+        }
+        Some(())
+    }
 }
 
 /// Two runs that overlap, if there are any: the one thing that must never happen (I2).
@@ -169,6 +183,18 @@ mod tests {
 
     fn run(host: &str, first_ms: u64, last_ms: u64) -> Run {
         Run { host: host.into(), boot_id: "boot".into(), pid: 7, first_ms, last_ms }
+    }
+
+    #[test]
+    fn half_a_line_is_read_when_it_is_whole() {
+        let path = std::env::temp_dir().join(format!("palisade-lines-{}", std::process::id()));
+        let mut log = Log::default();
+        assert_eq!(log.runs(&path), []);
+        fs::write(&path, "10 a boot 7\n30 a boot 7\n50 b boot").unwrap();
+        assert_eq!(log.runs(&path), [run("a", 10, 30)]);
+        fs::write(&path, "10 a boot 7\n30 a boot 7\n50 b boot 7\n70 a boot 7\n").unwrap();
+        assert_eq!(log.runs(&path), [run("a", 10, 70), run("b", 50, 50)]);
+        fs::remove_file(path).unwrap();
     }
 
     #[test]

@@ -1,11 +1,9 @@
-//! The demonstration: three hosts, a witness, a broker and three BMCs. One host hangs with its power on, is fenced, and comes back.
-
-use std::time::Instant;
+//! The demonstration: three hosts with a BMC each. One host hangs with its power on, is fenced, and comes back.
 
 use super::{READY_LIMIT, RECOVERY_LIMIT, ready, wait};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::Result;
-use crate::lab::{client, clock_ms};
+use crate::lab::{Lab, client, clock_ms, shell};
 use crate::scenario::check::{self, Mark};
 use crate::scenario::step::Condition;
 
@@ -17,33 +15,35 @@ const WORKLOAD: &str = "db";
 /// How long a host that returns is watched before it is a member again; the default is 10 s.
 const REJOIN_HOLD: &str = "4s";
 
-/// Plays it and tells it.
+/// Plays it and tells it. With `records`, it prints the whole answer of `palisade why`.
 ///
 /// # Errors
 /// Something did not happen as it should.
-pub fn run() -> Result<()> {
-    let start = Instant::now();
-    let mut hardware = Hardware::plain(3, true, "default");
+pub fn run(records: bool) -> Result<()> {
+    let mut hardware = Hardware::plain(3, false, "default");
     hardware.timing.insert("rejoin_hold".into(), REJOIN_HOLD.into());
-    println!("Three hosts (a, b, c) with a BMC each, a broker and a witness are switched on.");
-    let lab = ready(&hardware)?;
-    let before = client::ask(&lab, WORKLOAD, READY_LIMIT)?;
     println!(
-        "After {:.1} s they are one cluster, and every BMC is tested. The workload `{WORKLOAD}` runs on {} and answers a client.\n",
-        start.elapsed().as_secs_f64(),
-        before.host
+        "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC."
+    );
+    let lab = ready(&hardware)?;
+    client::ask(&lab, WORKLOAD, READY_LIMIT)?;
+    println!("\nThese lines of /etc/palisade/cluster.toml describe host {VICTIM}, its BMC and a workload:\n");
+    indent(&excerpt(&shell::read(&lab.configuration_of(ASKED)?.join("cluster.toml"))?));
+    show(&lab, &["status"], usize::MAX)?;
+    println!(
+        "\nThe hosts share this machine's kernel, so an alarm about the clock, the load or the memory concerns this machine."
     );
 
     println!(
-        "Now {VICTIM} hangs. Its power is on: it could go on at any moment, and write to what it shares."
+        "\nNow {VICTIM} hangs. Its power is on, so it could go on at any moment and write to shared storage."
     );
     let mark = Mark::now(&lab)?;
     let hung_ms = clock_ms();
     lab.machine(VICTIM)?.freeze(true)?;
     let after = client::ask(&lab, WORKLOAD, RECOVERY_LIMIT)?;
-    check::check(&lab, &mark, &Condition::Fenced(VICTIM.into()))?;
+    wait(&lab, &mark, RECOVERY_LIMIT, &Condition::Fenced(VICTIM.into()))?;
     println!(
-        "After {} ms `{WORKLOAD}` answers the client again, on {}. {VICTIM} was switched off before that, and its BMC read back off.\n",
+        "After {} ms, {WORKLOAD} answers a client again, on {}. Before that, the BMC of {VICTIM} has confirmed that its power is off.",
         after.at_ms.saturating_sub(hung_ms),
         after.host
     );
@@ -53,12 +53,32 @@ pub fn run() -> Result<()> {
         [Condition::On(vec![VICTIM.into()]), Condition::Quorate(hosts.clone()), Condition::Armed(hosts)];
     back.iter().try_for_each(|wanted| wait(&lab, &mark, READY_LIMIT, wanted))?;
     check::invariants(&lab)?;
-    println!(
-        "{VICTIM} got its power back, has booted, and is a member again. `{WORKLOAD}` stays on {}.\n",
-        after.host
-    );
+    println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", after.host);
+    show(&lab, &["status"], usize::MAX)?;
+    show(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
 
-    println!("What an operator reads on {ASKED}:\n\n# palisade why {VICTIM}");
-    println!("{}", lab.cli(ASKED, &["why", VICTIM])?.text.trim_end());
+    println!("\nWhat to do next:");
+    if !records {
+        println!("    sh tests/demo.sh --records          the same, with each step of the failover");
+    }
+    println!("    agent/manual/03-first-cluster.md    set up a cluster on your own hosts");
+    println!("    sh tests/all.sh                     run the tests");
     Ok(())
+}
+
+/// Prints a command as an operator types it, and the first lines of its output.
+fn show(lab: &Lab, arguments: &[&str], lines: usize) -> Result<()> {
+    println!("\nroot@{ASKED}:~# palisade {}", arguments.join(" "));
+    indent(&lab.cli(ASKED, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"));
+    Ok(())
+}
+
+fn indent(text: &str) {
+    text.trim_end().lines().for_each(|line| println!("{}", format!("    {line}").trim_end()));
+}
+
+/// The first host, the first fence device and the first workload of a configuration.
+fn excerpt(configuration: &str) -> String {
+    let first = |table: &str| configuration.split("\n\n").find(|block| block.trim_start().starts_with(table));
+    ["[[host]]", "[[device]]", "[[workload]]"].into_iter().filter_map(first).collect::<Vec<_>>().join("\n\n")
 }

@@ -90,7 +90,6 @@ fn host(
 
 /// The agent, its interpreter and what both import.
 fn fence_scsi(hardware: &mut Hardware) -> Result<()> {
-    hardware.memory_mib = 512;
     let files = &mut hardware.files;
     files.program(Path::new("/usr/bin/python3"), "/usr/bin/python3")?;
     files.program(Path::new("/usr/bin/sg_turs"), "/usr/bin/sg_turs")?;

@@ -94,7 +94,8 @@ pub fn hold(lab: &Lab, time: Duration) -> Result<()> {
             usage.name, usage.rss_kib, usage.cpu_percent
         );
         let rss_kib = if usage.turns.is_some() { AGENT_RSS_KIB } else { WITNESS_RSS_KIB };
-        if usage.rss_kib > rss_kib {
+        // A program that is locked in memory is as large as its code, so only a release is held to this bound.
+        if usage.rss_kib > rss_kib && wait::is_timed() {
             broken.push(format!("{}: {} KiB resident, at most {rss_kib}", usage.name, usage.rss_kib));
         }
         if let Some(turns) = usage.turns.filter(|turns| *turns > most_turns) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use crate::lab::hardware::host_address;
 use crate::lab::journal::Line;
 use crate::lab::trouble::{Result, Trouble};
 use crate::lab::workload::Run;
-use crate::lab::{Lab, api, shell, snmp};
+use crate::lab::{Lab, api, clock_ms, shell, snmp};
 
 /// The proof that a BMC gives.
 const POWER_OFF: &str = "power_off";
@@ -21,6 +22,8 @@ pub struct Mark {
     journal: BTreeMap<String, u64>,
     orders: BTreeMap<String, usize>,
     running: BTreeMap<String, Run>,
+    /// Records with a later time do not count.
+    until_ms: Option<u64>,
 }
 
 impl Mark {
@@ -43,10 +46,19 @@ impl Mark {
         Ok(mark)
     }
 
+    /// This mark, without the records of what happens more than `lag` from now.
+    #[must_use]
+    pub fn until(&self, lag: Duration) -> Self {
+        let until_ms = clock_ms().saturating_add(u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
+        Self { until_ms: Some(until_ms), ..self.clone() }
+    }
+
     /// A host's records since the mark.
     fn since(&self, lab: &Lab, host: &str) -> Result<Vec<Line>> {
         let first = self.journal.get(host).copied().unwrap_or(0);
-        Ok(lab.journal(host)?.into_iter().filter(|line| line.number >= first).collect())
+        let counts =
+            |line: &Line| line.number >= first && self.until_ms.is_none_or(|until| line.boot_ms <= until);
+        Ok(lab.journal(host)?.into_iter().filter(counts).collect())
     }
 
     /// Every host's records since the mark.

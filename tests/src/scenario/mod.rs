@@ -21,8 +21,11 @@ use crate::{machines, side_by_side};
 
 /// A look may take that long on a busy machine.
 const ALWAYS_SLACK: Duration = Duration::from_secs(5);
-/// What an agent did before a step is in its journal by then.
+/// What an agent did before a step has a time in its journal that is at most so much later.
 const JOURNAL_LAG: Duration = Duration::from_secs(2);
+
+/// Begins a line about a step that took longer than it names. Only a benchmark fails for that.
+const LATE: &str = "    late: ";
 
 /// Where the scenarios are.
 #[must_use]
@@ -79,9 +82,19 @@ fn play_steps(lab: &mut Lab, dir: &Path, steps: &[Step]) -> Result<()> {
     let start = Instant::now();
     // An alarm of the first moment counts, too.
     let mut mark = Mark::default();
-    for step in steps {
+    let reads_spy = |step: &Step| {
+        let (Kind::Expect(condition) | Kind::Wait(condition, _) | Kind::Always(condition, _)) = &step.kind
+        else {
+            return false;
+        };
+        matches!(condition, Condition::SecretsHidden | Condition::SecretsShownBy(_))
+    };
+    let last_with_spy = steps.iter().rposition(reads_spy);
+    for (number, step) in steps.iter().enumerate() {
         println!("{:8.3} {}", start.elapsed().as_secs_f64(), step.text);
         play_step(lab, dir, &mut mark, step).during(format!("line {}: {}", step.line, step.text))?;
+        // It takes most of a processor.
+        lab.spy.take_if(|_| last_with_spy == Some(number));
     }
     Ok(())
 }
@@ -99,10 +112,22 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
             | Condition::Why(..)
             | Condition::WhyBegins(..)
             | Condition::WhyTheLoser(..)),
-        ) => lab.wait_until(JOURNAL_LAG, "not so", |lab| check::check(lab, mark, condition))?,
+        ) => {
+            let mark = mark.until(JOURNAL_LAG);
+            lab.wait_until(JOURNAL_LAG, "not so", |lab| check::check(lab, &mark, condition))?;
+        }
         Kind::Expect(condition) => check::check(lab, mark, condition)?,
-        Kind::Wait(condition, limit) => {
-            lab.wait_until(*limit, "not so", |lab| check::check(lab, mark, condition))?;
+        Kind::Wait(condition, expected) => {
+            let begun = Instant::now();
+            lab.wait_until(*expected, "not so", |lab| check::check(lab, mark, condition))?;
+            if begun.elapsed() > *expected {
+                println!(
+                    "{LATE}line {} took {:.1} s: {}",
+                    step.line,
+                    begun.elapsed().as_secs_f64(),
+                    step.text
+                );
+            }
         }
         Kind::Always(condition, time) => {
             let end = Instant::now() + *time;
@@ -122,18 +147,27 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
 /// Of the reason and of the journals, said with a failure.
 const LAST_LINES: usize = 25;
 
-/// Plays scenarios, each in a process of its own, `jobs` at a time; prints one line each and a closing line.
+/// Plays scenarios, each in a process of its own, at most `jobs` at a time; prints one line each and a closing line.
 /// Says whether all passed.
 #[must_use]
 pub fn play_all(names: &[String], jobs: usize) -> bool {
-    side_by_side::run(names, jobs, |name| play_apart(name))
+    side_by_side::run(names, jobs, |name| run_apart(name, &["play", name]))
 }
 
-fn play_apart(name: &str) -> bool {
+/// Runs commands of the lab as [`play_all`] plays scenarios. Each is one text, such as `play ups` or `drills --count 3`.
+#[must_use]
+pub fn run_together(commands: &[String], jobs: usize) -> bool {
+    side_by_side::run(commands, jobs, |command| {
+        run_apart(command.trim_start_matches("play "), &command.split_whitespace().collect::<Vec<_>>())
+    })
+}
+
+fn run_apart(name: &str, arguments: &[&str]) -> bool {
     let start = Instant::now();
     let ran = shell::own_program().and_then(|lab| {
         let mut play = Command::new(lab);
-        play.args(["play", name, "--part-of", &std::process::id().to_string()])
+        play.args(["--part-of", &std::process::id().to_string()])
+            .args(arguments)
             .stdin(Stdio::null())
             .output()
             .during(name)
@@ -141,7 +175,10 @@ fn play_apart(name: &str) -> bool {
     let took = start.elapsed().as_secs_f64();
     match ran {
         Ok(output) if output.status.success() => {
-            println!("PASS {name} ({took:.1} s)");
+            let steps = String::from_utf8_lossy(&output.stdout);
+            let late: String =
+                steps.lines().filter(|line| line.starts_with(LATE)).flat_map(|line| ["\n", line]).collect();
+            println!("PASS {name} ({took:.1} s): {}{late}", steps.lines().last().unwrap_or_default());
             true
         }
         Ok(output) => {
@@ -166,7 +203,7 @@ fn play_apart(name: &str) -> bool {
 /// Keeps what a failed scenario left to read.
 fn keep(name: &str, words: &str) -> String {
     let dir = crate::kept();
-    let path = dir.join(format!("{name}.log"));
+    let path = dir.join(format!("{}.log", name.replace([' ', '/'], "_")));
     match shell::make_dir(&dir).and_then(|()| shell::write(&path, words, 0o644)) {
         Ok(()) => format!("\n     journals: {}", path.display()),
         Err(_) => String::new(),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, previous_palisade, shell};
+use crate::lab::{Lab, earlier_palisade, shell};
 
 /// A scenario's recording replays in well under a second.
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
@@ -26,9 +26,9 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
             // It never had power.
             continue;
         }
-        let upgraded = lab.hardware.agent.contains_key(host);
+        let earlier = lab.hardware.agent.get(host);
         // A recording that two versions made replays segment by segment: each with the one that recorded it.
-        let all = if upgraded {
+        let all = if earlier.is_some() {
             self::files(&journal.join("recording"), "seg")
         } else {
             [vec![journal.clone()], files].concat()
@@ -36,8 +36,10 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
         for from in all {
             let from = from.display().to_string();
             let mut replayed = replay(lab.palisade(), &from)?;
-            if upgraded && replayed.text.contains(OTHER_VERSION) {
-                replayed = replay(&previous_palisade()?, &from)?;
+            if let Some(release) = earlier
+                && replayed.text.contains(OTHER_VERSION)
+            {
+                replayed = replay(&earlier_palisade(release)?, &from)?;
             }
             if replayed.code != Some(0) {
                 let kept = keep(&journal, name, host);

@@ -2,7 +2,7 @@
 //! administrator does with it at the first set-up.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::expect;
 use crate::guests::bmc::{self, Bmc};
@@ -35,8 +35,6 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         rack.run("ipmitool", &[login.as_slice(), words].concat())
     };
     let mut hardware = Hardware::default();
-    // For the agent and its tests.
-    hardware.memory_mib = 512;
     hardware.bmc(&controller)?.reaches_rack().device(["-uuid", MACHINE]);
     let ipmitool = Path::new("/usr/bin/ipmitool");
     hardware
@@ -83,7 +81,7 @@ fn looks(controller: &Bmc, guest: &mut Guest, remote: &dyn Fn(&[&str]) -> Result
     ] {
         controller.read(raw)?;
         let mut told = String::new();
-        wait::until_quick(Instant::now() + SENSOR_LIMIT, || {
+        wait::until_quick(wait::deadline(SENSOR_LIMIT), || {
             told = remote(&["sdr", "list"]).unwrap_or_default();
             told.contains(degrees)
         });

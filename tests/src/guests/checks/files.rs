@@ -62,7 +62,6 @@ fn host(rack: &Rack) -> Result<Guest> {
     let data = rack.dir().join("data");
     File::create(&data).and_then(|file| file.set_len(BYTES)).during(data.display())?;
     let mut hardware = Hardware::default();
-    hardware.memory_mib = 512;
     hardware.device(["-uuid", "a1b2c3d4-0000-4000-8000-000000000001"]);
     hardware.lan(0).disk(&machines::disk(&PACKAGES)?).disk(&data);
     for script in ["debian", "files-service"] {

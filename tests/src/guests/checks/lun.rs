@@ -23,5 +23,5 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     // One after another: each begins with ACLs of its own.
     let arguments = [&target, &tests.display().to_string(), "lio::", "--ignored", "--test-threads=1"];
     let done = rack.call_within(LIMIT, "env", &arguments)?;
-    expect(done.code == Some(0) && done.text.contains("5 passed"), || done.text.trim().to_owned())
+    expect(done.code == Some(0) && done.text.contains("ok. 5 passed"), || done.text.trim().to_owned())
 }

@@ -66,11 +66,6 @@ const CHECKS: &[Check] = &[
         initiators::check,
     ),
     (
-        "storage-frozen",
-        "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
-        storage::frozen,
-    ),
-    (
         "files",
         "resource agents serve files by NFS from a volume group, which need a kernel of their own",
         files::check,
@@ -86,11 +81,6 @@ const CHECKS: &[Check] = &[
         scsi::check,
     ),
     (
-        "fences-itself",
-        "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
-        itself::check,
-    ),
-    (
         "clock",
         "the agent tells a clock that something disciplines from one that nothing does, or that may be far off",
         clock::check,
@@ -102,8 +92,18 @@ const CHECKS: &[Check] = &[
     ),
 ];
 
-/// Run only by their names, because they take too long for every change.
+/// Run only by their names, because they take too long for every change, or repeat a decision that a cheaper test covers.
 const LONG: &[Check] = &[
+    (
+        "storage-frozen",
+        "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
+        storage::frozen,
+    ),
+    (
+        "fences-itself",
+        "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
+        itself::check,
+    ),
     (
         "drbd-rounds",
         "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",

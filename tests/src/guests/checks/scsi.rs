@@ -15,7 +15,7 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     let array = Lio::start(rack, "array", &LUNS)?;
     let target = format!("PALISADE_ISCSI={},{},0,1", array.portal(), array.iqn());
     // One after another: each begins with an array that nobody is registered at.
-    let arguments = [&target, &tests.display().to_string(), "scsi::", "--ignored", "--test-threads=1"];
+    let arguments = [&target, &tests.display().to_string(), "scsi::lio_", "--ignored", "--test-threads=1"];
     let done = rack.call_within(LIMIT, "env", &arguments)?;
-    expect(done.code == Some(0) && done.text.contains("3 passed"), || done.text.trim().to_owned())
+    expect(done.code == Some(0) && done.text.contains("ok. 3 passed"), || done.text.trim().to_owned())
 }

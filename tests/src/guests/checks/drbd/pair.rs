@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::File;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -221,7 +221,7 @@ impl<'a> Pair<'a> {
         mut ask: impl FnMut(&mut Self, usize) -> Result<T>,
     ) -> Result<T> {
         let mut answer = Err(Trouble::new("nobody was asked"));
-        wait::until_slow(Instant::now() + LIMIT * 2, || {
+        wait::until_slow(wait::deadline(LIMIT * 2), || {
             let back = (0..HOSTS.len()).filter(|_| brings_back).try_for_each(|id| self.bring_back(id));
             let primaries = self.primaries();
             answer = back.and_then(|()| match primaries.as_slice() {
@@ -249,7 +249,7 @@ impl<'a> Pair<'a> {
     /// Waits until new writes are acknowledged, on whichever host.
     pub(super) fn goes_on(&mut self) -> Result<()> {
         let enough = self.read_consoles() + GOES_ON;
-        match wait::until_slow(Instant::now() + LIMIT, || self.read_consoles() >= enough) {
+        match wait::until_slow(wait::deadline(LIMIT), || self.read_consoles() >= enough) {
             true => Ok(()),
             false => Err(self.with_story(&Trouble::new("no write is acknowledged"))),
         }
@@ -287,7 +287,6 @@ impl<'a> Pair<'a> {
         let name = HOSTS.get(id).during("a name")?;
         let bmc = self.bmcs.get(id).during("a BMC")?;
         let mut hardware = Hardware::default();
-        hardware.memory_mib = 512;
         hardware.device(["-uuid", &machine(id)]).lan(id).reaches_rack().bmc(bmc)?;
         for id in ["data", "own"] {
             let disk = self.rack.dir().join(format!("{id}-{name}"));
