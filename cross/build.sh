@@ -3,7 +3,7 @@
 #   sh cross/build.sh [--no-sbom] [--only palisade|witness|witness-tls] [TARGET...]     aarch64, armv7, x86_64; all three unless said
 # Installs what is missing and says so. The last lines name the files, as target/TRIPLE/PROFILE/NAME; beside each one lies
 # NAME.cdx.json, its software bill of materials, unless --no-sbom comes first. The same commit gives the same bytes, in whatever folder
-# it is built. With PALISADE_PROFILE=lab, the programs are built for tests: see profile.sh.
+# it is built. With PALISADE_PROFILE=lab, the programs contain no list of their libraries.
 set -eu
 cd "$(dirname "$0")/.."
 folder=$(pwd -P)
@@ -164,11 +164,11 @@ for target; do
         program palisade-witness board palisade-witness "$witness"
     fi
     if wanted palisade; then
-        program palisade "$agent_profile" palisade "${release:+$palisade_max}"
+        program palisade dist palisade "$palisade_max"
         # Built by the same call.
         for built in "palisade-agent $agent_max" "palisade-jobs $jobs_max" "palisade-web $web_max"; do
-            bytes_max=${release:+${measured:+${built#* }}}
-            built=$out/$triple/$agent_profile/${built% *}
+            bytes_max=${measured:+${built#* }}
+            built=$out/$triple/dist/${built% *}
             sh cross/elf.sh "$built" "$machine" "${bytes_max:-0}"
             made="$made$built
 "

@@ -20,7 +20,11 @@ SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 maintainer=$(sed -n 's/^Maintainer: //p' cross/debian/palisade/control)
-[ -n "$release" ] && compression=-Zxz || compression="-Zgzip -z1"
+[ -n "$release" ] && compression=-Zxz || compression=-Znone
+# A package for the tests does not have the programs of a release. A unit test renders the manual pages in a hundredth of the time.
+unchecked=
+[ -n "$release" ] || unchecked="--dont-check-part binaries/prerequisites,binaries/spelling,libraries/embedded,documentation/manual
+    --suppress-tags uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball"
 
 # Debian wants to know which package this is; CHANGELOG.md, which is written for its readers, lies beside it.
 changelog() {
@@ -50,7 +54,8 @@ package() {
     # shellcheck disable=SC2086 # options
     dpkg-deb --root-owner-group $compression --build "$root" "$4" >/dev/null
     rm -r "$root"
-    lintian --allow-root --fail-on error,warning --tag-display-limit 0 "$4" || fail "lintian found errors in $4"
+    # shellcheck disable=SC2086 # options
+    lintian $unchecked --allow-root --fail-on error,warning --tag-display-limit 0 "$4" || fail "lintian found errors in $4"
     echo "$4"
 }
 

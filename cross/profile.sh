@@ -1,9 +1,8 @@
 # Read by the other scripts of this folder: whether they build a release, or packages for the tests.
-# With PALISADE_PROFILE=lab, the agent's programs are built without link-time optimisation, into target/TRIPLE/lab. They may have any size,
-# and the packages have no list of libraries. Never ship these packages.
-agent_profile=${PALISADE_PROFILE:-dist}
-case $agent_profile in
-    dist) release=yes ;;
-    lab) release= ;;
-    *) echo "cross: \"$agent_profile\" is not a valid value of PALISADE_PROFILE. Valid are dist and lab" >&2; exit 2 ;;
+# With PALISADE_PROFILE=lab, the agent's package gets the programs of `cargo build` by way of target/TRIPLE/lab. These are not optimised and
+# not static, and the packages have no list of libraries. Never ship these packages.
+case ${PALISADE_PROFILE:-dist} in
+    dist) release=yes agent_profile=dist ;;
+    lab) release= agent_profile=lab ;;
+    *) echo "cross: \"$PALISADE_PROFILE\" is not a valid value of PALISADE_PROFILE. Valid are dist and lab" >&2; exit 2 ;;
 esac

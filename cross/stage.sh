@@ -19,9 +19,25 @@ for machine; do
     esac
 done
 
+# build_agent TARGET
+build_agent() {
+    if [ -n "$release" ]; then
+        sh cross/build.sh --only palisade "$1"
+        return
+    fi
+    [ "$1" = "$(uname -m)" ] || fail "PALISADE_PROFILE=lab makes packages only for this machine, not for $1"
+    # tests/all.sh has built them. With another date, cargo would build all that stands on C anew.
+    [ -n "${PALISADE_TESTS_BUILT-}" ] || env -u SOURCE_DATE_EPOCH cargo build --quiet --locked --bins
+    place=$out/$1-unknown-linux-musl/lab
+    mkdir -p "$place"
+    for name in palisade palisade-agent palisade-jobs palisade-web; do
+        [ "$place/$name" -nt "$out/debug/$name" ] || strip -o "$place/$name" "$out/debug/$name"
+    done
+}
+
 # What comes from the command line itself, by a program that runs here.
 papers() {
-    sh cross/build.sh --only palisade "$(uname -m)"
+    build_agent "$(uname -m)"
     program=$out/$(uname -m)-unknown-linux-musl/$agent_profile/palisade
     rm -rf "$out/papers"
     "$program" man "$out/papers/man" >/dev/null
@@ -119,7 +135,7 @@ witness() {
 umask 022
 papers
 for machine; do
-    sh cross/build.sh --only palisade "$machine"
+    build_agent "$machine"
     sh cross/build.sh --only witness "$machine"
     case $machine in
     armv7) target=armv7-unknown-linux-gnueabihf ;;

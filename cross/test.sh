@@ -16,10 +16,9 @@ for check; do
         *) echo "cross: \"$check\" is not a valid check" >&2; exit 2 ;;
     esac
 done
-sh tests/setup.sh demo || { echo "0 passed, 1 failed (setup)"; exit 1; }
+{ sh tests/setup.sh demo && sh tests/packages.sh cross mosquitto=mosquitto; } || { echo "0 passed, 1 failed (setup)"; exit 1; }
 : "${UNITS=armv7 aarch64}" "${LABS=x86_64 armv7 aarch64}" "${SAME=witness palisade}"
 out=${CARGO_TARGET_DIR:-$PWD/target}
-. cross/profile.sh
 temporary=$(mktemp -d)
 trap 'rm -rf "$temporary"' EXIT
 trap 'exit 130' INT TERM
@@ -65,7 +64,7 @@ in_lab() {
     target=$1
     folder=$out/cross/$target
     rm -rf "$folder" && mkdir -p "$folder" && cp "$out/debug/lab" "$folder" || return 1
-    for file in "$agent_profile/palisade" "$agent_profile/palisade-agent" board/palisade-witness; do
+    for file in "dist/palisade" "dist/palisade-agent" board/palisade-witness; do
         built=$out/$(triple "$target")/$file
         file=${file#*/}
         if [ "$target" = x86_64 ]; then
@@ -123,7 +122,7 @@ same() {
     if [ ! -d "$copy" ]; then
         mkdir "$copy" && git ls-files -z | xargs -0 cp --parents -t "$copy" || return 1
     fi
-    file=x86_64-unknown-linux-musl/$agent_profile/palisade
+    file=x86_64-unknown-linux-musl/dist/palisade
     [ "$program" = palisade ] || file=x86_64-unknown-linux-musl/board/palisade-witness
     SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
     export SOURCE_DATE_EPOCH
@@ -147,9 +146,9 @@ if wanted units; then
         check "$target: unit tests of the pure crates" units "$target"
     done
 fi
-# tests/all.sh has built the lab, and cargo would wait for its other builds.
+# tests/all.sh has built the lab.
 if { wanted lab || wanted board; } && [ -z "${PALISADE_TESTS_BUILT-}" ]; then
-    check "build of the lab" cargo nextest run --no-run --locked --lib --bins --tests
+    check "build of the lab" cargo build --locked
 fi
 if wanted lab; then
     need qemu-aarch64-static qemu-user-static

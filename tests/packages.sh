@@ -39,10 +39,11 @@ if [ ! -e "$policy" ]; then
     printf '#!/bin/sh\nexit 101\n' >"$policy"
     chmod 755 "$policy"
 fi
+echo "$name: installing$missing"
 # A source that is unreachable need not be the one that has the packages.
 apt-get update -qq || echo "$name: apt-get update has failed. Trying the previous index" >&2
-for _ in $(seq $rounds); do
-    echo "$name: installing$missing"
+for round in $(seq $rounds); do
+    [ "$round" = 1 ] || echo "$name: installing$missing"
     # shellcheck disable=SC2086 # a list of packages
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >/dev/null ||
         fail "apt-get has failed. To see why, run: apt-get install$missing"

@@ -1,11 +1,11 @@
 #!/bin/sh
 # Installs what the lab and the tests need and this machine lacks; prints what it installs, and nothing when nothing is missing.
-#   setup.sh demo    what the demonstration needs
-#   setup.sh quick   that, and what `all.sh --quick` needs
-#   setup.sh all     what all tests need (the default)
+#   setup.sh demo     what the demonstration needs
+#   setup.sh tests    that, and what `all.sh` needs
+#   setup.sh system   that, and what `all.sh --system` needs (the default)
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
-what=${1:-all}
+what=${1:-system}
 
 if [ "$(id -u)" != 0 ]; then
     echo "setup: run this as root, because the lab creates network namespaces and cgroups" >&2
@@ -34,9 +34,8 @@ need nsenter util-linux
 need fsfreeze util-linux
 need mkfs.ext4 e2fsprogs
 need ipmi_sim openipmi
-need mosquitto mosquitto
 if [ "$what" != demo ]; then
-    need c++ g++
+    need mosquitto mosquitto
     need ipmitool ipmitool
     need fence_ipmilan fence-agents
     need /usr/lib/ocf/resource.d/heartbeat/Dummy resource-agents
@@ -48,33 +47,17 @@ if [ "$what" != demo ]; then
     need curl curl
     need ping iputils-ping
     need virsh libvirt-clients
-    need upsc nut-client
-    need upsd nut-server
     need qemu-system-x86_64 qemu-system-x86
     need /lib/systemd/system/libvirtd.service libvirt-daemon-system
-    need swtpm_setup swtpm-tools
-    need /usr/share/OVMF/OVMF_CODE_4M.fd ovmf
     need sshd openssh-server
     need ssh openssh-client
     need tgtd tgt
-    # The guests: their kernel comes by guests/build.sh.
-    need xz xz-utils
-    need zstd zstd
-    need nvme nvme-cli
     need restic restic
     need rclone rclone
-    need pgbackrest pgbackrest
-    need virtnbdbackup virtnbdbackup
-    need nbdcopy libnbd-bin
     need qemu-img qemu-utils
-    need lvm lvm2
-    need redis-server redis-server
     # Not by pg_createcluster, which comes with pgbackrest too.
     need /usr/lib/postgresql/15/bin/postgres postgresql
     need iscsi-inq libiscsi-bin
-    need sg_persist sg3-utils
-    # A module of QEMU, which has no command.
-    need "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" qemu-block-extra
     need snmpd snmpd
     need snmpset snmp
     need haproxy haproxy
@@ -88,16 +71,33 @@ if [ "$what" != demo ]; then
     need man man-db
     need mosquitto_sub mosquitto-clients
     need openssl openssl
-    # The library for hosts with a wrong clock has no command.
-    need "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" libfaketime
     need promtool prometheus
     # Notifications, by a real mail program to a real server.
     need msmtp msmtp
-    need prometheus-alertmanager prometheus-alertmanager
-    need tinyproxy tinyproxy-bin
     need /usr/lib/python3/dist-packages/aiosmtpd python3-aiosmtpd
 fi
-if [ "$what" = all ]; then
+if [ "$what" = system ]; then
+    need c++ g++
+    need upsc nut-client
+    need upsd nut-server
+    need swtpm_setup swtpm-tools
+    need /usr/share/OVMF/OVMF_CODE_4M.fd ovmf
+    # The guests: their kernel comes by guests/build.sh.
+    need xz xz-utils
+    need zstd zstd
+    need nvme nvme-cli
+    need pgbackrest pgbackrest
+    need virtnbdbackup virtnbdbackup
+    need nbdcopy libnbd-bin
+    need lvm lvm2
+    need redis-server redis-server
+    need sg_persist sg3-utils
+    # A module of QEMU, which has no command.
+    need "/usr/lib/$(uname -m)-linux-gnu/qemu/block-iscsi.so" qemu-block-extra
+    # The library for hosts with a wrong clock has no command.
+    need "/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1" libfaketime
+    need prometheus-alertmanager prometheus-alertmanager
+    need tinyproxy tinyproxy-bin
     # For postgres.sh, which gives the PostgreSQL of Debian 13 its own libraries.
     need patchelf patchelf
     need /usr/bin/time time
@@ -128,7 +128,8 @@ target() {
     echo "setup: adding the Rust target $1"
     rustup target add "$1"
 }
-[ "$what" = quick ] || target thumbv7em-none-eabihf
+target "$(uname -m)-unknown-linux-musl"
+[ "$what" = tests ] || target thumbv7em-none-eabihf
 
 for component in clippy rustfmt; do
     case $component in clippy) command=cargo-clippy ;; *) command=rustfmt ;; esac
@@ -142,7 +143,5 @@ done
 # shellcheck disable=SC2086 # a list of names
 sh "$here/tool.sh" $tools
 
-if [ -x "$here/peers/install.sh" ]; then
-    "$here/peers/install.sh" >/dev/null
-fi
-[ "$what" = quick ] || sh "$here/page/install.sh"
+"$here/peers/install.sh"
+[ "$what" = tests ] || sh "$here/page/install.sh"

@@ -10,8 +10,8 @@ sh "$here/../packages.sh" peers ipmi_sim=openipmi ipmitool=ipmitool fence_ipmila
 sh "$here/../packages.sh" peers "$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')/ensurepip=python3-venv"
 
 if ! "$venv/bin/python3" -c 'import pyghmi, sushy_tools' 2>/dev/null; then
+    echo "peers: installing pyghmi and sushy-tools from PyPI into $venv"
     mkdir -p "$(dirname "$venv")"
     /usr/bin/python3 -m venv "$venv"
     "$venv/bin/pip" install --quiet --disable-pip-version-check pyghmi==1.6.19 sushy-tools==2.2.0
 fi
-echo "peers: $(command -v ipmi_sim), $(command -v ipmitool), pyghmi and sushy-tools in $venv"
