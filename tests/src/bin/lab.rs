@@ -183,7 +183,7 @@ enum Command {
         #[arg(required = true)]
         names: Vec<String>,
         /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(5))]
+        #[arg(long, default_value_t = per_processor(4))]
         jobs: usize,
     },
     /// Runs commands of the lab side by side, as the processors have time, and says which passed.
@@ -192,7 +192,7 @@ enum Command {
         #[arg(required = true)]
         commands: Vec<String>,
         /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(5))]
+        #[arg(long, default_value_t = per_processor(4))]
         jobs: usize,
     },
     /// Boots virtual machines and checks what needs a kernel of its own, and says which checks passed.
