@@ -110,14 +110,17 @@ compile_system() {
         fi
     ) &
     downloads=$!
-    step "the previous release: build" sh tests/previous.sh
-    step "packages" pack
-    step "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
-    # With the environment that `cargo clippy` has set, no crate is checked again.
-    step "documentation" env RUSTDOCFLAGS="-D warnings" RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver" \
-        CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
-        cargo doc --locked --workspace --lib --bins --target "$musl" --no-deps --document-private-items
-    step "protocol without std, on a Cortex-M4" cargo build --locked -p palisade-proto --no-default-features --target thumbv7em-none-eabihf
+    # A shell of its own, so that no step counts the processor time of the downloads.
+    (
+        step "the previous release: build" sh tests/previous.sh
+        step "packages" pack
+        step "the witness for a board: build" sh cross/build.sh --no-sbom --only witness aarch64
+        # With the environment that `cargo clippy` has set, no crate is checked again.
+        step "documentation" env RUSTDOCFLAGS="-D warnings" RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver" \
+            CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+            cargo doc --locked --workspace --lib --bins --target "$musl" --no-deps --document-private-items
+        step "protocol without std, on a Cortex-M4" cargo build --locked -p palisade-proto --no-default-features --target thumbv7em-none-eabihf
+    )
     wait $downloads
 }
 
