@@ -1,7 +1,7 @@
 #!/bin/sh
 # The tests. It installs what is missing, compiles, and only then runs the tests that have clocks. It goes on after a failure.
 #   sh tests/all.sh --quick    before a commit: format, clippy, unit and device tests, and three scenarios
-#   sh tests/all.sh            that, a sample of the simulation with its mutants, and a scenario for each capability
+#   sh tests/all.sh            that, a sample of the simulation with its mutants, and scenarios of the main capabilities
 #   sh tests/all.sh --system   the rest for every change: the other scenarios, packages, machines, guests, the previous release
 #   sh tests/all.sh --deep     both with the programs of a release, large samples, other architectures, and the benchmarks
 set -u
@@ -36,7 +36,8 @@ export "CC_$(uname -m)_unknown_linux_musl=cc"
 pure='package(/^palisade-(proto|ladder|config|core|fuzz|simulation)$/)'
 
 quick_scenarios="silent-death-three silent-death-two-witness operator-drains"
-# With these, each capability in README.md has one scenario. The longest ones come first.
+# With these, each capability in README.md has one scenario, except DRBD and rolling updates, which need guests or machines.
+# The longest ones come first.
 usual_scenarios="site-link-breaks drills copy-setup planned-stop notifications backup-files live-migration web-api $quick_scenarios"
 long_scenarios="web-page cold-start-staggered backup-database-apart web-fleet split-two-witness-gone site-database site-drills site-gone"
 # An emulated guest takes a whole processor.

@@ -40,7 +40,7 @@ pub struct Bmc {
     process: Process,
     lan: SocketAddrV4,
     system: u16,
-    sensor: PathBuf,
+    dir: PathBuf,
 }
 
 impl Bmc {
@@ -49,7 +49,19 @@ impl Bmc {
     /// # Errors
     /// `ipmi_sim` (package openipmi) does not come up.
     pub fn start(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
-        Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()))
+        Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()), "")
+    }
+
+    /// The same with a fake chassis, for a guest that is not wired to it. It reports what [`Bmc::set_powered`] or an order has set last.
+    ///
+    /// # Errors
+    /// As [`Bmc::start`].
+    pub fn start_unwired(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
+        let (script, dir) = (concat!(env!("CARGO_MANIFEST_DIR"), "/peers/chassis.sh"), rack.dir().join(name));
+        let chassis = format!("  chassis_control \"sh {script} {}\"\n", dir.display());
+        let bmc =
+            Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()), &chassis)?;
+        bmc.set_powered(false).map(|()| bmc)
     }
 
     /// The same at an address of its own and IPMI's own port, as a host's BMC has them. One of a rack.
@@ -61,10 +73,10 @@ impl Bmc {
             "ip",
             &["-n", &rack.netns(), "addr", "add", &format!("{}/32", OWN_ADDRESS.ip()), "dev", "lo"],
         )?;
-        Self::start_at(rack, name, guid, OWN_ADDRESS)
+        Self::start_at(rack, name, guid, OWN_ADDRESS, "")
     }
 
-    fn start_at(rack: &Rack, name: &str, guid: &str, lan: SocketAddrV4) -> Result<Self> {
+    fn start_at(rack: &Rack, name: &str, guid: &str, lan: SocketAddrV4, chassis: &str) -> Result<Self> {
         let dir = rack.dir().join(name);
         shell::make_dir(&dir.join("state"))?;
         let system = rack.port();
@@ -75,7 +87,7 @@ impl Bmc {
             "name \"{name}\"\nset_working_mc 0x20\n  startlan 1\n    addr {ip} {port}\n    priv_limit admin\n    \
              allowed_auths_callback none md2 md5 straight\n    allowed_auths_user none md2 md5 straight\n    \
              allowed_auths_operator none md2 md5 straight\n    allowed_auths_admin none md2 md5 straight\n    \
-             guid {guid}\n    lan_config_program \"{told}\"\n  endlan\n  serial 15 127.0.0.1 {system} codec VM\n  \
+             guid {guid}\n    lan_config_program \"{told}\"\n  endlan\n{chassis}  serial 15 127.0.0.1 {system} codec VM\n  \
              user 1 true \"\" \"test\" user 10 none md2 md5 straight\n  \
              user 2 true \"{USER}\" \"{PASSWORD}\" admin 10 none md2 md5 straight\n",
             ip = lan.ip(),
@@ -104,7 +116,7 @@ impl Bmc {
         if process.has_ended() || !is_up(&process) {
             return Err(process.said(format!("{name}: ipmi_sim (package openipmi) did not open its ports:")));
         }
-        Ok(Self { process, lan, system, sensor })
+        Ok(Self { process, lan, system, dir })
     }
 
     /// Where in the rack it speaks IPMI 2.0 (RMCP+, cipher suite 3) with [`USER`].
@@ -124,7 +136,15 @@ impl Bmc {
     /// # Errors
     /// The file that it reads cannot be written.
     pub fn read(&self, raw: u8) -> Result<()> {
-        shell::write(&self.sensor, &format!("{raw}\n"), 0o644)
+        shell::write(&self.dir.join(SENSOR), &format!("{raw}\n"), 0o644)
+    }
+
+    /// Tells the fake chassis whether its guest runs.
+    ///
+    /// # Errors
+    /// The file that it reads cannot be written.
+    pub fn set_powered(&self, is_on: bool) -> Result<()> {
+        shell::write(&self.dir.join("power"), &format!("{}\n", u8::from(is_on)), 0o644)
     }
 
     /// Lets it answer nobody, as if its network, or itself, had died; or lets it go on.

@@ -64,13 +64,15 @@ impl<'a> Cluster<'a> {
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         let array = Lio::start(rack, "array", &[LUN])?;
         let bmcs = HOSTS.iter().enumerate();
-        let bmcs = bmcs.map(|(id, name)| Bmc::start(rack, &format!("bmc-{name}"), &guid(id)));
+        let bmcs = bmcs.map(|(id, name)| Bmc::start_unwired(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let guests = HOSTS.iter().map(|_| None).collect();
         let mut cluster =
             Self { rack, array, plan, keys: Keys::fresh()?, bmcs, guests, started: 0, _alone: alone };
         for name in HOSTS {
             cluster.switch_on(name)?;
+            // The first host forms the cluster alone, so the workloads start there.
+            cluster.wait("a", SETTLE_LIMIT, "workload db status && workload log status")?;
         }
         cluster.settle()?;
         Ok(cluster)
@@ -84,13 +86,14 @@ impl<'a> Cluster<'a> {
         HOSTS.iter().try_for_each(|name| self.wait(name, SETTLE_LIMIT, SETTLED))
     }
 
-    /// Pulls a host's plug, without a word to anybody, its BMC's included.
+    /// Pulls a host's plug, without a word to the other hosts.
     ///
     /// # Errors
     /// There is none of this name.
     pub fn switch_off(&mut self, name: &str) -> Result<()> {
         let id = id(name)?;
-        self.guests.get_mut(id).map(Option::take).map(drop).during(format!("the machine of {name}"))
+        self.guests.get_mut(id).map(Option::take).map(drop).during(format!("the machine of {name}"))?;
+        self.bmc(name)?.set_powered(false)
     }
 
     /// Gives a host power: a machine that boots, with nothing left of its last life.
@@ -127,6 +130,7 @@ impl<'a> Cluster<'a> {
         }
         hardware.files.copy(&super::scripts().join("workload"), "/opt/workload")?;
         self.started += 1;
+        self.bmc(name)?.set_powered(true)?;
         let mut guest = Guest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
         guest.load_disks(paths)?;
         guest.connect(name, &address(id))?;

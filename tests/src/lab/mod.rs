@@ -57,6 +57,9 @@ pub use self::binaries::{Binaries, earlier_palisade, install};
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 /// What `nsenter` enters, for a program that sees a host as a login there does.
 const INSIDE: [&str; 6] = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
+/// Runs the rest of the command line in that namespace of processes. If `nsenter` forked for that, it would stop itself when systemd stops all
+/// processes of a machine that shuts down, and the machine would never end.
+const FORK: [&str; 6] = ["--no-fork", "--", "sh", "-c", "\"$@\"; exit", "sh"];
 /// How much of each host's journal a failure shows.
 const DUMP_LINES: usize = 25;
 
@@ -214,7 +217,7 @@ impl Lab {
         let installed = Path::new("/usr/bin/palisade").to_path_buf();
         let palisade = if machine.image.is_some() { installed } else { machine.dir.join("palisade") };
         let palisade = palisade.display().to_string();
-        let all = [&INSIDE[..], &["--target", &pid, "--", &palisade], arguments].concat();
+        let all = [&INSIDE[..], &["--target", &pid], &FORK, &[&palisade], arguments].concat();
         shell::call_within(COMMAND_LIMIT, "nsenter", &all)
     }
 
@@ -256,7 +259,7 @@ impl Lab {
         // The command line of a host without packages lies in the host's folder.
         let tests = env!("CARGO_MANIFEST_DIR");
         let found = format!("PATH=$PATH:{}; LAB_TESTS='{tests}'; {command}", machine.dir.display());
-        let inside = [&INSIDE[..], &["--target", &pid, "--", "sh", "-c", &found]].concat();
+        let inside = [&INSIDE[..], &["--target", &pid], &FORK, &["sh", "-c", &found]].concat();
         shell::call_within(COMMAND_LIMIT, "nsenter", &inside)
     }
 

@@ -85,8 +85,13 @@ fn end(pid: i32) -> Result<(), Failure> {
         // SAFE-13: the administrator's `follow` could overwrite the data after a promotion, and a keeper before 0.4.0 has not recorded it.
         [_, b"keep-copy", b"keep", b"copy", ..] => {
             signal(Signal::SIGSTOP)?;
-            let children =
-                std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+            let list = format!("/proc/{pid}/task/{pid}/children");
+            let children = std::fs::read_to_string(&list).or_else(|error| {
+                signal(Signal::SIGCONT)?;
+                Err(Failure::failed(format!(
+                    "cannot read {list}: {error}. A program of this keeper could outlive it, so the keeper goes on until this host reboots"
+                )))
+            })?;
             for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {
                 // It may have ended in this moment.
                 let _ = killpg(Pid::from_raw(child), Signal::SIGKILL);
