@@ -179,7 +179,7 @@ async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn
         ];
         for row in table {
             let (proxy, condition, address) = proxy(peer).await;
-            let mut proxy = Some(proxy);
+            let (mut proxy, mut closed) = (Some(proxy), None);
             let mut device = device(address);
             if is_warm {
                 assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind}");
@@ -189,8 +189,12 @@ async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn
                 if row.0 == Fault::Closed {
                     proxy = None;
                     // Its tasks go when they are next looked at.
-                    while std::net::UdpSocket::bind(address).is_err() {
+                    while closed.is_none() {
                         tokio::task::yield_now().await;
+                        // A free port could be given to the device, which would then read its own question. This one hears nobody else.
+                        closed = std::net::UdpSocket::bind(address)
+                            .ok()
+                            .filter(|port| port.connect(address).is_ok());
                     }
                 }
             })
