@@ -49,6 +49,13 @@ pub fn waits_in_migration(domain: &str) -> bool {
         .is_ok_and(|status| waiting_process(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists()))
 }
 
+/// Whether libvirt has noted that a migration has brought a guest to this host.
+#[must_use]
+pub fn has_arrived(domain: &str) -> bool {
+    let status = std::fs::read_to_string(Path::new(RUNNING).join(format!("{domain}.xml")));
+    status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
+}
+
 /// The element is written by `virDomainObjFormat` in libvirt's source.
 fn waiting_process(status: &str) -> Option<&str> {
     let (_, rest) = status.split_once("<domstatus state='paused' reason='migration' pid='")?;

@@ -23,7 +23,7 @@ pub enum Condition {
     Well,
     /// All workloads run, but a person should look, or planned work has taken protection away.
     Alarm,
-    /// A workload that should run does not, or this host has no quorum.
+    /// A workload that should run does not, it has run twice, or this host has no quorum.
     Down,
 }
 
@@ -95,7 +95,7 @@ impl Problem {
 pub struct Verdict {
     /// That of the worst problem.
     pub condition: Condition,
-    /// In a few words: `All is well`, `Planned work`, `2 alarms` or `DOWN: db, web`.
+    /// In a few words: `All is well`, `Planned work`, `2 alarms`, `DOWN: db, web` or `SPLIT BRAIN`.
     pub title: String,
     /// The worst first.
     pub problems: Vec<Problem>,
@@ -154,13 +154,17 @@ impl Verdict {
     }
 
     fn on(mut problems: Vec<Problem>) -> Self {
-        problems.sort_by_key(|problem| (problem.planned, std::cmp::Reverse(problem.condition)));
+        let is_split = |problem: &Problem| matches!(problem.topic, Topic::Alarm(AlarmCode::SplitBrain, _));
+        problems.sort_by_key(|problem| {
+            (problem.planned, std::cmp::Reverse((problem.condition, is_split(problem))))
+        });
         let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or_default();
         let down = problems.iter().flat_map(|problem| match &problem.topic {
             Topic::Down(names) => names.as_slice(),
             Topic::Alarm(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => &[],
         });
         let title = match problems.iter().filter(|problem| !problem.planned).count() {
+            _ if problems.iter().any(is_split) => "SPLIT BRAIN".to_owned(),
             _ if condition == Condition::Down => {
                 format!("DOWN: {}", down.map(String::as_str).collect::<Vec<_>>().join(", "))
             }

@@ -23,7 +23,7 @@ mod written;
 
 use std::ops::Deref;
 
-use palisade_ladder::Effect;
+use palisade_ladder::{DeviceId, Effect, PlannedDevice};
 use palisade_proto::{Duration, HostId};
 use toml::de::ValueDeserializer;
 
@@ -60,8 +60,10 @@ pub struct Device {
     pub fences: HostId,
     /// Devices of one level run together; lower levels first.
     pub level: u8,
-    /// How long one command may take.
+    /// How long the answer to one command may take.
     pub deadline: Duration,
+    /// How long the device may take to power its host off. Zero for a device that isolates.
+    pub power_timeout: Duration,
     /// The most tries of one command within an order, the first included.
     pub retries: u32,
     /// The thing that it takes from the host, and whose loss its reading proves. All devices of a level have the same effect.
@@ -72,6 +74,21 @@ pub struct Device {
     pub storage: Vec<String>,
     /// The kind of device, with its address and its login.
     pub kind: DeviceKind,
+}
+
+impl Device {
+    /// This device in the plan of a fence. `read_on`: it has reported `on` when it was last asked.
+    #[must_use]
+    pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
+        let &Self { deadline, retries, power_timeout, .. } = self;
+        let doubted = self.effect == Effect::Power && !read_on;
+        PlannedDevice { id, deadline, retries, doubted, power_timeout, verifies: self.kind.verifies() }
+    }
+
+    /// The value of `power_timeout` unless it is written.
+    pub(crate) fn usual_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
+        if kind.effect() == Effect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
+    }
 }
 
 /// A kind as the reader of the file needs it.

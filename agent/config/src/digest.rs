@@ -146,12 +146,27 @@ impl Canonical {
 
     fn device(&mut self, device: &Device) {
         // The effects other than the loss of power follow in a section of their own.
-        let Device { name, fences, level, deadline, retries, effect: _, race: _, storage: _, kind } = device;
+        let Device {
+            name,
+            fences,
+            level,
+            deadline,
+            power_timeout,
+            retries,
+            effect: _,
+            race: _,
+            storage: _,
+            kind,
+        } = device;
         self.text(name);
         self.number(u64::from(fences.number()));
         self.number(u64::from(*level));
         self.number(deadline.0);
         self.number(u64::from(*retries));
         kind.digest(self);
+        if *power_timeout != Device::usual_power_timeout(kind, *deadline) {
+            self.text("power_timeout");
+            self.number(power_timeout.0);
+        }
     }
 }

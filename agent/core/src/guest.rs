@@ -61,4 +61,8 @@ pub enum Condition {
     Asleep,
     /// Its system has shut down and switched it off.
     ShutDown,
+    /// It is off here, because it was migrated to another host.
+    MigratedAway,
+    /// A migration brings it here, or has brought it here.
+    Arrived,
 }

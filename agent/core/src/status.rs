@@ -193,6 +193,9 @@ pub struct HostStatus {
     /// Whether its last word was that it leaves the cluster. Its state is `dead` once it is silent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
+    /// Whether it was fenced, and is expected to boot now. Its state is `dead` until it is heard.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rebooting: bool,
     /// Whether an operator wants it to run nothing.
     #[serde(default)]
     pub drained: bool,
@@ -236,6 +239,12 @@ pub struct HostStatus {
 }
 
 impl HostStatus {
+    /// Its state for people.
+    #[must_use]
+    pub fn state_in_words(&self) -> &str {
+        if self.is_rebooting { "rebooting" } else { self.state.name() }
+    }
+
     /// Whether the host is known to run no workloads, and does not vote.
     #[must_use]
     pub fn is_out(&self) -> bool {

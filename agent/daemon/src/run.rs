@@ -7,11 +7,11 @@ mod accepted;
 mod act;
 mod clock;
 mod copies;
-mod data_losses;
 mod feed;
 mod incidents;
 mod input;
 mod orders;
+mod past_harm;
 mod plan_steps;
 mod reload;
 mod setup;
@@ -184,7 +184,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             since,
             since_seen_us: 0,
             incidents: incidents::Incidents::default(),
-            data_losses: data_losses::DataLosses::open(),
+            past_harm: past_harm::PastHarm::open(),
             missing,
             absent: Vec::new(),
             copies: BTreeMap::new(),
@@ -249,7 +249,7 @@ struct Agent {
     since_seen_us: u64,
     /// How long incidents took, for metrics.
     incidents: incidents::Incidents,
-    data_losses: data_losses::DataLosses,
+    past_harm: past_harm::PastHarm,
     /// The rights that this process lacks, as alarms.
     missing: Vec<String>,
     /// Workloads that are not installed here, as alarms.

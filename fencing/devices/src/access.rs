@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_config::{Cluster, Device as Configured, Host, SecretRef, with_settings};
-use palisade_ladder::{Command, Failure, Response};
+use palisade_ladder::{Failure, Response};
 use palisade_proto::HostId;
 use tokio::time::Instant;
 
@@ -120,7 +120,7 @@ impl<K: Connect + 'static> Erased for Ready<K> {
     fn prove(&self, within: Duration) -> ProofOutcome {
         let mut device = K::open(self.0.clone(), None);
         Box::pin(async move {
-            let answer = device.run(Command::Prove, (Instant::now() + within).into()).await;
+            let answer = device.prove_within(within).await;
             device.close(Instant::now() + LEAVE).await;
             answer
         })

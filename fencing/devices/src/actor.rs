@@ -198,11 +198,10 @@ impl<D: Device> Actor<D> {
     /// Proves the path, unless a command comes meanwhile.
     async fn prove(&mut self) -> Proof {
         let Some(reprove) = *self.reprove.borrow() else { return Proof::Ended };
-        let deadline = Instant::now() + reprove.deadline;
         let outcome = tokio::select! {
             biased;
             order = self.inbox.recv() => return Proof::CutShortBy(order),
-            outcome = self.device.run(Command::Prove, deadline.into()) => outcome,
+            outcome = self.device.prove_within(reprove.deadline) => outcome,
         };
         self.count_refusals(&outcome);
         self.record(&outcome);

@@ -34,6 +34,8 @@ mod warrant;
 
 use std::future::Future;
 
+use std::time::Duration;
+
 use palisade_ladder::{Command, Failure, Response};
 use tokio::time::Instant;
 
@@ -52,6 +54,26 @@ pub trait Device: Send {
         command: Command,
         warrant: Warrant,
     ) -> impl Future<Output = Result<Response, Failure>> + Send;
+
+    /// Counts the steps of a login, or of a search, that a later command need not repeat.
+    fn steps_done(&self) -> u64 {
+        0
+    }
+
+    /// Proves the path. That takes several answers, so a device that gets ahead has the time `within` again, up to three more times.
+    fn prove_within(&mut self, within: Duration) -> impl Future<Output = Result<Response, Failure>> + Send {
+        async move {
+            let mut extensions = 0..3;
+            loop {
+                let before = self.steps_done();
+                let answer = self.run(Command::Prove, (Instant::now() + within).into()).await;
+                let is_slow = matches!(answer, Err(Failure::NoAnswer { .. })) && self.steps_done() > before;
+                if !is_slow || extensions.next().is_none() {
+                    return answer;
+                }
+            }
+        }
+    }
 
     /// Takes leave of the device, as far as it answers by `deadline`. Nothing to do for a driver that holds no session between commands.
     fn close(&mut self, _deadline: Instant) -> impl Future<Output = ()> + Send {

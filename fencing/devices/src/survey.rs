@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use palisade_config::{Device as Configured, DeviceKind};
-use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_ladder::{Failure, Reading, Response};
 use serde::{Deserialize, Serialize};
 use tokio::time::{self, Instant};
 
@@ -110,7 +110,7 @@ pub fn survey(
 
 async fn of_bmc(mut bmc: impl Describes, within: Duration) -> Survey {
     let begun = Instant::now();
-    let answer = bmc.run(Command::Prove, (begun + within).into()).await;
+    let answer = bmc.prove_within(within).await;
     let took = begun.elapsed();
     // A BMC locks an account after some wrong logins. An answer that the driver cannot read is what a transcript is for.
     let has_login = matches!(answer, Ok(_) | Err(Failure::Garbage { .. }));

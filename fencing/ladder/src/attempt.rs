@@ -18,6 +18,12 @@ pub const FIRST_READING: Duration = Duration::ms(500);
 pub const READ_PAUSE: Duration = Duration::ms(5);
 /// The longest pause between readings.
 pub const READ_PAUSE_MAX: Duration = Duration::ms(1000);
+/// The same while a host is being powered off, since its workloads wait for the next reading.
+pub const OFF_PAUSE_MAX: Duration = Duration::ms(100);
+/// A power device that reports `off` wrongly does so for less than this time (PROTOCOL, "Assumptions").
+pub const FLICKER: Duration = Duration::ms(400);
+/// A host may need so many times its `power_timeout` until it reads `on`.
+pub const ON_IS_SLOWER: u64 = 3;
 /// From a reading of a doubted device to the one that confirms it.
 pub const SECOND_READING: Duration = Duration::ms(1000);
 /// The pause before the next try, so that a device which refuses at once is not asked in a tight loop.
@@ -175,6 +181,12 @@ pub(crate) struct DeviceAttempt {
     /// A switch went unanswered: the device may be slow and hold it in its queue. Nothing more is put there before it answers
     /// something.
     owes_answer: bool,
+    /// The device has answered the look before this switch.
+    #[serde(default)]
+    is_there: bool,
+    /// Since when each reading has been `off`, and for how long that must last.
+    #[serde(default)]
+    off_since: Option<(Time, Duration)>,
 }
 
 impl DeviceAttempt {
@@ -196,6 +208,8 @@ impl DeviceAttempt {
             switched: false,
             unsettled_until: Time(0),
             owes_answer: false,
+            is_there: false,
+            off_since: None,
         }
     }
 
@@ -203,11 +217,27 @@ impl DeviceAttempt {
         if self.owes_answer { Step::Look } else { self.goal.first_step() }
     }
 
+    fn is_power(&self) -> bool {
+        self.device.power_timeout > Duration(0)
+    }
+
+    /// How long the device may take from an order to the new state.
+    fn switch_takes(&self) -> Duration {
+        let is_slow =
+            self.device.power_timeout > self.device.deadline && !mutant::on(Mutant::PowerHasDeadline);
+        match self.goal {
+            Goal::Off(_) if is_slow => self.device.power_timeout,
+            Goal::On if is_slow => self.device.power_timeout.times(ON_IS_SLOWER),
+            Goal::Off(_) | Goal::On => self.device.deadline,
+        }
+    }
+
     /// Another run; a refused device stays refused.
     pub(crate) fn begin(&mut self, now: Time, run_ends: Time) {
         if !matches!(self.state, State::Refused(_)) {
             self.state = State::Going { step: self.first_step(), flight: Flight::Due(now) };
             self.tries = 0;
+            self.off_since = None;
             self.run_ends = run_ends;
         }
     }
@@ -264,8 +294,14 @@ impl DeviceAttempt {
             return None;
         }
         let (command, allowed) = match step {
-            Step::Look if self.owes_answer => (Command::Read, self.device.deadline),
+            Step::Look if self.owes_answer || self.goal == Goal::Off(Opening::OnlyIfOff) => {
+                (Command::Read, self.device.deadline)
+            }
             Step::Look => (Command::Read, Duration(FIRST_READING.0.min(self.device.deadline.0))),
+            // Some devices answer only when they have switched. One that is silent anyway does not get that long.
+            Step::Switch if self.is_there || self.device.verifies => {
+                (self.goal.switch(), self.switch_takes())
+            }
             Step::Switch => (self.goal.switch(), self.device.deadline),
             Step::ReadBack { .. } => (Command::Read, self.device.deadline),
         };
@@ -329,13 +365,18 @@ impl DeviceAttempt {
                     self.note_unanswered(step, flight, now);
                 }
                 self.take_switch(answer, now);
+                self.is_there = false;
                 None
             }
-            Step::ReadBack { back } => self.take_reading(back, answer, now),
+            Step::ReadBack { back } => {
+                let (Flight::Sent { at: asked, .. } | Flight::Due(asked)) = flight;
+                self.take_reading(back, answer, asked, now)
+            }
         }
     }
 
     fn take_look(&mut self, answer: Result<Response, Failure>, now: Time) -> Option<Note> {
+        self.is_there = answer.is_ok();
         let waits = matches!(self.goal, Goal::Off(Opening::CutAtOnce | Opening::LookFirst) | Goal::On);
         match answer {
             Err(failure) if self.owes_answer && waits => {
@@ -353,7 +394,17 @@ impl DeviceAttempt {
         };
         let before = self.last_reading.replace(reads);
         self.device.doubted &= reads != Reading::On;
+        let is_first_off = reads == Reading::Off && self.off_since.is_none();
+        self.off_since =
+            self.off_since.or(Some((now, self.off_must_last(false)))).filter(|_| reads == Reading::Off);
         match (reads, self.goal) {
+            // One wrong reading must not cost a host its power.
+            (Reading::Off, Goal::Off(Opening::OnlyIfOff))
+                if is_first_off && self.is_power() && !mutant::on(Mutant::OneLookFindsOff) =>
+            {
+                self.go(Step::Look, now.after(FLICKER));
+                None
+            }
             // SAFE-8: the budget is spent, and this host has power or may have.
             (Reading::On | Reading::Unknown, Goal::Off(Opening::OnlyIfOff)) => {
                 self.go(Step::Look, now.after(LOOK_PAUSE));
@@ -385,7 +436,7 @@ impl DeviceAttempt {
         if mutant::on(Mutant::ProofWithoutReading) {
             return self.reach(already, now, now);
         }
-        let until = now.after(self.device.deadline);
+        let until = now.after(self.switch_takes());
         let back = ReadBack { already, answered_at: now, until, pause: READ_PAUSE, last: None };
         self.go(Step::ReadBack { back }, now);
     }
@@ -394,27 +445,37 @@ impl DeviceAttempt {
         &mut self,
         mut back: ReadBack,
         answer: Result<Response, Failure>,
+        asked: Time,
         now: Time,
     ) -> Option<Note> {
-        if let Ok(Response::Reads(power)) = answer {
-            let before = back.last.replace(power);
-            self.last_reading = Some(power);
-            self.device.doubted &= power != Reading::On;
-            if power == self.goal.wanted() {
-                if power == Reading::Off && self.device.doubted && before != Some(power) {
-                    self.go(Step::ReadBack { back }, now.after(SECOND_READING));
-                    return None;
-                }
+        let reads = if let Ok(Response::Reads(power)) = answer { Some(power) } else { None };
+        let before = back.last;
+        back.last = reads.or(before);
+        self.last_reading = reads.or(self.last_reading);
+        self.device.doubted =
+            reads.map_or(self.is_power(), |reads| self.device.doubted && reads != Reading::On);
+        if reads == Some(self.goal.wanted()) {
+            match self.confirm_at(before, asked, now) {
+                Some(at) => self.go(Step::ReadBack { back }, at),
                 // SAFE-4: read after the device's answer to the switch, in the same attempt.
-                self.reach(back.already, back.answered_at, now);
-                return None;
+                None => self.reach(back.already, back.answered_at, now),
             }
+            return None;
         }
+        self.off_since = None;
+        // The look was wrong, or the host has been powered on since: the order has something to cut.
+        self.switched |= reads == Some(Reading::On) && !back.already;
         let next = now.after(back.pause);
         if next <= back.until {
-            back.pause = Duration(back.pause.0.saturating_mul(2).min(READ_PAUSE_MAX.0));
+            let is_awaited = self.is_power() && self.goal != Goal::On && reads.is_some();
+            let longest = if is_awaited { OFF_PAUSE_MAX } else { READ_PAUSE_MAX };
+            back.pause = Duration(back.pause.0.saturating_mul(2).min(longest.0));
             self.go(Step::ReadBack { back }, next);
             return None;
+        }
+        // A slow device has had the time of all its tries.
+        if self.switch_takes() > self.device.deadline {
+            self.tries = self.device.retries;
         }
         match back.last {
             Some(power) => {
@@ -426,6 +487,31 @@ impl DeviceAttempt {
                 Some(Note::Assumed)
             }
         }
+    }
+
+    /// PROTOCOL, "Death and shrinking", Power: for how long the readings must stay `off`. `is_late`: the first reading after the order was not.
+    fn off_must_last(&self, is_late: bool) -> Duration {
+        match () {
+            () if self.device.doubted => SECOND_READING,
+            () if is_late && !mutant::on(Mutant::OffNeedNotLast) => FLICKER,
+            () => Duration(0),
+        }
+    }
+
+    /// When the wanted state has to be read again. `None`: this reading is enough. `before` is the previous reading since the order.
+    fn confirm_at(&mut self, before: Option<Reading>, asked: Time, now: Time) -> Option<Time> {
+        if self.goal == Goal::On || !(self.is_power() || self.device.doubted) {
+            return None;
+        }
+        let lasts = self.off_must_last(before.is_some());
+        let (since, lasts) = *self.off_since.get_or_insert((now, lasts));
+        let is_second = before == Some(Reading::Off)
+            || (before.is_none() && self.device.verifies)
+            || mutant::on(Mutant::OneReadingProves);
+        let end = since.after(lasts);
+        // A reading may be as old as its question.
+        (!is_second || (lasts > Duration(0) && asked < end))
+            .then(|| end.min(now.after(Duration(lasts.0 / 4))).max(now))
     }
 
     fn reach(&mut self, already_off: bool, answered_at: Time, read_at: Time) {
@@ -460,7 +546,8 @@ impl DeviceAttempt {
 }
 
 /// Whether a device that ends a command so may still carry it out.
-fn may_have_acted(failure: &Failure) -> bool {
+#[must_use]
+pub fn may_have_acted(failure: &Failure) -> bool {
     match failure {
         Failure::NoAnswer { .. }
         | Failure::Unreachable { .. }

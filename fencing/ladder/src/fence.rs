@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use palisade_proto::{Duration, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::attempt::{DeviceAttempt, Goal, Note, State};
+use crate::attempt::{DeviceAttempt, Goal, Note, ON_IS_SLOWER, State};
 use crate::{
     After, Command, DeviceId, Failure, Order, Plan, PlannedDevice, Proof, Reading, Response, Setback,
 };
@@ -124,14 +124,14 @@ impl Fence {
     /// Begins at once. The victim is the incarnation that is fenced by whatever order this fence sends: a proof names it
     /// even when the answer arrives after the host has come back as another one.
     pub fn new(victim: Incarnation, plan: Plan, now: Time) -> Self {
-        let ends = now.after(plan.order_deadline);
+        let ends = now.after(plan.run_takes());
         let mut fence = Self::idle(victim, plan, Phase::Cutting { level: 0, ends }, now);
         fence.advance(now);
         fence
     }
 
     fn idle(victim: Incarnation, plan: Plan, phase: Phase, now: Time) -> Self {
-        let ends = now.after(plan.order_deadline);
+        let ends = now.after(plan.run_takes());
         let goal = Goal::Off(plan.opening);
         let course = |device: &PlannedDevice| DeviceAttempt::new(*device, goal, 0, now, ends);
         let levels = plan.levels.iter().map(|level| level.devices.iter().map(course).collect()).collect();
@@ -231,7 +231,7 @@ impl Fence {
     /// Only gives back, at every device of the plan, for a host that lives and may have been cut off in an earlier life.
     pub fn restore(host: Incarnation, plan: Plan, now: Time) -> Self {
         let mut fence = Self::idle(host, plan, Phase::Restoring, now);
-        let ends = now.after(fence.plan.order_deadline);
+        let ends = now.after(fence.plan.run_takes().times(ON_IS_SLOWER));
         // In the reverse order of the levels.
         let devices = fence.plan.levels.iter().rev().flat_map(|level| &level.devices);
         fence.restoring = devices.map(|device| DeviceAttempt::new(*device, Goal::On, 0, now, ends)).collect();
@@ -247,7 +247,7 @@ impl Fence {
         }
         let all = || self.levels.iter().flatten();
         let from = self.settled_at().max(now);
-        let ends = from.after(self.plan.order_deadline);
+        let ends = from.after(self.plan.run_takes().times(ON_IS_SLOWER));
         // Whatever was switched off is switched on, also on a level that failed.
         let devices = all().filter(|course| course.attempt() > 0);
         self.restoring = devices
@@ -298,7 +298,7 @@ impl Fence {
     /// SAFE-8: whether an off of this fence may have cut what was not off already. True before any proof, too.
     #[must_use]
     pub fn has_cut(&self) -> bool {
-        self.levels.iter().flatten().any(DeviceAttempt::switched)
+        self.plan.follows_order || self.levels.iter().flatten().any(DeviceAttempt::switched)
     }
 
     fn working(&mut self) -> &mut [DeviceAttempt] {
@@ -320,7 +320,7 @@ impl Fence {
     }
 
     fn begin_run(&mut self, now: Time) {
-        let ends = now.after(self.plan.order_deadline);
+        let ends = now.after(self.plan.run_takes());
         for course in self.levels.iter_mut().flatten() {
             course.begin(now, ends);
         }

@@ -55,6 +55,18 @@ pub struct Plan {
     pub after_off: After,
     /// The end of one run through all levels; then a rest, then the next run.
     pub order_deadline: Duration,
+    /// An order of an earlier fence may have switched the host off. So a host that reads off was not off before.
+    #[serde(default)]
+    pub follows_order: bool,
+}
+
+impl Plan {
+    /// How long one run may take. The time that slow devices need to switch does not count towards `order_deadline`.
+    pub(crate) fn run_takes(&self) -> Duration {
+        let beyond = |device: &PlannedDevice| device.power_timeout.0.saturating_sub(device.deadline.0);
+        let of_level = |level: &Level| level.devices.iter().map(beyond).max().unwrap_or(0);
+        Duration(self.levels.iter().map(of_level).fold(self.order_deadline.0, u64::saturating_add))
+    }
 }
 
 /// Devices that work together: the level proves only when each of them does (a host with two power feeds).
@@ -69,7 +81,7 @@ pub struct Level {
 pub struct PlannedDevice {
     /// Which one.
     pub id: DeviceId,
-    /// How long one command may take, and how long an acknowledged off may take to be read back.
+    /// How long the answer to one command may take.
     pub deadline: Duration,
     /// The most tries of the off within one run, the first included; zero counts as one.
     pub retries: u32,
@@ -77,6 +89,12 @@ pub struct PlannedDevice {
     /// that have just started, or have just taken an order, read off for a moment.
     #[serde(default)]
     pub doubted: bool,
+    /// How long it may take to switch the power off. Zero for a device that isolates, which has `deadline` for that.
+    #[serde(default)]
+    pub power_timeout: Duration,
+    /// It answers an order only after it has read the new state itself, as fence agents do.
+    #[serde(default)]
+    pub verifies: bool,
 }
 
 /// What a fence does first.

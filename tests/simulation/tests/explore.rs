@@ -20,7 +20,7 @@ fn holds(name: &str, deviations: u8, least: u64) {
 macro_rules! scenes {
     ($($test:ident $name:literal $deviations:literal $least:literal)*) => {
         $(
-            /// I0, P, I1, I2, I3, I4, D1, SAFE-2, SAFE-9 in every history of this scene within the bound.
+            /// I0, P, I1, I2, I3, I4, I5, D1, SAFE-2, SAFE-9 in every history of this scene within the bound.
             #[test]
             fn $test() {
                 holds($name, $deviations, $least);
@@ -35,6 +35,8 @@ scenes! {
     three "three" 1 700
     three_deep "three-deep" 2 25_000
     three_and_witness "three-and-witness" 2 19_000
+    by_turns "by-turns" 1 500
+    off_for_a_moment "off-for-a-moment" 1 200
     growth_three "growth-three" 1 7_000
     growth_deep "growth-deep" 1 3_000
     growth_leaving "growth-leaving" 1 1_000

@@ -48,6 +48,18 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
     passes(sim::Plot::Misjudged, 0..20);
 }
 
+/// I5: hosts that lose each other by turns never power each other off.
+#[test]
+fn seeds_with_orders_under_way_leave_a_host_on() {
+    passes(sim::Plot::ByTurns, 0..40);
+}
+
+/// PROTOCOL, "Split brain": what a lying BMC causes is reported, and ends.
+#[test]
+fn seeds_with_a_lying_bmc_end_the_split_brain() {
+    passes(sim::Plot::Deceit, 0..20);
+}
+
 /// SAFE-13, D1, D2: a database that several hosts copy loses no acknowledged write.
 #[test]
 fn seeds_with_copies_lose_nothing() {
@@ -145,5 +157,21 @@ fn recovery_is_within_its_budget() {
         let took: Vec<u64> = took.collect::<Result<_, _>>().expect("a recovery");
         let [median, ..] = measure::percentiles(took).expect("some");
         assert!(median / 1000 <= budget, "{}: {} ms", subject.name, median / 1000);
+    }
+}
+
+/// Recovery takes a second plus the time of the BMC, with one order, and no person is called.
+#[test]
+fn a_slow_bmc_gets_one_order_and_adds_only_its_own_time() {
+    for (subject, off_takes) in
+        measure::SUBJECTS.into_iter().flat_map(|subject| [(subject, 7000), (subject, 20_000)])
+    {
+        for seed in 0..5 {
+            let report = measure::with_slow_bmc(subject, seed, off_takes);
+            let took = report.recovery.expect("a recovery") / 1000;
+            assert!((off_takes..=off_takes + 2000).contains(&took), "{}: {took} ms", subject.name);
+            let lines = |word| report.trace.iter().filter(|line| line.contains(word)).collect::<Vec<_>>();
+            assert_eq!((lines("orders Off").len(), lines("confirm ")), (1, vec![]), "{}", subject.name);
+        }
     }
 }

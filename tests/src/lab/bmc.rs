@@ -1,10 +1,11 @@
 //! A host's BMC: OpenIPMI's `ipmi_sim`, a real IPMI 2.0 controller, whose chassis command pulls the host's power switch.
 //!
-//! The knobs are files in the host's `bmc` directory: `delay` (seconds an order takes), `lie` (accept, do nothing), `fail`.
+//! The knobs are files in the host's `bmc` directory: `delay` (seconds an order takes), `lie` (accept, do nothing), `fail`,
+//! `switch` (seconds from an accepted order to its effect), `wrong` (so many readings say off).
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::hardware;
@@ -160,7 +161,11 @@ pub fn chassis(dir: &Path, words: &[String]) -> Result<()> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words.as_slice() {
         ["get", "power"] => {
-            println!("power:{}", u8::from(machine.is_on()));
+            let wrong = knob("wrong").and_then(|count| count.parse::<u32>().ok()?.checked_sub(1));
+            wrong
+                .iter()
+                .try_for_each(|left| shell::write(&dir.join("bmc/wrong"), &left.to_string(), 0o644))?;
+            println!("power:{}", u8::from(machine.is_on() && wrong.is_none()));
             Ok(())
         }
         ["get", ..] => Ok(()),
@@ -174,13 +179,24 @@ pub fn chassis(dir: &Path, words: &[String]) -> Result<()> {
             if knob("lie").is_some() {
                 return Ok(());
             }
-            match (*order, *value) {
-                ("power", "1") => machine.switch_on(),
-                ("reset", _) => machine.switch_off().and_then(|()| machine.switch_on()),
-                (_, _) => machine.switch_off(),
-            }
+            let Some(seconds) = knob("switch") else { return switch(&machine, order, value) };
+            let mut later = Command::new(shell::own_program()?);
+            later.arg("chassis").arg(dir).args(["after", &seconds, order, value]);
+            later.stdin(Stdio::null()).stdout(Stdio::null()).spawn().map(drop).during("the slow chassis")
+        }
+        ["after", seconds, order, value] => {
+            wait::pause(Duration::from_secs(seconds.parse().unwrap_or(0)));
+            switch(&machine, order, value)
         }
         _ => Err(Trouble::new(format!("chassis: {}: not known", words.join(" ")))),
+    }
+}
+
+fn switch(machine: &Machine, order: &str, value: &str) -> Result<()> {
+    match (order, value) {
+        ("power", "1") => machine.switch_on(),
+        ("reset", _) => machine.switch_off().and_then(|()| machine.switch_on()),
+        (_, _) => machine.switch_off(),
     }
 }
 

@@ -47,6 +47,9 @@ pub struct Hardware {
     /// Whether each host keeps `palisade-jobs` running, as its unit does.
     #[serde(default)]
     pub jobs: bool,
+    /// Whether a fault beyond the assumptions of the protocol makes a workload run twice.
+    #[serde(default)]
+    pub runs_twice: bool,
     /// A version of PostgreSQL that the hosts need beside the one of the run.
     pub postgres: Option<u32>,
     /// Appended to the cluster file as it stands.
@@ -293,6 +296,7 @@ impl Hardware {
             watchdog: None,
             telemetry: false,
             jobs: false,
+            runs_twice: false,
             postgres: None,
             tables: String::new(),
             profile: profile.into(),

@@ -77,11 +77,15 @@ fn turn(lab: &mut Lab, host: &str, knob: &BmcKnob) -> Result<()> {
     let end = format!("bmc-{host}");
     match knob {
         BmcKnob::Delay(time) => lab.bmc(host)?.knob("delay", Some(&time.as_secs().to_string())),
+        BmcKnob::SwitchesAfter(time) => lab.bmc(host)?.knob("switch", Some(&time.as_secs().to_string())),
+        BmcKnob::ReadsOff(count) => lab.bmc(host)?.knob("wrong", Some(&count.to_string())),
         BmcKnob::Lie => lab.bmc(host)?.knob("lie", Some("")),
         BmcKnob::Fail => lab.bmc(host)?.knob("fail", Some("")),
         BmcKnob::Honest => {
             lab.network.heal(Some(&end))?;
-            ["delay", "lie", "fail"].iter().try_for_each(|name| lab.bmc(host)?.knob(name, None))
+            ["delay", "lie", "fail", "switch", "wrong"]
+                .iter()
+                .try_for_each(|name| lab.bmc(host)?.knob(name, None))
         }
         BmcKnob::Unplug => {
             lab.bmc(host)?.stop();

@@ -103,6 +103,9 @@ fn action(words: &[&str]) -> Result<Action> {
 fn bmc_knob(words: &[&str]) -> Result<BmcKnob> {
     Ok(match words {
         ["delay", time] => BmcKnob::Delay(duration(time)?),
+        ["switches", "after", time] => BmcKnob::SwitchesAfter(duration(time)?),
+        ["reads", "off", "once"] => BmcKnob::ReadsOff(1),
+        ["reads", "off"] => BmcKnob::ReadsOff(u32::MAX),
         ["lies"] => BmcKnob::Lie,
         ["fails"] => BmcKnob::Fail,
         ["honest"] => BmcKnob::Honest,
@@ -112,7 +115,7 @@ fn bmc_knob(words: &[&str]) -> Result<BmcKnob> {
         ["new-password"] => BmcKnob::NewPassword,
         _ => {
             return Err(Trouble::new(
-                "bmc: delay TIME, lies, fails, honest, unplug, plug-in, unreachable or new-password",
+                "bmc: delay TIME, switches after TIME, reads off, reads off once, lies, fails, honest, unplug, plug-in, unreachable or new-password",
             ));
         }
     })

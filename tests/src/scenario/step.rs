@@ -102,6 +102,10 @@ pub enum Action {
 pub enum BmcKnob {
     /// Its chassis takes that long for an order.
     Delay(Duration),
+    /// Accepts orders at once, and carries them out so much later.
+    SwitchesAfter(Duration),
+    /// Its next readings say `off`, whatever is so.
+    ReadsOff(u32),
     /// Accepts orders, does nothing.
     Lie,
     /// Fails orders.

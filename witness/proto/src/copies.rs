@@ -86,6 +86,20 @@ impl SyncSet {
         (last + 1) << 32 | random & u64::from(u32::MAX)
     }
 
+    /// This register for a copy whose workload has run twice (PROTOCOL, "Split brain"). By its new loss, no other register replaces it.
+    #[must_use]
+    pub fn disputed(&self, random: u64) -> Self {
+        let older = self.losses.iter().skip(usize::from(self.losses.is_full())).copied();
+        let losses = older.chain([Self::next_loss(self.losses.iter().copied(), random)]).collect();
+        Self { losses, version: u64::MAX, ..self.clone() }
+    }
+
+    /// Whether no host may go on from this register before an operator has chosen a copy.
+    #[must_use]
+    pub fn is_disputed(&self) -> bool {
+        self.version == u64::MAX
+    }
+
     /// Whether it names any life of this host.
     #[must_use]
     pub fn names(&self, host: HostId) -> bool {

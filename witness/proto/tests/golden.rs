@@ -3,7 +3,7 @@
 use crate::common::{bare, full, name};
 use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
 use palisade_proto::message::{
-    AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Placement, Presence,
+    AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Offs, Placement, Presence,
 };
 use palisade_proto::wire::{
     MAX_DATAGRAM, decode_answer, decode_ask, decode_heartbeat, encode_answer, encode_ask, encode_heartbeat,
@@ -110,6 +110,7 @@ fn heartbeats() {
     guests.copies[0].migration = CopyMigration::Invites;
     guests.notice_ages =
         [(2, 255), (9, 0)].map(|(id, age)| NoticeAge { workload: WorkloadId(id), age }).into_iter().collect();
+    let offs = Heartbeat { offs: Offs { expected: 0b10, possible: 1 << 31 }, ..guests.clone() };
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -123,6 +124,7 @@ fn heartbeats() {
         (copies, include_str!("golden/heartbeat-copies.hex")),
         (successors, include_str!("golden/heartbeat-successors.hex")),
         (guests, include_str!("golden/heartbeat-guests.hex")),
+        (offs, include_str!("golden/heartbeat-offs.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

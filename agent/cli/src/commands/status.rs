@@ -232,8 +232,8 @@ fn hosts(status: &Status) -> String {
 
 /// Where it stands, and what operators want of it.
 pub(crate) fn state(host: &HostStatus) -> String {
-    let state = &host.state;
-    let out = *state == HostState::Maintenance;
+    let state = host.state_in_words();
+    let out = host.state == HostState::Maintenance;
     match host.maintenance_ms {
         Some(0) if out => format!("{state}, overdue"),
         Some(left) if out => format!("{state}, {} left", span(left)),
@@ -242,7 +242,7 @@ pub(crate) fn state(host: &HostStatus) -> String {
             let lasts = host.drained_for_ms.map(|ms| format!(" for {}", span(ms)));
             format!("{state}, drained{}", lasts.unwrap_or_default())
         }
-        None => state.to_string(),
+        None => state.to_owned(),
     }
 }
 

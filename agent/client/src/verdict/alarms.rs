@@ -26,6 +26,9 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
         }
         let mut problem = Problem::alarm(alarm.what);
         problem.for_ms = alarm.for_ms;
+        if alarm.code == AlarmCode::SplitBrain {
+            problem.condition = Condition::Down;
+        }
         // Alarms without a known code and without a subject differ only in their words.
         if alarm.code != AlarmCode::Other || !alarm.about.is_cluster() {
             problem.topic = Topic::Alarm(alarm.code, alarm.about.clone());
@@ -167,6 +170,12 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
         let mut problem = match causes::plan_of(host, status) {
             Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
+            None if host.is_rebooting => {
+                Problem::alarm(format!("{} was fenced, and is rebooting", host.name))
+            }
+            None if host.state == HostState::Joining => {
+                Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
+            }
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
         (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));

@@ -57,7 +57,10 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     let joins = status.alarm(AlarmCode::NotAdmitted);
     let missing =
         status.hosts.iter().filter(|other| other.name != *host && !status.view.contains(&other.name));
-    let missing = missing.filter(|other| !other.is_out());
+    // A host that hears a running cluster only waits for its admission.
+    let members = status.hosts.iter().filter(|other| !status.admitted && other.state == HostState::Member);
+    let members: Vec<&str> = members.map(|other| other.name.as_str()).collect();
+    let missing = missing.filter(|other| !other.is_out() && members.is_empty());
     let missing: Vec<String> = missing.map(|other| other.name.clone()).collect();
     let mut problem =
         Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));
@@ -65,6 +68,8 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     problem.why = joins
         .map(|alarm| alarm.what.to_owned())
         .or_else(|| (!missing.is_empty()).then(|| format!("{host} does not reach {}", all_of(&missing))));
+    problem.now = (joins.is_none() && !members.is_empty())
+        .then(|| format!("{host} hears {}, and joins the cluster in a few seconds", all_of(&members)));
     problem.remedy = match missing.as_slice() {
         [] => None,
         [one] => Some(format!(

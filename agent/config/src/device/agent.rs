@@ -8,7 +8,7 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
+use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
 use super::written::At;
 use crate::canonical::Canonical;
 use crate::error::ConfigError;
@@ -36,6 +36,15 @@ pub struct FenceAgent {
 }
 
 impl Facts for FenceAgent {
+    fn power_timeout(&self) -> Duration {
+        BMC_POWER_TIMEOUT
+    }
+
+    /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).
+    fn verifies(&self) -> bool {
+        true
+    }
+
     fn effect(&self) -> Effect {
         self.effect
     }

@@ -7,7 +7,7 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
+use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
 use super::written::At;
 use crate::canonical::Canonical;
 use crate::error::ConfigError;
@@ -98,6 +98,10 @@ impl Privilege {
 }
 
 impl Facts for Ipmi {
+    fn power_timeout(&self) -> Duration {
+        BMC_POWER_TIMEOUT
+    }
+
     fn effect(&self) -> Effect {
         Effect::Power
     }

@@ -71,6 +71,16 @@ pub trait Facts {
         self.ssh().is_none()
     }
 
+    /// How long the device may take to power off, unless written. Its `deadline` counts if that is longer.
+    fn power_timeout(&self) -> Duration {
+        Duration(0)
+    }
+
+    /// Whether it answers an order only after it has read the new state itself.
+    fn verifies(&self) -> bool {
+        false
+    }
+
     /// Whether the driver keeps a session open between two commands.
     fn keeps_session(&self) -> bool {
         true
@@ -105,6 +115,9 @@ pub struct Advice {
     /// The result if the device works. The device's identity follows it.
     pub proves: &'static str,
 }
+
+/// The BMCs of servers need up to 20 s to power off.
+pub(super) const BMC_POWER_TIMEOUT: Duration = Duration::secs(30);
 
 /// A kind's settings: how they are read and checked.
 pub(crate) trait Kind: Facts + Sized {

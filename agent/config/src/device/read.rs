@@ -1,6 +1,7 @@
 //! `[[device]]`: what every kind has, checked. A wrong binding of a device to its host shoots a healthy one.
 
 use palisade_ladder::Effect;
+use palisade_proto::Duration;
 use toml::Spanned;
 use toml::de::{DeValue, ValueDeserializer};
 
@@ -16,6 +17,8 @@ use crate::timing::Settings;
 
 /// The most devices of a cluster: four for each of 32 hosts.
 pub(crate) const DEVICES_MAX: usize = 128;
+/// A host that was ordered off in vain stays out of the cluster for this time.
+const POWER_TIMEOUT_MAX: Duration = Duration::secs(300);
 
 impl Source<'_> {
     pub(crate) fn devices(
@@ -86,7 +89,49 @@ impl Source<'_> {
         let effect = kind.effect();
         let race = self.race(common, effect)?;
         let storage = self.taken_storage(entry, &at, effect)?;
-        Ok(Device { name, fences: host.id, level, deadline, retries, effect, race, storage, kind })
+        let power_timeout =
+            self.power_timeout(common, Device::usual_power_timeout(&kind, deadline), deadline)?;
+        Ok(Device {
+            name,
+            fences: host.id,
+            level,
+            deadline,
+            power_timeout,
+            retries,
+            effect,
+            race,
+            storage,
+            kind,
+        })
+    }
+
+    fn power_timeout(
+        &self,
+        raw: &Common,
+        usual: Duration,
+        deadline: Duration,
+    ) -> Result<Duration, ConfigError> {
+        let Some(written) = &raw.power_timeout else { return Ok(usual) };
+        let timeout = self.duration_or(Some(written), usual)?;
+        if usual == Duration(0) {
+            let what = "`power_timeout` cannot be used with a device that isolates a host";
+            return Err(self.error(
+                written.span(),
+                what,
+                "remove `power_timeout`, or write `deadline` instead",
+            ));
+        }
+        if !(deadline..=POWER_TIMEOUT_MAX).contains(&timeout) {
+            let help = format!(
+                "write a time from the device's `deadline`, which is {deadline}, to {POWER_TIMEOUT_MAX}"
+            );
+            return Err(self.error(
+                written.span(),
+                format!("{timeout} is not a valid `power_timeout`"),
+                help,
+            ));
+        }
+        Ok(timeout)
     }
 
     /// A setting of another kind of device would be believed to do something.

@@ -8,7 +8,7 @@ use palisade_proto::Duration;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::kind::{Advice, Clash, Facts, Kind, Pair};
+use super::kind::{Advice, BMC_POWER_TIMEOUT, Clash, Facts, Kind, Pair};
 use super::written::At;
 use crate::canonical::Canonical;
 use crate::error::ConfigError;
@@ -21,6 +21,8 @@ use crate::source::{Source, Text, shown};
 const USER_MAX: usize = 256;
 /// The longest host name (RFC 1035 section 2.3.4).
 const NAME_MAX: usize = 253;
+/// The longest serial number.
+const SERIAL_MAX: usize = 64;
 /// The longest path of a system.
 const PATH_MAX: usize = 512;
 
@@ -43,6 +45,8 @@ pub struct Redfish {
     /// ComputerSystem.UUID, which identifies the system: 32 lower-case hexadecimal digits. The default is the UUID of the host's
     /// machine.
     pub uuid: Identity,
+    /// ComputerSystem.SerialNumber. If it is given, it identifies the system instead of the UUID.
+    pub serial: Option<Identity>,
 }
 
 /// Which certificates of a service are accepted.
@@ -67,6 +71,10 @@ pub enum RedfishAuth {
 }
 
 impl Facts for Redfish {
+    fn power_timeout(&self) -> Duration {
+        BMC_POWER_TIMEOUT
+    }
+
     fn effect(&self) -> Effect {
         Effect::Power
     }
@@ -78,7 +86,7 @@ impl Facts for Redfish {
     fn advice(&self) -> Advice {
         Advice {
             silent: "Check that the address is correct and that Redfish is enabled in the BMC",
-            identity: "correct the address, or the UUID if the mainboard was replaced",
+            identity: "correct the address, or `uuid` or `serial` if the mainboard was replaced",
             right: "give the account operator privilege in the BMC, and check that the BMC supports ForceOff",
             proves: "login and privilege are correct. Identity:",
         }
@@ -109,6 +117,7 @@ pub(crate) struct Raw {
     insecure_http: Option<Spanned<bool>>,
     system: Option<Text>,
     uuid: Option<Text>,
+    serial: Option<Text>,
 }
 
 impl Kind for Redfish {
@@ -130,7 +139,8 @@ impl Kind for Redfish {
         Setting::new("system", "path", "the system that has the host's UUID", "\"/redfish/v1/Systems/1\"")
             .means("the path of the host's system in the Redfish service. Needed only if several systems have the same UUID"),
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
-            .means("the system's UUID, as the Redfish service reports it"),
+            .means("the system's UUID, as the Redfish service reports it. If the system has none: the UUID of the service"),
+        Setting::new("serial", "text", "none", "\"HA19070097\"").means("the system's serial number, which then identifies it instead of a UUID"),
     ];
     /// TLS, a login, a reading and the order take some BMCs seconds.
     const DEADLINE: Duration = Duration::secs(6);
@@ -160,9 +170,19 @@ impl Kind for Redfish {
             system => system.as_ref().map(|text| text.get_ref().clone()),
         };
         let uuid = at.machine_uuid(raw.uuid.as_ref())?;
+        let serial = raw.serial.as_ref().map(|text| at.serial(text, raw.uuid.is_some())).transpose()?;
         let tls = at.tls(raw, address)?;
         let password = at.secret(at.needed("password", &raw.password)?)?;
-        Ok(Self { address, tls, user: user.clone(), password, auth: auth.unwrap_or_default(), system, uuid })
+        Ok(Self {
+            address,
+            tls,
+            user: user.clone(),
+            password,
+            auth: auth.unwrap_or_default(),
+            system,
+            uuid,
+            serial,
+        })
     }
 
     fn digest(&self, canonical: &mut Canonical) {
@@ -175,10 +195,18 @@ impl Kind for Redfish {
             RedfishAuth::Session => 0,
             RedfishAuth::Basic => 1,
         });
+        self.serial.iter().for_each(|serial| canonical.text(&serial.0));
     }
 
     /// A chassis of several systems has one service; the UUID tells them apart.
     fn clash(&self, earlier: &Self, pair: &Pair<'_>) -> Option<Clash> {
+        if self.serial.is_some() && self.serial == earlier.serial {
+            return pair.shares(
+                "serial number",
+                "serial",
+                "write the serial number of the fenced host's system",
+            );
+        }
         let same = self.uuid.is_same_uuid(&earlier.uuid);
         same.then(|| pair.shares("system UUID", "uuid", "write the UUID of the fenced host's system"))
             .flatten()
@@ -236,6 +264,29 @@ impl Source<'_> {
         }
         let what = format!("`{}` is not a valid host name", shown(name));
         Err(self.error(text.span(), what, "write a host name, or an address without a port"))
+    }
+
+    fn serial(&self, text: &Text, has_uuid: bool) -> Result<Identity, ConfigError> {
+        let serial = text.get_ref().trim();
+        if has_uuid {
+            return Err(self.error(
+                text.span(),
+                "`serial` and `uuid` cannot be used together",
+                "remove one of them",
+            ));
+        }
+        // Boards that have none say `To be filled by O.E.M.`, `Default string`, `0` or `0123456789`.
+        let is_placeholder =
+            !serial.contains(|letter: char| ('1'..='9').contains(&letter)) || "01234567890".contains(serial);
+        if is_placeholder || serial.len() > SERIAL_MAX || serial.contains(char::is_control) {
+            let what = format!("`{}` is not a serial number that only one system has", shown(serial));
+            return Err(self.error(
+                text.span(),
+                what,
+                "write the SerialNumber that the Redfish service reports for the system, or use `uuid`",
+            ));
+        }
+        Ok(Identity(serial.to_owned()))
     }
 
     fn system_uuid(&self, text: &Text) -> Result<Identity, ConfigError> {

@@ -24,7 +24,11 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::needed("fences", "host", "\"b\"").means("the host that the device fences"),
     Setting::new("level", "1 to 9", "1", "2").means("the order: level 2 is tried after level 1 has failed"),
     Setting::new("deadline", "time", "depends on the device's `kind`", "\"8s\"")
-        .means("how long one command to the device may take"),
+        .means("how long the device may take to answer one command"),
+    Setting::new("power_timeout", "time", "30s for BMCs and fence agents, otherwise `deadline`", "\"60s\"")
+        .means(
+            "how long the device may take to power the host off. Powering it on may take three times as long",
+        ),
     Setting::new("retries", "1 to 10", "depends on the device's `kind`", "3")
         .means("the maximum number of attempts for one command to the device"),
     Setting::new("race", "true or false", "false", "true")
@@ -41,6 +45,7 @@ pub(crate) struct Common {
     pub(crate) fences: Text,
     pub(crate) level: Option<Number>,
     pub(crate) deadline: Option<Text>,
+    pub(crate) power_timeout: Option<Text>,
     pub(crate) retries: Option<Number>,
     pub(crate) race: Option<Spanned<bool>>,
     #[serde(default)]

@@ -99,11 +99,17 @@ impl Engine {
             );
         }
         let lock = self.cold.lock();
+        // A cluster that runs waits only for the hosts of its view.
+        let member =
+            self.heard().map(|accepted| &accepted.heartbeat).find(|said| said.presence == Presence::Admitted);
         let missing: Vec<&str> = self
             .cluster
             .hosts
             .iter()
-            .filter(|host| host.id != self.me.host)
+            .filter(|host| {
+                host.id != self.me.host
+                    && member.is_none_or(|said| said.view.iter().any(|who| who.host == host.id))
+            })
             .filter(|host| {
                 let heartbeat =
                     self.accepted(host.id).and_then(|accepted| self.hears(accepted.heartbeat.from));
@@ -322,11 +328,17 @@ impl Engine {
             if mine { Some(self.membership.presence()) } else { heard.map(|heartbeat| heartbeat.presence) };
         let state = match (presence, living) {
             _ if self.is_in_maintenance(id) && self.is_out(id) => HostState::Maintenance,
+            _ if self.expects_off(id) && heard.is_some() || mine && self.departure.is_for_power_off() => {
+                HostState::Fencing
+            }
+            (_, Some(who)) if heard.is_some() && self.is_fenced_by_hand(who) => HostState::Fencing,
             (Some(Presence::Left), _) => HostState::Left,
             (Some(Presence::Away), _) => HostState::Away,
             (Some(Presence::Joining), _) => HostState::Joining,
             (Some(Presence::Admitted), _)
-                if mine || life.is_some_and(|who| self.quorum.view().contains(&who)) =>
+                if mine
+                    || !self.is_admitted()
+                    || life.is_some_and(|who| self.quorum.view().contains(&who)) =>
             {
                 HostState::Member
             }
@@ -337,6 +349,7 @@ impl Engine {
             (None, None) if counted.is_some() || self.is_known_dead(id) => HostState::Dead,
             (None, None) => HostState::Unheard,
         };
+        let is_rebooting = state == HostState::Dead && self.is_rebooting(id);
         let health = if mine { Some(self.own_health()) } else { heard.map(|heartbeat| heartbeat.health) };
         let said = life.and_then(|who| self.heartbeat_of(who));
         let bound = if mine { Some(self.advertised_bound()) } else { said.map(|said| said.watchdog_bound) };
@@ -347,7 +360,8 @@ impl Engine {
             id: id.number(),
             site: host.site.clone(),
             state,
-            has_left: accepted.is_some_and(|last| last.heartbeat.presence == Presence::Left),
+            has_left: self.has_left(id),
+            is_rebooting,
             drained: self.is_drained(id),
             maintenance_ms: self.maintenance_left(id, now).map(|left| left.0),
             // Since when is not the engine's to say.

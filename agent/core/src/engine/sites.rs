@@ -104,6 +104,9 @@ impl Engine {
         let ends =
             unproven.iter().map(|who| self.watchdog_runs_since(*who).map(|(from, bound)| from.after(bound)));
         let way_out = match ends.collect::<Option<Vec<Time>>>().and_then(|ends| ends.into_iter().max()) {
+            _ if unproven.iter().all(|who| self.awaits_power_off(who.host)) => {
+                "Wait: they are being powered off".to_owned()
+            }
             Some(end) => format!(
                 "Wait: in {} s at the latest, their hardware watchdogs have reset them",
                 end.since(self.now).0.div_ceil(1000)

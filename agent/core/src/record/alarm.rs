@@ -154,13 +154,17 @@ pub enum AlarmCode {
     PowerDown,
     /// This host has taken a workload over without its last writes.
     DataLost,
+    /// A workload has run on two hosts at the same time, or the hosts have formed two clusters.
+    SplitBrain,
+    /// A workload runs outside its `hosts`, or may.
+    WorkloadOutside,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 73] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 75] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -235,6 +239,8 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 73] = [
     (AlarmCode::WorkloadsApart, "~08 apart"),
     (AlarmCode::PowerDown, "~09 power down"),
     (AlarmCode::DataLost, "~10 data lost"),
+    (AlarmCode::SplitBrain, "~11 split brain"),
+    (AlarmCode::WorkloadOutside, "~12 outside"),
 ];
 
 impl AlarmCode {
@@ -326,6 +332,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::DataLost), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::WorkloadOutside), AlarmCode::Other as usize));
     }
 }

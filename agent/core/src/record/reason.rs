@@ -185,6 +185,8 @@ pub enum Hindrance {
     Quarantined,
     /// The host was off before anything was ordered.
     WasOff,
+    /// Each connected host may be about to lose its own power.
+    OffUnderWay,
     /// One of a later version.
     #[serde(other)]
     Other,

@@ -159,13 +159,15 @@ fn a_fenced_host_that_does_not_return_is_an_alarm() {
         let mut bench = Bench::new(3, &format!("[fencing]\nafter_off = \"{after_off}\"\n"), &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
-        let answers = [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)];
+        let answers = crate::common::fenced(Reading::On);
         let given_back = [Response::Acknowledged, Response::Reads(Reading::On)];
         for response in answers.into_iter().chain(given_back.into_iter().filter(|_| expected)) {
             let order = *bench.orders.last().unwrap();
             bench.answer(&order, response);
         }
         assert!(bench.is_dead(c) && bench.ons().len() == usize::from(expected));
+        let state = bench.engine.status(Time(bench.now)).host_named("c").unwrap().state_in_words().to_owned();
+        assert_eq!(state, if expected { "rebooting" } else { "dead" });
         bench.now += 14 * MINUTE;
         bench.live(2_500, &[b]);
         assert!(!bench.has_alarm("c was fenced"), "a normal boot may take so long");

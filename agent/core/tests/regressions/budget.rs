@@ -122,7 +122,7 @@ fn the_alarm_about_a_spent_budget_stands_still() {
     let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
     bench.live(2_500, &members);
-    bench.live(3_000, &members[..2]);
+    bench.live(7_000, &members[..2]);
     assert!(bench.looks(3) > 0 && bench.looks(4) > 0);
     let about_budget = |code: Option<AlarmCode>| code == Some(AlarmCode::FenceBudgetSpent);
     let began = |event: &Event| matches!(event, Event::Alarm(alarm) if about_budget(alarm.code));
@@ -240,7 +240,7 @@ fn a_leave_does_not_forget_the_fences_of_this_boot() {
     bench.live(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)] {
+    for response in crate::common::fenced(Reading::On) {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -263,8 +263,7 @@ fn fenced_again_and_again(bench: &mut Bench, b: palisade_proto::Incarnation, tim
         bench.now += 601_000; // the budget is free again
         bench.live(2_500, &[b, life(2, n)]);
         bench.live(1_300, &[b]);
-        for response in [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)]
-        {
+        for response in crate::common::fenced(Reading::On) {
             let order = *bench.orders.last().unwrap();
             assert_eq!(order.host.number(), 2);
             bench.answer(&order, response);

@@ -1,6 +1,6 @@
 //! Cold start: readings, consent, an operator's word, a reload in the middle.
 
-use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{DeviceOrder, RunState, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::SavedState;
 use palisade_core::record::{self, Event};
 use palisade_ladder::{Command, Reading, Response};
@@ -19,6 +19,16 @@ fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<Readin
         }
         if let Some(power) = power {
             answer_readings(bench, power);
+        }
+    }
+}
+
+/// The same while each device reads `on`, and the witness consents.
+fn pass_with_consent(bench: &mut Bench, ms: u64, locked: &[Incarnation]) {
+    for _ in 0..ms / 100 {
+        pass(bench, 100, locked, Some(Reading::On));
+        if let Some(ask) = cold_asks(bench).pop() {
+            bench.consent(&ask);
         }
     }
 }
@@ -195,13 +205,10 @@ fn consent_ends_with_the_company_it_was_given_to() {
     for (hosts, present, goes) in [(4, vec![b, c], c), (3, vec![b], b)] {
         for (leaves, offs) in [(false, 1), (true, 0)] {
             let mut bench = Bench::new(hosts, &soon(), &[]);
-            pass(&mut bench, 61_000, &present, Some(Reading::On));
-            while cold_asks(&bench).is_empty() {
-                pass(&mut bench, 100, &present, Some(Reading::On));
-            }
             bench.disk_hangs = true;
-            let ask = cold_asks(&bench).pop().unwrap();
-            bench.consent(&ask);
+            while bench.waiting.is_empty() && bench.now < BEGIN + 100_000 {
+                pass_with_consent(&mut bench, 100, &present);
+            }
             assert_eq!(bench.waiting.len(), 1, "an off waits for the disk");
             bench.wait(250);
             if leaves {
@@ -254,16 +261,19 @@ fn a_reading_from_before_the_point_counts_for_nothing() {
     bench.hear(word);
     let after = *bench.orders.last().unwrap();
     assert!(after.id != before.id && after.command == Command::Read);
-    bench.answer(&before, Response::Reads(Reading::Off));
-    for _ in 0..3 {
-        bench.wait(50);
-        let word = unadmitted_host(&bench, b, bench.engine.lock());
-        bench.hear(word);
-    }
-    assert!(!bench.engine.admitted());
-    bench.answer(&after, Response::Reads(Reading::Off));
-    pass(&mut bench, 300, &[b], None);
-    assert!(bench.engine.admitted());
+    only_the_later_one_counts(&mut bench, &before, &after);
+}
+
+/// The order that confirms two readings follows only after one more.
+fn only_the_later_one_counts(bench: &mut Bench, before: &DeviceOrder, after: &DeviceOrder) {
+    let b = life(1, 1);
+    bench.orders.clear();
+    bench.answer(before, Response::Reads(Reading::Off));
+    bench.answer(after, Response::Reads(Reading::Off));
+    pass(bench, 300, &[b], None);
+    assert!(bench.offs().is_empty());
+    pass(bench, 3_000, &[b], Some(Reading::Off));
+    assert!(bench.engine.admitted() && bench.offs() == [2]);
 }
 
 /// After a reload a device's number may mean another device: what was asked before it neither counts nor is waited for.
@@ -279,12 +289,7 @@ fn a_reload_forgets_readings_under_way() {
     pass(&mut bench, 1_500, &[b], None);
     let after = *bench.orders.last().unwrap();
     assert!(after.id != before.id, "read again");
-    bench.answer(&before, Response::Reads(Reading::Off));
-    pass(&mut bench, 500, &[b], None);
-    assert!(!bench.engine.admitted());
-    bench.answer(&after, Response::Reads(Reading::Off));
-    pass(&mut bench, 500, &[b], None);
-    assert!(bench.engine.admitted());
+    only_the_later_one_counts(&mut bench, &before, &after);
 }
 
 #[test]
@@ -292,7 +297,7 @@ fn a_reload_forgets_orders_under_way() {
     let b = life(1, 1);
     let mut bench = Bench::new(3, &soon(), &[]);
     let consented = |bench: &mut Bench, offs: usize| {
-        for _ in 0..200 {
+        for _ in 0..700 {
             pass(bench, 100, &[b], None);
             if bench.offs().len() == offs {
                 return;
@@ -391,12 +396,9 @@ fn a_clone_is_one_alarm_until_it_is_gone() {
 fn a_host_that_is_confirmed_after_a_cold_off_stays_off() {
     let b = life(1, 1);
     let mut bench = Bench::new(3, &soon(), &[]);
-    pass(&mut bench, 61_000, &[b], Some(Reading::On));
-    while cold_asks(&bench).is_empty() {
-        pass(&mut bench, 100, &[b], Some(Reading::On));
+    while bench.offs().is_empty() && bench.now < BEGIN + 100_000 {
+        pass_with_consent(&mut bench, 100, &[b]);
     }
-    let ask = cold_asks(&bench).pop().unwrap();
-    bench.consent(&ask);
     assert_eq!(bench.offs(), [2]);
     assert!(bench.confirm(2).is_ok());
     pass(&mut bench, 3_000, &[b], None);
@@ -413,23 +415,15 @@ fn a_disarmed_cold_start_switches_nobody_off() {
         let mut bench = Bench::new(3, &soon(), &[]);
         pass(&mut bench, 1_000, &[b], Some(Reading::On));
         let mut word = unadmitted_host(&bench, b, bench.engine.lock());
-        let length = palisade_proto::Duration::secs(if disarmed { 90 } else { 0 });
+        let length = palisade_proto::Duration::secs(if disarmed { 120 } else { 0 });
         word.seq += 1;
         word.speaks = 3;
         word.admin_orders =
             palisade_proto::message::AdminOrders { version: 1, disarmed: length, ..Default::default() };
         bench.hear(word);
-        let consent = |bench: &mut Bench, seconds: u64| {
-            for _ in 0..seconds {
-                pass(bench, 1_000, &[b], Some(Reading::On));
-                if let Some(ask) = cold_asks(bench).pop() {
-                    bench.consent(&ask);
-                }
-            }
-        };
-        consent(&mut bench, 75);
+        pass_with_consent(&mut bench, 100_000, &[b]);
         assert_eq!(bench.offs().is_empty(), disarmed);
-        consent(&mut bench, 30);
+        pass_with_consent(&mut bench, 30_000, &[b]);
         assert!(!bench.offs().is_empty(), "it arms itself");
     }
 }
@@ -447,12 +441,7 @@ fn a_cold_start_switches_off_nobody_in_maintenance() {
         (word.seq, word.speaks, word.admin_orders.version) = (word.seq + 1, 4, 1);
         word.admin_orders.maintenance = [c].into_iter().filter(|_| maintenance).collect();
         bench.hear(word);
-        for _ in 0..120 {
-            pass(&mut bench, 1_000, &[b], Some(Reading::On));
-            if let Some(ask) = cold_asks(&bench).pop() {
-                bench.consent(&ask);
-            }
-        }
+        pass_with_consent(&mut bench, 120_000, &[b]);
         assert_eq!(bench.offs().is_empty(), maintenance);
         // An operator who has looked may still say that it is dead.
         if maintenance {

@@ -477,7 +477,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     plain.live(2000, &[b]);
     let mut bytes = [0; 1400];
     for heartbeat in &plain.sent {
-        assert_eq!((heartbeat.speaks, heartbeat.copies.len()), (MACS_VERSION, 0));
+        assert_eq!((heartbeat.speaks, heartbeat.copies.len()), (HEARTBEAT_VERSION, 0));
         let length = encode_heartbeat(heartbeat, &mut bytes).unwrap();
         assert!(length > 0 && bytes[0] <= MACS_VERSION);
     }
@@ -513,4 +513,50 @@ fn a_standby_says_what_would_hold_up_its_takeover() {
     assert_eq!(own(&bench), (Some(9000), false), "the host rests for 10 s after the third failure");
     bench.engine.handle_journal(Some("the disk is full".to_owned()), Time(bench.now));
     assert!(own(&bench).1);
+}
+
+/// Host b belongs to another cluster, which goes on. Only an operator may discard what this host has written meanwhile.
+#[test]
+pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody() {
+    let (mut bench, b) = (bench("", true), life(1, 1));
+    let before = register(3, 7, life(0, 9), &[bench.me()]);
+    found(&mut bench, &before);
+    live(&mut bench, 3000, &before, false);
+    let proposed = told(&bench);
+    live(&mut bench, 200, &proposed, false);
+    report(&mut bench, CopyReport::Stored(proposed.clone()));
+    for (_, action) in bench.done.clone() {
+        if let Action::Copy { order: CopyOrder::WaitFor { order, .. }, .. } = action {
+            report(&mut bench, CopyReport::Waits(order));
+        }
+    }
+    live(&mut bench, 200, &proposed, false);
+    bench.report(WorkloadReport::Started);
+    live(&mut bench, 200, &proposed, false);
+    assert!(bench.told().runs(SHOP));
+
+    let theirs = register(9, 0, b, &[b]);
+    let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
+    (word.found, word.copies) =
+        (Some(Founding { decider: b, epoch: 1 }), [notice(&theirs, true)].into_iter().collect());
+    crate::split_brain::runs_too(&mut word);
+    bench.hear(word);
+    bench.report(WorkloadReport::Stopped);
+    bench.wait(100);
+    let stored = bench.done.iter().rev().find_map(|(_, action)| match action {
+        Action::Copy { order: CopyOrder::Store(register), .. } => Some(register.clone()),
+        _ => None,
+    });
+
+    let mut bench = self::bench("", true);
+    found(&mut bench, &stored.unwrap());
+    live(&mut bench, 5000, &theirs, true);
+    assert_eq!(
+        orders(&bench, |order| matches!(
+            order,
+            CopyOrder::Follow(_) | CopyOrder::Reinitialise { .. } | CopyOrder::Store(_)
+        )),
+        0
+    );
+    assert!(bench.has_alarm("Choose the data to keep"));
 }

@@ -292,7 +292,7 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
     let mut shop = Shop::new(register(&[1], 0, life(0, 8), &[life(0, 8)]));
     let of_b = notice(register(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
     shop.live(15_000, Some(&of_b));
-    let words = "the copies of shop have different writes, because a loss was accepted on two hosts";
+    let words = "the copies of shop have different writes, because two hosts have written without each other";
     assert!(shop.alarm(AlarmCode::CopiesDiverged).unwrap().starts_with(words));
     assert!(shop.copies().waits.unwrap().starts_with(words));
     shop.accept_loss().unwrap();

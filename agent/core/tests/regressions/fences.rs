@@ -44,7 +44,7 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
     assert_eq!(bench.waiting.len(), 1, "the off waits for the disk");
     let looks = bench.looks(2);
     while bench.looks(2) == looks {
-        assert!(bench.waiting.len() == 1 && bench.now < look.deadline.0 + 10_000);
+        assert!(bench.waiting.len() == 1 && bench.now < look.deadline.0 + 40_000);
         bench.live(50, &[b]);
     }
     // Past the off's deadline; a look is in flight.
@@ -61,7 +61,7 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
 /// never stood waits for it as for one that has announced a restart (found by exploration: it cut the power of a host whose
 /// agent was being restarted), and then waits no more.
 #[test]
-fn whoever_may_be_restarting_unheard_is_not_fenced() {
+pub(crate) fn whoever_may_be_restarting_unheard_is_not_fenced() {
     let (b, c) = (life(1, 1), life(2, 1));
     let hold = |bench: &Bench| bench.cluster.timing.restart_hold.0;
     // c is not heard at all.

@@ -440,8 +440,7 @@ fn closed_paths_outlast_a_lapse_of_the_quorum() {
     for lapse in [false, true] {
         let mut bench = lost("level = 2\nrace = true");
         bench.san_reads(Command::Off, Reading::Off);
-        for response in [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)]
-        {
+        for response in crate::common::fenced(Reading::On) {
             let order = bench.last(BMC).unwrap();
             bench.answer(&order, response);
         }

@@ -32,6 +32,8 @@ mod moves;
 #[cfg(debug_assertions)]
 mod mutants;
 mod neighbours;
+mod orders_under_way;
+mod outside;
 mod packets;
 mod parts;
 mod power;
@@ -41,6 +43,7 @@ mod reload;
 mod replay;
 mod retries;
 mod sites;
+mod split_brain;
 mod timing;
 mod walls;
 mod witness;

@@ -4,7 +4,10 @@
 
 use palisade_proto::mutant::{Mutant, break_rule};
 
-use crate::{budget, copies, drills, migration, neighbours, power, power_down, sites};
+use crate::{
+    budget, copies, drills, migration, neighbours, orders_under_way as offs, outside, power, power_down,
+    quorum, sites, split_brain,
+};
 
 #[test]
 fn a_broken_rule_fails_its_test() {
@@ -76,6 +79,35 @@ fn a_broken_rule_fails_its_test() {
             Mutant::SiteSuspectTooLong => {
                 sites::rule_10_the_survivors_must_get_the_witness_before_their_grace_ends
             }
+            Mutant::PowerHasDeadline => offs::a_slow_bmc_gets_one_order_and_nobody_is_called,
+            Mutant::OffUntold | Mutant::OffUnwritten => {
+                offs::ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by_a_restarted_agent
+            }
+            Mutant::OffIgnored => offs::ce57_a_host_that_is_told_kills_its_workloads_and_leaves,
+            Mutant::OffAdmitted => offs::ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted,
+            Mutant::OneLookFindsOff => {
+                offs::ce58_after_a_time_without_a_quorum_a_host_only_looks_until_an_order_would_have_come
+            }
+            Mutant::ColdReadsOnce | Mutant::ColdUnordered | Mutant::ColdIgnoresWitness => {
+                offs::ce56_a_cold_start_needs_two_readings_the_witness_and_an_order
+            }
+            Mutant::ColdOffAtOnce => {
+                offs::ce58_a_cold_start_holds_the_consent_for_a_while_before_it_powers_a_host_off
+            }
+            Mutant::TwiceGoesOn => {
+                split_brain::ce59_of_two_members_that_run_one_workload_the_higher_one_kills_it
+            }
+            Mutant::TwiceOverwrites => {
+                copies::safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody
+            }
+            Mutant::RemovedUnclaimed | Mutant::OutsideLeftBehind => {
+                outside::ce60_a_removed_workload_stays_claimed_until_no_member_has_it
+            }
+            Mutant::MigratedRestarts => {
+                outside::ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back
+            }
+            Mutant::IdleHostReset => quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it,
+            Mutant::UnknownsFenced => crate::fences::whoever_may_be_restarting_unheard_is_not_fenced,
             other => panic!("no test here is about {}", other.name()),
         };
         test();

@@ -32,17 +32,17 @@ fn power_that_a_fence_cut_in_vain_comes_back() {
         // The off may lie in the BMC's queue: an on before it would be undone.
         let is_on = |bench: &Bench| bench.orders.iter().any(|order| order.command == Command::On);
         assert!(!is_on(&bench));
-        bench.live(12_000, &[b]);
+        bench.live(31_000, &[b]);
         assert_eq!(is_on(&bench), powered_on);
         if !powered_on {
             continue;
         }
         // It is read back, and tried again.
-        let on = *bench.orders.last().unwrap();
+        let on = *bench.orders.iter().rfind(|order| order.command == Command::On).unwrap();
         bench.answer(&on, Response::Acknowledged);
         let read = *bench.orders.last().unwrap();
         assert_eq!(read.command, Command::Read);
-        bench.live(5_000, &[b]);
+        bench.live(130_000, &[b]);
         assert!(bench.orders.iter().filter(|order| order.command == Command::On).count() > 1);
     }
 }
@@ -77,7 +77,7 @@ fn power_that_is_owed_outlasts_a_lapse_of_the_quorum() {
     let mut word = bench.word(reborn, 5, &[]);
     word.presence = Presence::Joining;
     bench.hear(word);
-    bench.live(12_300, &[b]);
+    bench.live(31_300, &[b]);
     let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
     let before = ons(&bench);
     assert!(before > 0);
@@ -97,7 +97,7 @@ fn a_confirmation_ends_what_was_owed() {
     let look = *bench.orders.last().unwrap();
     bench.answer(&look, Response::Reads(Reading::On));
     // The off is never answered, and c comes back by itself: it is owed its power.
-    join(&mut bench, b, reborn, 25_000);
+    join(&mut bench, b, reborn, 45_000);
     assert!(bench.engine.counted().contains(&reborn));
     bench.live(2_000, &[b]);
     let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == Command::On).count();
@@ -114,7 +114,7 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.live(2_500, &[b, c]);
     bench.live(1_300, &[b]);
-    for response in [Response::Reads(Reading::On), Response::Acknowledged, Response::Reads(Reading::Off)] {
+    for response in crate::common::fenced(Reading::On) {
         let order = *bench.orders.last().unwrap();
         bench.answer(&order, response);
     }
@@ -129,7 +129,7 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
 
 /// Answers the look, the off and the reading after it for this host, whichever order is the last of its.
 fn proves_off(bench: &mut Bench, host: u8, looks: Reading) {
-    for response in [Response::Reads(looks), Response::Acknowledged, Response::Reads(Reading::Off)] {
+    for response in crate::common::fenced(looks) {
         let order = *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
         bench.answer(&order, response);
     }

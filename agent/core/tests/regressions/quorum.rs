@@ -255,3 +255,25 @@ fn an_ask_for_another_view_is_answered_at_once() {
     bench.wait(10);
     assert_eq!(grants(&bench), Some(seq + 1));
 }
+
+/// A switch is silent for longer than the watchdog's time-out.
+#[test]
+pub(crate) fn a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it() {
+    for runs in [false, true] {
+        let (b, c) = (life(1, 1), life(2, 1));
+        let mut bench = Bench::new(3, crate::common::WATCHDOG, &[b, c]);
+        for _ in 0..60 {
+            crate::orders_under_way::live(&mut bench, 50, &[b, c], palisade_ladder::Reading::On, |word| {
+                if !runs && word.from == b {
+                    crate::split_brain::runs_too(word);
+                }
+            });
+            bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+        }
+        bench.report(if runs { WorkloadReport::Started } else { WorkloadReport::Stopped });
+        bench.wait(5_000);
+        bench.report(WorkloadReport::Stopped);
+        bench.wait(2_600);
+        assert_eq!(bench.done.iter().any(|(_, action)| matches!(action, Action::DisarmWatchdog)), !runs);
+    }
+}

@@ -97,7 +97,7 @@ pub(crate) fn rule_4_the_site_with_the_only_complete_copy_asks_first_and_all_hos
 #[test]
 pub(crate) fn rule_12_a_cold_start_has_the_neighbour_read_a_host_at_the_other_site() {
     let mut world = World::new(&(two_sites() + "after_power_failure = \"on\"\n"), 3);
-    world.until(10_000, "all quorate", World::all_quorate);
+    world.until(30_000, "all quorate", World::all_quorate);
     world.run(2_000);
     assert!(
         world.story().lines().any(|line| line.contains(" c ") && line.contains("bmc-d")),

@@ -13,6 +13,20 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (26, "Cold", 11),
+    (26, "Departure", 2),
+    (26, "DeviceAttempt", 10),
+    (26, "Fences", 11),
+    (26, "Flight", 5),
+    (26, "Guest", 5),
+    (26, "Heartbeat", 37),
+    (26, "Peer", 7),
+    (26, "Plan", 5),
+    (26, "PlannedDevice", 4),
+    (26, "Quorum", 10),
+    (26, "Reads", 5),
+    (26, "Saved", 27),
+    (26, "Workloads", 14),
     (25, "Admin", 3),
     (25, "Quorum", 9),
     (25, "Saved", 24),

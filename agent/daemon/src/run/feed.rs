@@ -233,7 +233,7 @@ impl Agent {
         status.jobs = self.events.jobs.borrow().values().cloned().collect();
         status.add_notes(&self.events.notes.borrow());
         self.add_loss_alarms(&mut status, now);
-        self.data_losses.add_alarms(&mut status, now);
+        self.past_harm.add_alarms(&mut status, now);
         self.since.complete(&mut status, now);
         status
     }
@@ -264,7 +264,7 @@ impl Agent {
         self.alarms_seen_us = now_us;
         self.tell_addresses();
         let alarmed =
-            self.is_copy_behind || self.data_losses.any(Time(now_us / 1000)) || !self.own_alarms().is_empty();
+            self.is_copy_behind || self.past_harm.any(Time(now_us / 1000)) || !self.own_alarms().is_empty();
         if alarmed != self.alarmed {
             self.alarmed = alarmed;
             self.own.push_back(palisade_core::Input::Alarmed(alarmed).into());

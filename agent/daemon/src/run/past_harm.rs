@@ -1,4 +1,5 @@
-//! The alarms about lost writes. They name the interval by the wall clock, which the engine does not have, and outlast the process.
+//! The alarms about lost writes and about a split brain. Their cause is over, so they stand until an operator has acknowledged them, and
+//! outlast the process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,69 +11,95 @@ use palisade_proto::Time;
 
 use crate::state_file::StateFile;
 
-const PATH: &str = "/run/palisade/losses";
-/// The loss of a night is still shown on the next day.
+const KINDS: [(AlarmCode, &str); 2] =
+    [(AlarmCode::DataLost, "/run/palisade/losses"), (AlarmCode::SplitBrain, "/run/palisade/split-brains")];
+/// The harm of a night is still shown on the next day.
 const STANDS: palisade_proto::Duration = palisade_proto::Duration::secs(24 * 3600);
+const ADVICE: &str = ". To end this alarm, run `palisade notify ack` on ";
 
-/// The last loss of each workload in words, and when its alarm ends.
-pub(super) struct DataLosses {
+pub(super) struct PastHarm([Kind; 2]);
+
+struct Kind {
+    code: AlarmCode,
+    /// The last harm to each workload in words, and when its alarm ends. The empty name stands for the cluster.
     all: BTreeMap<String, (String, Time)>,
     file: Option<StateFile>,
 }
 
-impl DataLosses {
-    /// As the previous process of this boot left them.
+impl PastHarm {
+    /// As the previous process of this boot left it.
     pub(super) fn open() -> Self {
-        let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(PATH), &boot));
-        let content = file.as_ref().and_then(|file| file.load().ok().flatten());
-        Self {
-            all: content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default(),
-            file,
-        }
+        Self(KINDS.map(|(code, path)| {
+            let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(path), &boot));
+            let content = file.as_ref().and_then(|file| file.load().ok().flatten());
+            Kind {
+                code,
+                all: content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default(),
+                file,
+            }
+        }))
     }
 
     /// Takes in one record.
     pub(super) fn see(&mut self, event: &Event, now: Time) {
-        if let Event::DataLoss(loss) = event {
-            let time = |ago_ms| {
-                let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms));
-                humantime::format_rfc3339_millis(
-                    time.unwrap_or(SystemTime::UNIX_EPOCH).max(SystemTime::UNIX_EPOCH),
-                )
-                .to_string()
-            };
-            let what = format!(
-                "{}. To end this alarm, run `palisade notify ack` on {}",
-                loss.in_words(&time),
-                loss.host
-            );
-            self.all.insert(loss.workload.name.clone(), (what, now.after(STANDS)));
-        } else if matches!(event, Event::Operator(order) if order.order == Some(Verb::Acknowledge))
-            && self.any(now)
-        {
-            self.all.clear();
-        } else {
-            return;
+        let harm = harm(event);
+        let is_acknowledged =
+            matches!(event, Event::Operator(order) if order.order == Some(Verb::Acknowledge));
+        for kind in &mut self.0 {
+            match &harm {
+                Some((code, workload, what)) if *code == kind.code => {
+                    kind.all.insert(workload.clone(), (what.clone(), now.after(STANDS)));
+                }
+                _ if is_acknowledged && !kind.all.is_empty() => kind.all.clear(),
+                _ => continue,
+            }
+            if let (Some(file), Ok(content)) = (&kind.file, serde_json::to_vec(&kind.all))
+                && let Err(error) = file.save(&content)
+            {
+                tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", kind.code.key());
+            }
         }
-        if let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.all))
-            && let Err(error) = file.save(&content)
-        {
-            tracing::warn!(%error, "cannot write {PATH}, so a restart of the agent ends the alarm about lost writes");
-        }
+    }
+
+    fn standing(&self, now: Time) -> impl Iterator<Item = (AlarmCode, &String, &String)> {
+        self.0.iter().flat_map(move |kind| {
+            let standing = kind.all.iter().filter(move |(_, (_, until))| now < *until);
+            standing.map(|(workload, (what, _))| (kind.code, workload, what))
+        })
     }
 
     pub(super) fn any(&self, now: Time) -> bool {
-        self.all.values().any(|(_, until)| now < *until)
+        self.standing(now).next().is_some()
     }
 
     pub(super) fn add_alarms(&self, status: &mut Status, now: Time) {
-        for (workload, (what, _)) in self.all.iter().filter(|(_, (_, until))| now < *until) {
-            let about = Subject {
-                host: Some(status.host.clone()),
-                workload: Some(workload.clone()),
-                ..Subject::default()
-            };
-            status.add_alarm_about(AlarmCode::DataLost, about, what.clone());
+        for (code, workload, what) in self.standing(now) {
+            // An earlier release has saved the advice too.
+            let what = what.split(ADVICE).next().unwrap_or_default();
+            let what = format!("{what}{ADVICE}{}", status.host);
+            let workload = (!workload.is_empty()).then(|| workload.clone());
+            status.add_alarm_about(
+                code,
+                Subject { host: Some(status.host.clone()), workload, ..Subject::default() },
+                what,
+            );
         }
     }
+}
+
+/// Its code, its workload and its words. Lost writes are named by the wall clock, which the engine does not have.
+fn harm(event: &Event) -> Option<(AlarmCode, String, String)> {
+    if let Event::DataLoss(loss) = event {
+        let time = |ago_ms| {
+            let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms));
+            humantime::format_rfc3339_millis(
+                time.unwrap_or(SystemTime::UNIX_EPOCH).max(SystemTime::UNIX_EPOCH),
+            )
+            .to_string()
+        };
+        return Some((AlarmCode::DataLost, loss.workload.name.clone(), loss.in_words(&time)));
+    }
+    let Event::Alarm(alarm) = event else { return None };
+    let code = alarm.code.filter(|code| *code == AlarmCode::SplitBrain)?;
+    Some((code, alarm.about.workload.clone().unwrap_or_default(), alarm.what.clone()))
 }

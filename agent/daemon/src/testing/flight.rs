@@ -175,6 +175,7 @@ impl Flight {
             neighbour: Default::default(),
             copies: Default::default(),
             notice_ages: Default::default(),
+            offs: Default::default(),
         }
     }
 

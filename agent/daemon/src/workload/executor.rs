@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_client::guests::FromKeeper;
+use palisade_client::guests::{FromKeeper, has_arrived};
 use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
-use palisade_core::config::Cluster;
+use palisade_core::config::{Cluster, PartKind};
 use palisade_core::guest::{Condition, GuestReport};
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
@@ -130,6 +130,8 @@ struct Entry {
     leftover: Option<String>,
     /// Whether the state of the workload was read since the agent has started or has taken this configuration.
     was_read: bool,
+    /// Whether the last look has found any of it.
+    was_found: bool,
     /// The condition of its guest, as the engine knows it.
     condition: Condition,
 }
@@ -144,6 +146,7 @@ impl Entry {
             waiting: None,
             leftover: None,
             was_read: false,
+            was_found: false,
             condition: Condition::Ordinary,
         }
     }
@@ -377,11 +380,19 @@ impl Executor {
                 .any(|entry| entry.leftover.is_some() || !entry.was_read || entry.parts.added_due().is_some())
     }
 
-    /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not.
+    /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not. But a
+    /// person can migrate a guest there.
     fn look(&mut self) {
         let may_run_here =
             |id: &WorkloadId| self.cluster.workload(*id).is_some_and(|one| one.hosts.contains(&self.me));
-        let here = self.entries.iter().filter(|(id, entry)| may_run_here(id) || !entry.was_read);
+        let is_visited = |id: &WorkloadId| match self.cluster.workload(*id).map(|one| one.parts.as_slice()) {
+            Some([part]) => matches!(&part.kind, PartKind::Libvirt(guest) if has_arrived(&guest.domain)),
+            Some(_) | None => false,
+        };
+        let here = self
+            .entries
+            .iter()
+            .filter(|(id, entry)| may_run_here(id) || !entry.was_read || entry.was_found || is_visited(id));
         let here: Vec<_> = here.map(|(id, entry)| (*id, entry.leftover.is_some())).collect();
         for (id, has_leftover) in here {
             if has_leftover {
@@ -464,7 +475,9 @@ impl Executor {
         let condition = entry.parts.condition()?;
         let before = std::mem::replace(&mut entry.condition, condition.clone());
         let is_news = match condition {
-            Condition::Ordinary | Condition::ShutDown => condition != before,
+            Condition::Ordinary | Condition::ShutDown | Condition::MigratedAway | Condition::Arrived => {
+                condition != before
+            }
             Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep => true,
         };
         is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
@@ -500,7 +513,8 @@ impl Executor {
             RunState::Paused | RunState::Partly(_) | RunState::Stopped => self.checks.end(id),
         }
         if may_run_here || !matches!(seen, RunState::Unknown(_)) {
-            self.entries.get_mut(&id)?.was_read = true;
+            let entry = self.entries.get_mut(&id)?;
+            (entry.was_read, entry.was_found) = (true, seen != RunState::Stopped);
         }
         let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == RunState::Running);
         let added = added.and_then(|from| Some(WorkloadReport::Added { from: u8::try_from(from).ok()? }));

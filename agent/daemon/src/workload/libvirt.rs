@@ -21,6 +21,7 @@ use super::driver::{Connect, Drive, Driver, Host, Limits, MigrateError, Of, Prog
 use super::helper_program::HelperProgram;
 use super::process::{RunError, Unkillable};
 use super::{Autostart, Observed, Options, STATUS_TIMEOUT};
+use journey::Journey;
 use states::{Pause, State};
 use virsh::{Virsh, then_list, with_hint};
 
@@ -29,6 +30,7 @@ pub(super) use states::States;
 pub(crate) use virsh::is_ambiguous;
 pub use virsh::uuid_in;
 
+mod journey;
 mod keeper;
 mod migration;
 mod states;
@@ -57,6 +59,7 @@ pub(super) struct Domain {
     limits: Limits,
     /// The reason for the state that was read last.
     condition: std::sync::Mutex<Condition>,
+    journey: Mutex<Journey>,
     creation: Arc<Creation>,
     /// Outside the agent's sandbox, which hides the SSH keys of root.
     aside: HelperProgram,
@@ -73,6 +76,7 @@ impl Connect for part::Libvirt {
             host: host.clone(),
             limits: of.limits(),
             condition: std::sync::Mutex::new(Condition::Ordinary),
+            journey: Mutex::default(),
             creation: host.creation(&name),
             aside: HelperProgram::new(host, unit, description, true),
         })
@@ -95,6 +99,7 @@ impl Drive for Domain {
             State::Off | State::ShutDown | State::Paused(_) | State::Other => {}
         }
         let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
+        *self.journey.lock().await = Journey::STARTED;
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
         *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = Condition::Ordinary;
         Ok(runs)
@@ -162,7 +167,10 @@ impl Drive for Domain {
         let waits = self.virsh.uri == Options::LIBVIRT_URI && waits_in_migration(self.name());
         let state = if waits { Ok(State::Paused(Pause::Passing)) } else { self.state().await };
         if let Ok(state) = state {
-            let condition = self.condition_of(state).await;
+            let migration = self.journey.lock().await.follow(&self.virsh, state, waits).await;
+            let condition = Some(self.condition_of(state).await)
+                .filter(|own| *own != Condition::Ordinary)
+                .unwrap_or(migration);
             *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
         }
         match state {

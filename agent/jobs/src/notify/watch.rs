@@ -270,6 +270,13 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
             what,
             Duration::ZERO,
         ),
+        // Both hosts have this alarm.
+        Topic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
+            format!("{} {}", code.key(), about.workload.as_deref().unwrap_or_default()),
+            NotifyEvent::Down,
+            what,
+            Duration::ZERO,
+        ),
         Topic::Alarm(code, about) => {
             let about =
                 [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];

@@ -1,8 +1,8 @@
 //! The first line: what it was, in one sentence.
 
 use palisade_core::record::{
-    AdminChange, Alarm, AlarmCode, Basis, Dead, Event, FenceDecided, Hindrance, Isolated, Operator, Started,
-    Verb, View, Withheld, WithheldStep,
+    AdminChange, Alarm, AlarmCode, Basis, Dead, DeviceAnswer, Event, FenceDecided, Hindrance, Isolated,
+    Operator, OrderAnswered, Started, Verb, View, Withheld, WithheldStep,
 };
 use serde::Serialize;
 
@@ -101,6 +101,9 @@ fn happened(facts: &Facts<'_>) -> (Cause, String) {
     if let Some(reboot) = facts.reboot() {
         return rebooted(facts, reboot.at, &reboot.why);
     }
+    if let Some(told) = late_off(facts) {
+        return told;
+    }
     if let Some(death) = facts.death() {
         return dead(facts, &death);
     }
@@ -118,6 +121,26 @@ fn rebooted(facts: &Facts<'_>, at: &Moment, why: &str) -> (Cause, String) {
     let dead = facts.death().map(|death| words::dead_later(death.at.ms - at.ms));
     let head = words::rebooted(facts.host, at, why);
     (Cause::Rebooted, line(head, [dead, recovery(facts, at.ms, at.ms)]))
+}
+
+/// The host was back before its BMC had carried out the order, and has left for that reason.
+fn late_off(facts: &Facts<'_>) -> Option<(Cause, String)> {
+    let death = facts.death().filter(|death| matches!(death.basis, Some(Basis::Left { .. })))?;
+    let decision = facts.decision().filter(|_| facts.ordered_off() && facts.failures().is_none())?;
+    let is_off = |answer: &Fact<'_, OrderAnswered>| {
+        answer.code == Some(DeviceAnswer::ReadsOff) && answer.at.ms >= death.at.ms
+    };
+    let off = facts.each().find(is_off);
+    let clauses = [
+        Some(words::back_before_off(facts.host, death.at.ms - decision.at.ms)),
+        off.map(|off| {
+            words::confirmed_off(std::slice::from_ref(&off.device), off.at.ms - decision.at.ms, None)
+        }),
+        recovery(facts, counted_from(facts).unwrap_or(decision.at.ms), decision.at.ms),
+    ];
+    let (cause, fate) =
+        if off.is_some() { (Cause::Fenced, Fate::Fenced) } else { (Cause::Left, Fate::OrderedOff) };
+    Some((cause, line(fate_of(facts, fate), clauses)))
 }
 
 fn dead(facts: &Facts<'_>, death: &Fact<'_, Dead>) -> (Cause, String) {
@@ -210,7 +233,9 @@ fn left(facts: &Facts<'_>, at: &Moment, failed_probes: &[String]) -> (Cause, Str
 fn not_fenced(facts: &Facts<'_>, decision: &Fact<'_, FenceDecided>) -> (Cause, String) {
     let of_step = |step| facts.each::<Withheld>().rev().find(|held| held.step == Some(step));
     let stopped = of_step(WithheldStep::Fence);
-    let hinders = [Hindrance::ShadowMode, Hindrance::Disarmed, Hindrance::BudgetSpent].map(Some);
+    let hinders =
+        [Hindrance::ShadowMode, Hindrance::Disarmed, Hindrance::BudgetSpent, Hindrance::OffUnderWay]
+            .map(Some);
     let held = facts
         .each::<Withheld>()
         .rev()

@@ -19,7 +19,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                 true if host.drained => (State::Planned, "is drained".to_owned()),
                 true => (State::Well, "is a member".to_owned()),
                 false if host.state == HostState::Maintenance => (State::Planned, "is in maintenance".to_owned()),
-                false => (if host.is_out() { State::Planned } else { State::Down }, format!("is not a member: {}", host.state)),
+                false => (if host.is_out() { State::Planned } else { State::Down }, format!("is not a member: {}", host.state_in_words())),
             };
             let title = format!("Host {name} {words}");
             let (title, verdict) = cluster::of_part(visit, view, part, (state, title), &actions::of_host(host));

@@ -99,7 +99,7 @@ impl<'a> Tables<'a> {
             | HostState::Other(_) => State::Down,
         };
         let state = html! {
-            (label(weight, host.state.name()))
+            (label(weight, host.state_in_words()))
             @if status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
             @if host.drained { " " (label(State::Planned, "drained")) }
             @if let Some(left) = host.maintenance_ms { " " @if left == 0 { "overdue" } @else { (length(left)) " left" } }

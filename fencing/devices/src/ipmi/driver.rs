@@ -45,6 +45,9 @@ pub struct Ipmi {
     config: IpmiConfig,
     /// Present only once its BMC has shown the configured GUID and granted the privilege.
     session: Option<Session>,
+    /// One that is not that far yet. A slow BMC may need more than one command's time for all the steps.
+    logged_in: Option<Session>,
+    steps: u64,
     unsettled: Option<Unsettled>,
     pace: Pace,
     /// A session was given up for its silence during this command.
@@ -74,8 +77,12 @@ impl Device for Ipmi {
         }
     }
 
+    fn steps_done(&self) -> u64 {
+        self.steps
+    }
+
     async fn close(&mut self, deadline: Instant) {
-        if let Some(session) = self.session.take() {
+        if let Some(session) = self.session.take().or(self.logged_in.take()) {
             // Best effort: a BMC forgets an idle session by itself.
             let _ = time::timeout_at(deadline, session.close(&mut self.trouble)).await;
         }
@@ -89,6 +96,8 @@ impl Ipmi {
         Self {
             config,
             session: None,
+            logged_in: None,
+            steps: 0,
             unsettled: None,
             pace: Pace::default(),
             silent: false,
@@ -221,15 +230,24 @@ impl Ipmi {
     /// Leaves an admitted session: logged in, identity shown, privilege granted.
     async fn admit(&mut self) -> Result<(), Failure> {
         while self.session.is_none() {
-            let mut session = login::login(&self.config, &mut self.pace, &mut self.trouble).await?;
+            let session = match &mut self.logged_in {
+                Some(session) => session,
+                none => {
+                    let session =
+                        none.insert(login::login(&self.config, &mut self.pace, &mut self.trouble).await?);
+                    self.steps += 1;
+                    session
+                }
+            };
             session.patient = self.silent;
-            let identity = identity(&mut session, &self.config.settings, &mut self.trouble).await;
+            let identity = identity(session, &self.config.settings, &mut self.trouble).await;
             let privilege = match identity {
-                Ok(()) => privilege(&mut session, &self.config.settings, &mut self.trouble).await,
+                Ok(()) => privilege(session, &self.config.settings, &mut self.trouble).await,
                 Err(not) => Err(not),
             };
+            let session = self.logged_in.take();
             match privilege {
-                Ok(()) => self.session = Some(session),
+                Ok(()) => (self.session, self.steps) = (session, self.steps + 1),
                 Err(NotAdmitted::Lost(lost)) => self.lose_session(&lost),
                 Err(NotAdmitted::Failed(failure)) => return Err(failure),
             }

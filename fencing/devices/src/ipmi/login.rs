@@ -225,8 +225,13 @@ fn judge(settings: &Settings, at: At, denied: Denied) -> Verdict {
                     ),
                 }),
                 (0x09 | 0x0a, _) => Verdict::Final(privilege_too_low(settings, &said)),
-                // No room now, or the BMC forgot the half-open session (it restarts, or another console pushed us out).
-                (0x01 | 0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(Failure::Refused { code: said }),
+                (0x01, _) => Verdict::Perhaps(Failure::Refused {
+                    code: format!(
+                        "{said}. Its table of sessions is full: find the program that logs in and never out, with `ipmitool session info all` on the BMC's host"
+                    ),
+                }),
+                // The BMC forgot the half-open session: it restarts, or another console pushed us out.
+                (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(Failure::Refused { code: said }),
                 (_, At::OpenSession) => Verdict::Final(Failure::Refused { code: said }),
                 // A damaged message 3 gets 0x0f as well, so it is counted like a wrong proof.
                 (0x0f, At::Message2 | At::Message4) => {
@@ -263,59 +268,83 @@ async fn exchange(
         console_random,
     };
     let socket = connected(settings.address).await?;
-    let mut line = Line { socket: &socket, number, tell, previous: None };
+    let mut line = Line { number, tell, previous: None };
 
     let request = rmcp::frame_login(Payload::OpenSessionRequest, &login.open_session());
     let parse = |body: &[u8]| login.opened(body);
-    let bmc_session = line.ask(At::OpenSession, &request, Payload::OpenSessionResponse, parse).await?;
+    let bmc_session =
+        line.ask(&socket, At::OpenSession, &request, Payload::OpenSessionResponse, parse).await?;
+    let give_up = rmcp::frame_login(Payload::Rakp3, &login.give_up(bmc_session));
 
     let request = rmcp::frame_login(Payload::Rakp1, &login.message_1(bmc_session));
     let parse = |body: &[u8]| login.challenged(bmc_session, body);
-    let challenge = match line.ask(At::Message2, &request, Payload::Rakp2, parse).await {
-        Err(Setback::Denied(at, Denied::Proof)) => {
-            // Best effort: lets the BMC free the half-open session.
-            let _ = socket.send(&rmcp::frame_login(Payload::Rakp3, &login.give_up(bmc_session))).await;
-            return Err(Setback::Denied(at, Denied::Proof));
-        }
-        other => other?,
-    };
+    let half_open = HalfOpen { socket: &socket, give_up: &give_up };
+    let challenge = line.ask(&socket, At::Message2, &request, Payload::Rakp2, parse).await?;
+    half_open.goes_on();
 
+    // If only the last answer is lost, the BMC has a whole session. This one closes it when it is dropped.
+    let session = Session::new(
+        socket,
+        settings.address,
+        login.keys(&challenge),
+        login.console_session,
+        bmc_session,
+        challenge.guid,
+    );
     let request = rmcp::frame_login(Payload::Rakp3, &login.message_3(bmc_session, &challenge));
     let parse = |body: &[u8]| login.finished(bmc_session, &challenge, body);
-    let keys = line.ask(At::Message4, &request, Payload::Rakp4, parse).await?;
-
-    let console_session = login.console_session;
-    Ok(Session::new(socket, settings.address, keys, console_session, bmc_session, challenge.guid))
+    let half_open = HalfOpen { socket: session.socket(), give_up: &give_up };
+    line.ask(session.socket(), At::Message4, &request, Payload::Rakp4, parse).await?;
+    half_open.goes_on();
+    Ok(session)
 }
 
-/// The socket of one exchange.
-struct Line<'a> {
+/// Frees the BMC's slot if the exchange fails or is dropped. BMCs have few slots, and keep a forgotten one for a minute.
+struct HalfOpen<'a> {
     socket: &'a UdpSocket,
+    give_up: &'a [u8],
+}
+
+impl HalfOpen<'_> {
+    fn goes_on(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for HalfOpen<'_> {
+    fn drop(&mut self) {
+        let _ = self.socket.try_send(self.give_up);
+    }
+}
+
+/// The steps of one exchange.
+struct Line {
     number: u32,
     tell: mpsc::UnboundedSender<News>,
     /// The answer to the step before.
     previous: Option<(Payload, Vec<u8>)>,
 }
 
-impl Line<'_> {
+impl Line {
     /// Sends one request once, and passes over whatever is no answer to it. Nothing vouches for a denial, so it stands only
     /// if nothing better follows.
     async fn ask<T>(
         &mut self,
+        socket: &UdpSocket,
         at: At,
         request: &[u8],
         answer: Payload,
         parse: impl Fn(&[u8]) -> Result<T, Step>,
     ) -> Result<T, Setback> {
         let sent = Instant::now();
-        self.socket.send(request).await?;
+        socket.send(request).await?;
         self.tell(News::Asked(at));
         let mut until = sent + STEP_LIMIT;
         let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
         let mut setback = Setback::Silent;
         let mut started_over = false;
         loop {
-            let Ok(received) = time::timeout_at(until, self.socket.recv(&mut buffer)).await else {
+            let Ok(received) = time::timeout_at(until, socket.recv(&mut buffer)).await else {
                 return Err(setback);
             };
             let datagram = buffer.get(..received?).unwrap_or_default();

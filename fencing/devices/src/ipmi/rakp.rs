@@ -166,7 +166,12 @@ impl Login<'_> {
         if !expected.matches(self.suite.tag_len(), proof) {
             return Err(Step::Denied(Denied::Proof));
         }
-        Ok(SessionKeys::derive(self.suite, session_integrity_key.bytes()))
+        Ok(self.keys(challenge))
+    }
+
+    /// The keys that the BMC holds once it has taken message 3.
+    pub(super) fn keys(&self, challenge: &Challenge) -> SessionKeys {
+        SessionKeys::derive(self.suite, self.session_integrity_key(challenge).bytes())
     }
 
     fn session_integrity_key(&self, challenge: &Challenge) -> Mac {

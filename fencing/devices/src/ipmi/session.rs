@@ -260,6 +260,10 @@ impl Session {
         }
     }
 
+    pub(super) fn socket(&self) -> &UdpSocket {
+        &self.socket
+    }
+
     /// Closes the session and waits until the BMC has said so: nothing sent before can have an effect after that.
     pub(super) async fn close(mut self, trouble: &mut Trouble) -> Result<BmcAnswer, Lost> {
         let answer = self.ask(CloseSession(self.bmc_session).into(), trouble).await?;

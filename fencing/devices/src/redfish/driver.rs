@@ -1,6 +1,6 @@
 //! The device: commands to one system of one Redfish service.
 //!
-//! Each order is preceded by a reading of the system in the same breath, so that it goes to the UUID that the configuration
+//! Each order is preceded by a reading of the system in the same breath, so that it goes to the system that the configuration
 //! names (SAFE-4). An order is sent once; whether one that was not answered took effect, only a later reading tells.
 
 use std::sync::Arc;
@@ -31,11 +31,16 @@ pub struct Redfish {
     login: Identification,
     /// Where the system with the configured UUID was found.
     pub(super) system: Option<String>,
+    answers: u64,
 }
 
 impl Device for Redfish {
     async fn run(&mut self, command: Command, warrant: Warrant) -> Result<Response, Failure> {
         warrant.in_time(self.carry_out(command, &warrant)).await
+    }
+
+    fn steps_done(&self) -> u64 {
+        self.answers
     }
 
     async fn close(&mut self, deadline: Instant) {
@@ -50,7 +55,7 @@ impl Redfish {
         let config = Arc::new(config);
         let connection = Connection::new(config.settings.address, config.tls.clone());
         let login = Identification::new(Arc::clone(&config));
-        Self { config, connection, login, system: None }
+        Self { config, connection, login, system: None, answers: 0 }
     }
 
     async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
@@ -63,7 +68,13 @@ impl Redfish {
                 // Some services allow only what would change something. Whether the login's role may reset, none has to tell.
                 let may_fence = reset.is_some_and(|reset| power == Reading::Off || reset.allows("ForceOff"));
                 Ok(Response::Proven(Proven {
-                    identity: self.config.settings.uuid.clone(),
+                    identity: self
+                        .config
+                        .settings
+                        .serial
+                        .as_ref()
+                        .unwrap_or(&self.config.settings.uuid)
+                        .clone(),
                     may_fence,
                     reads: power,
                 }))
@@ -135,9 +146,9 @@ impl Redfish {
             None => self.find_system().await?,
         };
         let mut system = self.system_at(&path).await?;
-        if !system.uuid.is_same_uuid(&self.config.settings.uuid) {
+        if let Some(stranger) = self.not_this_one(&system).await? {
             self.system = None;
-            return Err(self.not_this_one(system.uuid));
+            return Err(stranger);
         }
         // SAFE-4: an action below another resource could be another system's.
         let own = format!("{}/", path.trim_end_matches('/'));
@@ -159,8 +170,10 @@ impl Redfish {
         for member in collection.members.into_iter().take(SYSTEMS_MAX) {
             let path = path_of("Systems", Some(member))?;
             match self.system_at(&path).await {
-                Ok(system) if system.uuid.is_same_uuid(&self.config.settings.uuid) => ours.push(path),
-                Ok(system) => trouble = Some(self.not_this_one(system.uuid)),
+                Ok(system) => match self.not_this_one(&system).await? {
+                    None => ours.push(path),
+                    stranger => trouble = stranger,
+                },
                 // An empty slot of a chassis, or a broken blade: it hides no other one.
                 Err(failure @ (Failure::Refused { .. } | Failure::Garbage { .. })) => trouble = Some(failure),
                 Err(failure) => return Err(failure),
@@ -171,7 +184,7 @@ impl Redfish {
             // SAFE-4: whose power would be cut?
             (Some(one), Some(other)) => Err(Failure::Refused {
                 code: format!(
-                    "the systems {other} and {one} both have the configured UUID. Write the path of the right system in `system`, or change the UUID of the other system"
+                    "the systems {other} and {one} both have the configured identity. Write the path of the right system in `system`"
                 ),
             }),
             // None of them; the last one stands for all.
@@ -181,14 +194,46 @@ impl Redfish {
         }
     }
 
-    /// Another system for sure, or one that does not say who it is: a BMC that has just started knows no UUID yet.
-    fn not_this_one(&self, found: Identity) -> Failure {
-        if found.0.is_empty() || found.is_blank() {
-            return Failure::Refused {
-                code: "the Redfish service reports no UUID for the system. The BMC may have just started, or the system has no UUID".to_owned(),
-            };
+    /// SAFE-4: why this is another system, or one that does not say who it is. A BMC that has just started may not know that yet.
+    async fn not_this_one(&mut self, system: &System) -> Result<Option<Failure>, Failure> {
+        let config = Arc::clone(&self.config);
+        let wrong = |expected: &Identity, found: &Identity| Failure::WrongIdentity {
+            expected: expected.clone(),
+            found: found.clone(),
+        };
+        let untold = |what: &str, help: String| {
+            let code = format!(
+                "the Redfish service reports no {what} for the system. If the BMC has not just started, {help}"
+            );
+            Ok(Some(Failure::Refused { code }))
+        };
+        let (uuid, is_told) =
+            (&config.settings.uuid, |uuid: &Identity| !uuid.0.is_empty() && !uuid.is_blank());
+        match &config.settings.serial {
+            Some(_) if system.serial.0.is_empty() => {
+                return untold("serial number", "remove `serial` from the device".to_owned());
+            }
+            Some(serial) => return Ok((*serial != system.serial).then(|| wrong(serial, &system.serial))),
+            None if is_told(&system.uuid) => {
+                return Ok((!system.uuid.is_same_uuid(uuid)).then(|| wrong(uuid, &system.uuid)));
+            }
+            None => {}
         }
-        Failure::WrongIdentity { expected: self.config.settings.uuid.clone(), found }
+        // OpenBMC tells only the UUID of its service, which it keeps until a factory reset.
+        let reply = self.read(ROOT).await?;
+        let of_service = resource::uuid(self.body::<Root>("the service root", &reply)?.uuid);
+        match () {
+            () if is_told(&of_service) && of_service.is_same_uuid(uuid) => Ok(None),
+            () if is_told(&of_service) => untold(
+                "UUID",
+                format!("write the UUID of the service into the device: uuid = \"{}\"", of_service.0),
+            ),
+            () if !system.serial.0.is_empty() => untold(
+                "UUID",
+                format!("write its serial number into the device: serial = \"{}\"", system.serial.0),
+            ),
+            () => untold("UUID", "use `kind = \"ipmi\"` or a fence agent".to_owned()),
+        }
     }
 
     async fn system_at(&mut self, path: &str) -> Result<System, Failure> {
@@ -217,6 +262,7 @@ impl Redfish {
             // The password was right.
             return Err(Failure::PrivilegeTooLow { detail: self.words(path, &reply) });
         }
+        self.answers += 1;
         Ok(reply)
     }
 

@@ -15,7 +15,7 @@ use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use palisade_ladder::Failure;
 use palisade_proto::broker::Dated;
-use rustls::AlertDescription;
+use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 use tokio_rustls::TlsConnector;
@@ -289,18 +289,29 @@ pub(super) fn tls_refused(error: std::io::Error) -> Failure {
                 detail: format!("the Redfish service does not use TLS on this port: {words}"),
             },
             Some(
+                rustls::Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)
+                | rustls::Error::AlertReceived(AlertDescription::ProtocolVersion),
+            ) => too_old(&words, "supports only TLS 1.1 or older", "Update the firmware of the device"),
+            Some(
                 rustls::Error::PeerIncompatible(_)
                 | rustls::Error::AlertReceived(
-                    AlertDescription::ProtocolVersion
-                    | AlertDescription::HandshakeFailure
-                    | AlertDescription::InsufficientSecurity,
+                    AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
                 ),
-            ) => Failure::Refused {
-                code: format!(
-                    "TLS: {words}. The service probably supports only TLS 1.1 or older, which is not safe. Update the firmware of the device, or use \
-                     `kind = \"ipmi\"` or a fence agent (`kind = \"agent\"`)"
-                ),
-            },
+            ) => too_old(
+                &words,
+                "has no cipher suite with ECDHE and with AES-GCM or ChaCha20. Old BMCs have only RSA key exchange, DHE or CBC",
+                "Enable such a suite in the BMC, update its firmware",
+            ),
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(why)))
+                if why.to_string().contains("UnsupportedCertVersion") =>
+            {
+                too_old(&words, "has a certificate of X.509 version 1", NEW_CERTIFICATE)
+            }
+            Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => too_old(
+                &words,
+                "has an RSA key of less than 2048 bits, or a certificate that `ca` has not signed",
+                NEW_CERTIFICATE,
+            ),
             Some(_) | None => {
                 let words = Dated::read(&words).map_or(words, |dated| dated.to_string());
                 Failure::Refused { code: format!("TLS: {words}") }
@@ -313,6 +324,14 @@ pub(super) fn tls_refused(error: std::io::Error) -> Failure {
     } else {
         Failure::Unreachable { error: error.to_string() }
     }
+}
+
+const NEW_CERTIFICATE: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
+
+fn too_old(words: &str, cause: &str, remedy: &str) -> Failure {
+    let code =
+        format!("TLS: {words}. The service {cause}. {remedy}, or fence the host with `kind = \"ipmi\"`");
+    Failure::Refused { code }
 }
 
 fn broken(error: &hyper::Error) -> Failure {

@@ -24,6 +24,8 @@ pub(super) struct Link {
 /// The service root, as far as it is needed.
 #[derive(Debug, Deserialize)]
 pub(super) struct Root {
+    #[serde(rename = "UUID")]
+    pub(super) uuid: Option<String>,
     #[serde(rename = "Systems")]
     pub(super) systems: Option<Link>,
     #[serde(rename = "Links")]
@@ -47,6 +49,8 @@ pub(super) struct Collection {
 struct RawSystem {
     #[serde(rename = "UUID")]
     uuid: Option<String>,
+    #[serde(rename = "SerialNumber")]
+    serial: Option<String>,
     #[serde(rename = "PowerState")]
     power: Option<String>,
     #[serde(rename = "Actions")]
@@ -71,6 +75,8 @@ struct RawReset {
 pub(super) struct System {
     /// 32 lower-case hexadecimal digits; empty if the service tells none.
     pub(super) uuid: Identity,
+    /// Without the spaces that BMCs pad it with.
+    pub(super) serial: Identity,
     pub(super) power: Reading,
     pub(super) reset: Option<Reset>,
 }
@@ -102,15 +108,19 @@ impl System {
             Some(RawReset { target, allowed }) => Some(Reset { target, allowed }),
             None => None,
         };
-        let uuid = raw.uuid.unwrap_or_default().replace('-', "").to_ascii_lowercase();
+        let serial = Identity(clean(raw.serial.unwrap_or_default().trim()));
         // DSP8010, ComputerSystem.PowerState: On, Off, PoweringOn, PoweringOff, Paused, or null. Only two of them are certain.
         let power = match raw.power.as_deref() {
             Some("On") => Reading::On,
             Some("Off") => Reading::Off,
             Some(_) | None => Reading::Unknown,
         };
-        Ok(Self { uuid: Identity(clean(&uuid)), power, reset })
+        Ok(Self { uuid: uuid(raw.uuid), serial, power, reset })
     }
+}
+
+pub(super) fn uuid(told: Option<String>) -> Identity {
+    Identity(clean(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
 }
 
 /// A JSON body of this kind. All of it is UTF-8 (RFC 8259 section 8.1), also what is passed over.

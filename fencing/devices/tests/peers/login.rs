@@ -11,6 +11,7 @@ use crate::outcome;
 
 use std::time::Duration;
 
+use common::proxy::{Direction, Proxy};
 use common::{Bmc, GUID, Kind, PASSWORD, Setup, USER, config};
 use nix::sys::signal::Signal;
 use outcome::within;
@@ -257,5 +258,47 @@ async fn a_stopped_bmc_is_no_answer_at_the_deadline() {
         }
         bmc.signal(Signal::SIGCONT);
         assert_eq!(run(&mut warm, Command::Read).await, Ok(Response::Reads(Reading::On)), "it recovers");
+    }
+}
+
+/// Get Session Info (section 22.20) tells the number of active sessions in its third byte.
+#[tokio::test]
+#[ignore = "needs openipmi and ipmitool"]
+async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
+    // The payload types of RAKP messages 2 and 4.
+    for lost in [0x13, 0x15] {
+        let (bmc, mut losses) = (Bmc::sim(), 0..2);
+        let rule = move |way, datagram: &[u8]| match way {
+            Direction::FromBmc if datagram[5] == lost && losses.next().is_some() => vec![],
+            Direction::FromBmc | Direction::ToBmc => vec![datagram.to_vec()],
+        };
+        let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
+        let mut device = Ipmi::new(config(
+            proxy.address,
+            CipherSuite::Suite3,
+            (USER, PASSWORD),
+            None,
+            Privilege::Operator,
+            GUID,
+        ));
+        device.prove_within(DEADLINE).await.unwrap();
+        device.close(Instant::now() + DEADLINE).await;
+        let mut ipmitool = std::process::Command::new("ipmitool");
+        ipmitool.args([
+            "-I",
+            "lanplus",
+            "-C3",
+            "-H",
+            "127.0.0.1",
+            "-U",
+            USER,
+            "-P",
+            PASSWORD,
+            "-p",
+            &bmc.address.port().to_string(),
+        ]);
+        let told =
+            String::from_utf8(ipmitool.args(["raw", "0x06", "0x3d", "0"]).output().unwrap().stdout).unwrap();
+        assert_eq!(told.split_whitespace().nth(2), Some("01"), "{lost:#x}: {told}");
     }
 }

@@ -18,7 +18,7 @@ use outcome::within;
 use palisade_devices::redfish::{Certificate, Redfish};
 use palisade_devices::{Device as _, SendDeadline, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
-use redfish_peers::{Fake, OTHER, Sushy, UUID, Wrong, device};
+use redfish_peers::{Fake, OTHER, OldTls, SERVICE, Sushy, UUID, Wrong, device};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -172,23 +172,46 @@ async fn an_order_too_soon_after_the_last_one_is_given_again() {
     assert_eq!(fake.state().orders, ["ForceOff", "ForceOff"]);
 }
 
-/// Openssl's own server, which can be told to know nothing newer.
 #[tokio::test]
-#[ignore = "needs openssl and mosquitto"]
-async fn an_old_tls_is_named_with_the_way_out() {
-    let sushy = Sushy::start();
-    let old = sushy.old_tls();
-    let mut device = device(old.address, Some(sushy.tls("127.0.0.1")), "session", "secret", UUID);
-    let failures = [
-        run(&mut device, Command::Prove).await.unwrap_err(),
-        Certificate::of(old.address).await.unwrap_err(),
-    ];
-    for failure in failures {
-        assert!(
-            matches!(&failure, Failure::Refused { code } if code.contains("kind = \"ipmi\"")),
-            "{failure:?}"
-        );
+#[ignore = "needs openssl"]
+async fn what_is_old_about_the_tls_of_a_bmc_is_named_with_the_way_out() {
+    for (bits, certificate, server, cause) in [
+        (2048, "-extfile version-3", "-tls1_1 -cipher DEFAULT@SECLEVEL=0", "only TLS 1.1"),
+        (2048, "-extfile version-3", "-tls1_2 -cipher AES128-GCM-SHA256", "RSA key exchange"),
+        (2048, "-extfile version-3", "-tls1_2 -cipher ECDHE-RSA-AES128-SHA256", "CBC"),
+        (2048, "", "-tls1_2", "X.509 version 1"),
+        (1024, "-extfile version-3", "-tls1_2 -cipher DEFAULT@SECLEVEL=0", "less than 2048 bits"),
+    ] {
+        let old = OldTls::start(bits, certificate, server);
+        let mut device = device(old.address, Some(old.pinned()), "session", "secret", UUID);
+        for failure in [
+            run(&mut device, Command::Prove).await.unwrap_err(),
+            Certificate::of(old.address).await.unwrap_err(),
+        ] {
+            let words = failure.to_string();
+            assert!(words.contains(cause) && words.contains("kind = \"ipmi\""), "{cause}: {words}");
+            assert_eq!(words.contains("TLS 1.1"), cause.contains("TLS 1.1"), "{words}");
+        }
     }
+}
+
+#[tokio::test]
+async fn safe_4_a_system_without_a_uuid_is_known_by_its_service_or_its_serial_number() {
+    let fake = Fake::start().await;
+    fake.state().uuid = "";
+    let off = async |identity| {
+        run(&mut device(fake.address, None, "basic", "secret", identity), Command::Off).await
+    };
+    let untold = off(UUID).await.unwrap_err().to_string();
+    assert!(untold.contains(&format!("uuid = \"{}\"", SERVICE.replace('-', ""))), "{untold}");
+    assert!(matches!(off("serial HA19070098").await, Err(Failure::WrongIdentity { .. })));
+    assert!(fake.state().orders.is_empty());
+    for identity in [SERVICE, "serial HA19070097"] {
+        assert_eq!(off(identity).await, Ok(Response::Acknowledged), "{identity}");
+    }
+    // The service stands only for a system that has no UUID of its own.
+    fake.state().uuid = OTHER;
+    assert!(matches!(off(SERVICE).await, Err(Failure::WrongIdentity { .. })));
 }
 
 #[tokio::test]

@@ -7,7 +7,14 @@ const DEADLINE: Duration = Duration::ms(4000);
 const NOW: Time = Time(1000);
 
 fn device() -> PlannedDevice {
-    PlannedDevice { id: DeviceId(7), deadline: DEADLINE, retries: 2, doubted: false }
+    PlannedDevice {
+        id: DeviceId(7),
+        deadline: DEADLINE,
+        retries: 2,
+        doubted: false,
+        power_timeout: Duration(0),
+        verifies: false,
+    }
 }
 
 fn course(goal: Goal) -> DeviceAttempt {
@@ -162,35 +169,30 @@ fn readings_back_off_from_5_ms_to_1_s_and_end_with_the_device_deadline() {
     assert!(now <= NOW.after(DEADLINE).after(TRY_PAUSE));
 }
 
-/// SAFE-4: a BMC that was never seen to read on may read off for a moment.
+/// SAFE-4: how long after the order a BMC is believed. It reads `look` before the order, and then `reads` at each ms after it.
 #[test]
-fn an_off_of_a_doubted_device_counts_when_it_is_read_again_a_second_later() {
-    let read = |first: Option<Reading>, readings: &[Reading]| {
-        let opening = if first.is_some() { Opening::LookFirst } else { Opening::CutAtOnce };
-        let device = PlannedDevice { doubted: true, ..device() };
-        let mut course = DeviceAttempt::new(device, Goal::Off(opening), 0, NOW, Time(100_000));
-        let mut now = NOW;
-        if let Some(reading) = first {
-            let look = course.poll_order(now).unwrap();
-            course.handle_answer(look.command, look.attempt, Ok(Response::Reads(reading)), now);
-        }
-        let off = course.poll_order(now).unwrap();
-        course.handle_answer(off.command, off.attempt, Ok(Response::Acknowledged), now);
-        for reading in readings {
-            let order = course.poll_order(now).unwrap();
-            course.handle_answer(order.command, order.attempt, Ok(Response::Reads(*reading)), now);
+fn a_bmc_must_read_off_for_longer_than_it_can_do_so_wrongly() {
+    let proven_after = |look: Reading, reads: fn(u64) -> Reading| {
+        let device = PlannedDevice { doubted: true, power_timeout: Duration::secs(30), ..device() };
+        let mut course = DeviceAttempt::new(device, Goal::Off(Opening::LookFirst), 0, NOW, Time(100_000));
+        let (mut now, mut orders) = (NOW, 0);
+        while let Some(order) = course.poll_order(now) {
+            let answer = match order.command {
+                Command::Read => Response::Reads(if orders == 0 { look } else { reads(now.since(NOW).0) }),
+                Command::Off | Command::On | Command::Prove => Response::Acknowledged,
+            };
+            orders += u32::from(order.command == Command::Off);
+            course.handle_answer(order.command, order.attempt, Ok(answer), now);
             now = course.wake().unwrap_or(now);
         }
-        (word(&course) == "REACHED", now.since(NOW).0)
+        assert_eq!(orders, 1);
+        (word(&course) == "REACHED").then(|| now.since(NOW).0)
     };
-    use Reading::{Off, On, Unknown};
-    assert_eq!(read(None, &[Off]), (false, 1000));
-    assert_eq!(read(None, &[Off, Off]), (true, 1000));
-    assert_eq!(read(Some(Off), &[Off]), (false, 1000));
-    assert_eq!(read(None, &[Off, Unknown]), (false, 1005));
-    assert_eq!(read(None, &[Off, On, Off]), (true, 1005), "it was seen to change");
-    assert_eq!(read(None, &[On, Off]), (true, 5));
-    assert_eq!(read(Some(On), &[Off]), (true, 0));
+    use Reading::{Off, On};
+    assert_eq!(proven_after(On, |_| Off), Some(0), "it was seen to change at once");
+    assert_eq!(proven_after(Off, |_| Off), Some(1000), "it was never seen to read on");
+    assert_eq!(proven_after(On, |ms| if ms < 20_000 { On } else { Off }), Some(20_455));
+    assert_eq!(proven_after(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
 }
 
 #[test]

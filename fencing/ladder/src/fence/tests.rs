@@ -13,8 +13,14 @@ fn victim() -> Incarnation {
 }
 
 fn plan(levels: &[&[u16]]) -> Plan {
-    let device =
-        |id: &u16| PlannedDevice { id: DeviceId(*id), deadline: DEADLINE, retries: 2, doubted: false };
+    let device = |id: &u16| PlannedDevice {
+        id: DeviceId(*id),
+        deadline: DEADLINE,
+        retries: 2,
+        doubted: false,
+        power_timeout: Duration(0),
+        verifies: false,
+    };
     let level = |ids: &&[u16]| Level { devices: ids.iter().map(device).collect() };
     Plan {
         effect: Effect::Power,
@@ -22,6 +28,7 @@ fn plan(levels: &[&[u16]]) -> Plan {
         opening: Opening::CutAtOnce,
         after_off: After::On,
         order_deadline: Duration::secs(20),
+        follows_order: false,
     }
 }
 

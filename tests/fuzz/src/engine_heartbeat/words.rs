@@ -83,6 +83,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut Bytes<'_>) -> Heartbeat {
         neighbour: Default::default(),
         copies: Default::default(),
         notice_ages: Default::default(),
+        offs: Default::default(),
     };
     for _ in 0..bytes.byte() % 8 {
         change(&mut word, bench, bytes);

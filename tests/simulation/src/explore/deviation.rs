@@ -63,6 +63,8 @@ pub enum Deviation {
     LateReading(usize, u64),
     /// The host's BMC neither does nor answers anything for so many steps.
     NoBmc(usize, u64),
+    /// The next reading of the host's BMC says `off`.
+    WrongReading(usize),
     /// An operator moves the guest away from this host.
     Move(usize),
 }
@@ -102,6 +104,7 @@ impl World {
             Deviation::Freeze(host, _) => body.machines[host].up && !body.machines[host].frozen,
             Deviation::LateOff(host, _) => body.machines[host].late_off.is_none(),
             Deviation::LateReading(host, _) => body.machines[host].late_answer.is_none(),
+            Deviation::WrongReading(host) => !body.has_wrong_reading && body.machines[host].power,
             Deviation::Move(host) => runs(host) && !body.machines[host].runs.is_empty(),
             Deviation::NoBmc(host, _) => !body.machines[host].no_bmc,
         }
@@ -153,6 +156,9 @@ impl World {
             }
             Deviation::PowerLoss(host) => self.lose_power(host),
             Deviation::PowerOn(host) => self.give_power(host),
+            Deviation::WrongReading(host) => {
+                (self.body.machines[host].reads_off, self.body.has_wrong_reading) = (true, true)
+            }
             Deviation::Move(host) => self.operator_moves(host),
             Deviation::Crash(host, steps) => self.kill_agent(host, Some(steps)),
             Deviation::Restart(host, steps) => {
@@ -246,6 +252,7 @@ impl fmt::Display for Deviation {
             Self::LateAnswer(host, steps) => write!(f, "answer to {} late by {steps}", n(host)),
             Self::WitnessRestart(steps) => write!(f, "witness restarts, down {steps}"),
             Self::Reboot(host, steps) => write!(f, "reboot {}, off {steps}", n(host)),
+            Self::WrongReading(host) => write!(f, "BMC of {} reads off once", n(host)),
             Self::Move(host) => write!(f, "move from {}", n(host)),
             Self::PowerLoss(host) => write!(f, "power loss {}", n(host)),
             Self::PowerOn(host) => write!(f, "power on {}", n(host)),

@@ -4,7 +4,7 @@
 //! Times become distances from now, and beyond [`OLD_MS`] in the past all are one. Seqs become their rank among those of their
 //! owner (only their order is ever looked at). Lives are named in the order in which they appear. Left out: what is only shown
 //! (alarms, answers of the witness, records), counters that only name, and what no scene reaches: the fence budget, and the
-//! beacons (a cold start's consent waits ten minutes). A beacon takes a seq, though: with a witness, which of two such worlds
+//! beacons (the witness consents to every cold start). A beacon takes a seq, though: with a witness, which of two such worlds
 //! stands for both depends on the order of the work, and the number of states varies by about one in a thousand.
 
 use core::fmt;
@@ -44,7 +44,9 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("LocalCopy", &["last_order", "asked_to_wait", "waits"]),
     ("OwnHealth", &["storages"]),
     ("Watchdog", &["next_feed", "next_arm"]),
-    ("Fences", &["next_order", "paths"]),
+    ("Fences", &["next_order", "paths", "recorded"]),
+    ("Reads", &["rejected"]),
+    ("Cold", &["consent_since", "asks_since"]),
     ("Running", &["setbacks"]),
     ("Saved", &["life", "fences", "desired_version"]),
     ("Arbiter", &["quiet_since", "lease", "drift"]),

@@ -65,7 +65,7 @@ pub struct Failure {
 }
 
 /// Rules whose loss a scene shows within its own bounds and random histories do not, or late: which rule, and the scene.
-pub const SEEN: [(Mutant, &str); 11] = [
+pub const SEEN: [(Mutant, &str); 10] = [
     (Mutant::LockedJoinsAnyone, "old-lineage"),
     (Mutant::LockReleasedOnSilence, "old-lineage"),
     (Mutant::ColdStartUnconfirmed, "old-lock"),
@@ -75,7 +75,6 @@ pub const SEEN: [(Mutant, &str); 11] = [
     (Mutant::NewcomerBuries, "lost-word"),
     (Mutant::OldReadingCounts, "old-reading"),
     (Mutant::WitnessServesAnyone, "split"),
-    (Mutant::UnknownsFenced, "harmless-two"),
     (Mutant::NewcomerSkipsDead, "growth-leaving"),
 ];
 

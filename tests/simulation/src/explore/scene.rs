@@ -124,7 +124,7 @@ fn slow_bmcs(hosts: usize) -> Prelude {
 /// Every scene.
 #[must_use]
 pub fn scenes() -> Vec<Scene> {
-    [quorum(), growing(), cold(), old_packets(), old_answers(), harmless(), copies()].concat()
+    [quorum(), real_bmcs(), growing(), cold(), old_packets(), old_answers(), harmless(), copies()].concat()
 }
 
 /// Clusters that stand well when trouble begins.
@@ -222,6 +222,33 @@ fn quorum() -> Vec<Scene> {
     vec![two, two_deep, three, three_deep, three_and_witness, split]
 }
 
+/// BMCs that are slow, or wrong once.
+fn real_bmcs() -> Vec<Scene> {
+    let wrong = each(2, D::WrongReading);
+    let by_turns = scene(
+        "by-turns",
+        "two hosts and the witness, a slow BMC each, and an order for a under way: freezes, crashes, a wrong reading",
+        2,
+        2,
+        [formed(), slow_bmcs(2), vec![(Some(D::Freeze(0, BRIEF + 2)), 1)]].concat(),
+        vec![each(2, |host| D::Freeze(host, BRIEF + 2)), each(2, |host| D::Crash(host, 1)), wrong.clone()],
+    );
+    let booted = scene(
+        "off-for-a-moment",
+        "the link is broken, and the fenced host has booted and reads the BMC of the other one",
+        2,
+        2,
+        [formed(), vec![(Some(D::Part(ALONE)), 20)]].concat(),
+        vec![
+            wrong,
+            parts(2),
+            each(2, |host| D::Reboot(host, 1)),
+            each(2, |host| D::LateReading(host, BRIEF)),
+        ],
+    );
+    vec![by_turns, booted]
+}
+
 /// A third host joins an electorate of two.
 fn growing() -> Vec<Scene> {
     let joining = [formed(), vec![(Some(D::Reboot(2, 1)), 4)]].concat();
@@ -304,7 +331,7 @@ fn old_packets() -> Vec<Scene> {
         (None, 40),
         (Some(D::Part(C_AB)), 16),
         (Some(D::Part(ALONE)), 1),
-        (Some(D::PowerLoss(0)), 8),
+        (Some(D::PowerLoss(0)), 18),
         (Some(D::PowerOn(0)), 12),
     ];
     // b counts c, its word of it does not arrive, and b is gone.
@@ -335,13 +362,13 @@ fn old_packets() -> Vec<Scene> {
         (None, 40),
         (Some(D::Part([0, 1, 2, 1])), 20),
         (Some(D::Part([0, 1, 1, 1])), 5),
-        (Some(D::Late(3, 2, 18)), 1),
+        (Some(D::Late(3, 2, 28)), 1),
         (Some(D::PowerLoss(3)), 1),
-        (Some(D::Late(1, 2, 16)), 1),
+        (Some(D::Late(1, 2, 26)), 1),
         (Some(D::PowerLoss(1)), 1),
         (Some(D::Part([0, 0, 0, 0])), 1),
         (Some(D::Reboot(0, 1)), 3),
-        (Some(D::Late(0, 2, 9)), 1),
+        (Some(D::Late(0, 2, 19)), 1),
     ];
     let old_unlocked = Scene {
         witness: true,
@@ -354,12 +381,13 @@ fn old_packets() -> Vec<Scene> {
             vec![vec![D::Deaf(0, 2), D::Crash(2, 1), D::Crash(0, 1)]],
         )
     };
-    // c locks on a, its word of it does not arrive; c then begins a new life and joins b.
+    // c locks on a, its word of it does not arrive; c then begins a new life and joins b, which begins to leave.
     let locked: Prelude = vec![
         (Some(D::Part(B_AC)), 6),
         (Some(D::Hold(2, 0)), 2),
         (Some(D::Part(A_BC)), 1),
         (Some(D::Reboot(2, 1)), 14),
+        (Some(D::Leave(1, LONG)), 1),
     ];
     let old_lock = Scene {
         witness: true,

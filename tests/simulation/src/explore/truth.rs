@@ -152,11 +152,19 @@ impl World {
         }
     }
 
-    /// SAFE-2: an automatic fence command is sent only by the coordinator of a quorate view (no scene waits long enough for a
-    /// cold start's off).
+    /// I5: the agents' own orders never leave a cluster without a powered host.
+    pub(super) fn check_one_stays_on(&mut self) {
+        if self.body.machines.iter().all(|machine| machine.is_cut) {
+            self.fail("I5: the hosts have powered each other off".to_owned());
+        }
+    }
+
+    /// SAFE-2: an automatic fence command is sent only by the coordinator of a quorate view, or by a cold start to a host that is no
+    /// member (no scene waits long enough for a cold start's off to a host that reads `on`).
     pub(super) fn check_order(&mut self, by: usize, order: &DeviceOrder) {
         let now = self.body.now;
-        let allowed = self.engines[by].as_ref().is_some_and(|engine| engine.is_coordinator(now));
+        let confirms = self.joins(by) && !self.is_admitted(order.host.index());
+        let allowed = confirms || self.engines[by].as_ref().is_some_and(|engine| engine.is_coordinator(now));
         if order.command == Command::Off && !allowed {
             let victim = NAMES[order.host.index()];
             self.fail(format!("SAFE-2: {} orders {victim} off without the standing to", NAMES[by]));

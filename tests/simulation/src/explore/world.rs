@@ -12,12 +12,12 @@ use palisade_core::config::{Cluster, Workload};
 use palisade_core::persisted::Saved;
 use palisade_ladder::{Command, Failure, Response};
 use palisade_proto::{
-    Arbiter, Ask, Drift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WorkloadId,
+    Arbiter, Ask, AskKind, Drift, Duration, Heartbeat, Incarnation, Time, WitnessAnswer, WorkloadId,
 };
 use serde::Serialize;
 
 use super::copies::{Copy, DATA};
-use super::deviation::Deviation;
+use super::deviation::{Deviation, LONG};
 use super::guest::Migration;
 use super::scene::Scene;
 use super::truth::WitnessLease;
@@ -113,6 +113,10 @@ pub(super) struct Machine {
     pub(super) late_answer: Option<u64>,
     /// Its BMC is not there.
     pub(super) no_bmc: bool,
+    /// The next reading of its BMC says `off`, whatever is so.
+    pub(super) reads_off: bool,
+    /// An order has taken its power.
+    pub(super) is_cut: bool,
     #[serde(skip)]
     pub(super) boots: u64,
     #[serde(skip)]
@@ -137,6 +141,8 @@ pub(super) struct Body {
     pub(super) copies: Vec<Copy>,
     pub(super) acknowledged: Vec<u8>,
     pub(super) migration: Option<Migration>,
+    /// A history has one wrong reading at most.
+    pub(super) has_wrong_reading: bool,
     #[serde(skip)]
     pub(super) steps: u64,
     #[serde(skip)]
@@ -175,6 +181,7 @@ pub(super) fn setup(&Scene { hosts, witness, copies_data, is_guest, .. }: &Scene
         grace: 1000,
         budget: 31,
         deadline: 500,
+        power_timeout: (LONG + 2) * STEP_MS,
         ..Setup::plain(hosts, witness, false)
     }
 }
@@ -202,6 +209,7 @@ impl World {
                 },
                 acknowledged: Vec::new(),
                 migration: None,
+                has_wrong_reading: false,
                 steps: 0,
                 cut: vec![false; hosts],
             },
@@ -413,6 +421,10 @@ impl World {
     fn witness_hears(&mut self, ask: &Ask) {
         let now = self.body.now;
         let Some(witness) = &mut self.body.witness else { return };
+        // This witness never forbids a cold start, which has to be safe without it. The simulation has the one that does.
+        if ask.kind == AskKind::Cold {
+            witness.was_deaf(Time(0));
+        }
         let Ok(verdict) = witness.handle(ask, now) else { return };
         self.tell(|| {
             format!(

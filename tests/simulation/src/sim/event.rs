@@ -22,6 +22,10 @@ pub(super) struct Given {
     pub(super) victim: Option<Incarnation>,
     /// Whether the orderer had lost all hosts of the victim's site.
     pub(super) with_its_site: bool,
+    /// Whether the orderer was a member.
+    pub(super) by_member: bool,
+    /// Whether it is the second reading after an order to power off.
+    pub(super) is_second_reading: bool,
 }
 
 /// One event. Those for a process name it, and die with it.
@@ -57,6 +61,13 @@ pub(super) enum Event {
         order: DeviceOrder,
         given: Given,
         say_at: Micros,
+    },
+    /// A slow BMC has finished.
+    Switched {
+        host: usize,
+        by: usize,
+        on: bool,
+        given: Given,
     },
     BmcSays {
         to: usize,
@@ -147,6 +158,7 @@ impl Event {
             | Self::Sample { host, .. } => Some(*host),
             Self::Ask(_)
             | Self::BmcActs { .. }
+            | Self::Switched { .. }
             | Self::DogBites { .. }
             | Self::Boot { .. }
             | Self::Thaw { .. }

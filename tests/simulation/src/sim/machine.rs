@@ -10,6 +10,7 @@ use palisade_ladder::Command;
 use palisade_proto::{Incarnation, WorkloadId};
 
 use super::ailing::PROBES;
+use super::chassis::{CutBy, Readers};
 use super::event::Event;
 use super::faults::BmcMode;
 use super::{Clock, Micros, ms};
@@ -84,6 +85,11 @@ pub(super) struct Machine {
     pub(super) power: bool,
     /// Since when.
     pub(super) power_since: Micros,
+    /// When it last lost its power.
+    pub(super) power_lost: Micros,
+    /// The order that took it, if I5 covers that order.
+    pub(super) cut_by: Option<CutBy>,
+    pub(super) readers: Readers,
     /// Its board is beyond repair: it never has power again.
     pub(super) broken: bool,
     /// Counts boots; names the boot id.
@@ -145,6 +151,9 @@ impl Machine {
         Self {
             power: false,
             power_since: 0,
+            power_lost: 0,
+            cut_by: None,
+            readers: Readers::default(),
             broken: false,
             boot: 0,
             clock: Clock::new(0, ppm),

@@ -1,7 +1,7 @@
 //! How long a cluster takes from the loss of a host to its workload running elsewhere: a clean network, one loss of power, a
 //! BMC that answers in 10 ms, a workload that starts in 20 ms; everything else as an operator gets it by default.
 
-use super::{Fault, Micros, Rng, Setup, World, ms};
+use super::{Chassis, Fault, Micros, Rng, Setup, World, ms};
 
 /// The whole history is over by then.
 const END: Micros = ms(60_000);
@@ -39,6 +39,13 @@ pub fn recovery(subject: Subject, seed: u64) -> Result<Micros, Box<super::Report
     }
 }
 
+/// The same for a host that hangs, and whose BMC needs so many ms to power it off. The report has the whole trace.
+#[must_use]
+pub fn with_slow_bmc(subject: Subject, seed: u64, off_takes: u64) -> super::Report {
+    let chassis = Chassis { off_takes, on_takes: 55_000, flicker_permille: 0 };
+    history_of(subject, seed, chassis, Fault::Freeze { host: 0, length: END }, true)
+}
+
 /// The same history, told line by line.
 #[must_use]
 pub fn trace(subject: Subject, seed: u64) -> super::Report {
@@ -46,12 +53,16 @@ pub fn trace(subject: Subject, seed: u64) -> super::Report {
 }
 
 fn history(subject: Subject, seed: u64, tracing: bool) -> super::Report {
+    history_of(subject, seed, Chassis::default(), Fault::PowerLoss { host: 0, back: None }, tracing)
+}
+
+fn history_of(subject: Subject, seed: u64, chassis: Chassis, loss: Fault, tracing: bool) -> super::Report {
     let mut rng = Rng::new(seed);
-    let setup = Setup::plain(subject.hosts, subject.witness, subject.fast);
+    let setup = Setup { chassis, ..Setup::plain(subject.hosts, subject.witness, subject.fast) };
     let boots: Vec<Micros> = (0..subject.hosts).map(|_| rng.below(ms(300))).collect();
     // The cluster has formed and, by chance, is at any point of its heartbeats; the first workload runs on the first host.
     let crash = ms(20_000) + rng.below(ms(1000));
-    let timeline = vec![(crash, Fault::PowerLoss { host: 0, back: None })];
+    let timeline = vec![(crash, loss)];
     let mut world = World::new(setup, &boots, timeline, rng, tracing);
     world.measure_recovery();
     world.run(END)

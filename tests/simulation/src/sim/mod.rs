@@ -15,8 +15,10 @@
 mod act;
 mod ailing;
 mod calm;
+mod chassis;
 mod clock;
 mod copies;
+mod deceit;
 mod event;
 mod faults;
 mod forecast;
@@ -38,6 +40,7 @@ mod timeline;
 mod truth;
 mod world;
 
+pub use chassis::Chassis;
 pub use clock::{Clock, Micros, ms};
 pub use copies::CopyEvents;
 pub use faults::{BmcMode, Fault, Timeline, Weather};
@@ -119,7 +122,7 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
         Some(Plot::Guests) => Setup { guests: true, addresses: false, ..setup },
         Some(Plot::Sites) => setup.with_sites(&rng, false),
         Some(Plot::LargeSites) => setup.with_sites(&rng, true),
-        Some(Plot::Forecast) => setup.with_constraints(&rng),
+        Some(Plot::Forecast) => Setup { chassis: Chassis::default(), ..setup.with_constraints(&rng) },
         _ => setup,
     };
     let (boots, timeline) = timeline::draw(&mut rng, &setup, history.plot);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use palisade_core::config::Cluster;
 
-use super::Rng;
 use super::sites::Sites;
+use super::{Chassis, Rng};
 
 /// One in so many drawn clusters has all 32 hosts: such a history costs as much as hundreds of others.
 const LARGE_IN: u64 = 4000;
@@ -91,6 +91,10 @@ pub struct Setup {
     pub after_off_on: bool,
     /// Of each BMC, in ms.
     pub deadline: u64,
+    /// Of each BMC, in ms.
+    pub power_timeout: u64,
+    /// How the BMCs switch and read.
+    pub chassis: Chassis,
     /// How many workloads.
     pub workloads: usize,
     /// Beside its BMC each host has something that cuts it off; every other workload has no other way to shared state.
@@ -148,6 +152,8 @@ impl Setup {
             quarantine_after: 0,
             after_off_on: true,
             deadline: 4000,
+            power_timeout: 30_000,
+            chassis: Chassis::default(),
             workloads: 1,
             isolation: None,
             isolated_from: IsolatedFrom::Network,
@@ -197,7 +203,12 @@ impl Setup {
             false => rng.range(0, 2 * most as u64) as i64 - most,
         };
         let clock_ppm = (0..=hosts).map(&mut clock).collect();
+        let chassis = Chassis::draw(rng.aside(20));
         Self {
+            chassis,
+            power_timeout: deadline
+                .max(chassis.off_takes * 3 / 2)
+                .max(rng.aside(21).pick(&[0, 0, 0, 30_000])),
             witness,
             heartbeat,
             lease,
@@ -331,9 +342,10 @@ impl Setup {
             let _ = writeln!(
                 text,
                 "[[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"10.0.1.{}:623\"\nuser = \"u\"\n\
-                 password = {{ file = \"/p\" }}\nguid = \"a123456789abcdefa123456789abcd{id:02x}\"\ndeadline = {}\nretries = 3",
+                 password = {{ file = \"/p\" }}\nguid = \"a123456789abcdefa123456789abcd{id:02x}\"\ndeadline = {}\npower_timeout = {}\nretries = 3",
                 id + 1,
-                ms(self.deadline)
+                ms(self.deadline),
+                ms(self.power_timeout)
             );
             let Some(isolation) = self.isolation else { continue };
             let how = match isolation {

@@ -173,6 +173,8 @@ pub enum DecodeError {
     SuccessorsCount,
     /// Version 10 with nothing that needs it, or not with one age for each copy.
     AgesCount,
+    /// Version 11 without an order to power off.
+    NoOffs,
 }
 
 impl fmt::Display for DecodeError {
@@ -242,6 +244,7 @@ impl fmt::Display for DecodeError {
                 f.write_str("the list of successors in the message is empty, or does not match its list of copied workloads")
             }
             Self::AgesCount => f.write_str("the ages of the notices in the message do not match its list of copied workloads"),
+            Self::NoOffs => f.write_str("a heartbeat of version 11 must report an order to power off, but this one reports none"),
             Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }

@@ -44,7 +44,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         let read = read(cluster, device).and_then(|survey| {
             rows.push(row(device, &survey));
             record(options.record.as_deref(), number, survey.transcript.as_ref())?;
-            tell(device, survey)
+            tell(device, cluster.host(device.fences).map_or("HOST", |host| &host.name), survey)
         });
         if let Err(why) = read {
             print(&format!("{}: NOT working: {why}\n", device.name));
@@ -91,20 +91,19 @@ fn record(folder: Option<&Path>, number: u32, transcript: Option<&Transcript>) -
 }
 
 /// The lines for the administrator, which may name the machine.
-fn tell(device: &Device, Survey { answer, took, transcript }: Survey) -> Result<(), String> {
+fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey) -> Result<(), String> {
     let proven = verdict(device, answer)?;
     let findings = transcript.map(|transcript| transcript.findings);
     let model =
         findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
     print(&format!("{}: works, and reads `{}`: {model}\n", device.name, power(proven.reads)));
-    let slow = (took > Duration::from_millis(device.deadline.0) / 2).then(|| {
-        format!(
-            "it took {} ms, which is more than half of its `deadline`. Raise that setting",
-            took.as_millis()
-        )
+    // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
+    let slow = (took > Duration::from_millis(device.deadline.0)).then(|| {
+        format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
     });
-    let known =
-        findings.iter().flat_map(|findings| findings.notes.iter().cloned().chain(makers::known(findings)));
+    let known = findings
+        .iter()
+        .flat_map(|findings| findings.notes.iter().cloned().chain(makers::known(findings, host)));
     slow.into_iter().chain(known).for_each(|note| print(&format!("  {note}\n")));
     Ok(())
 }

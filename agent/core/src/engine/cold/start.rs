@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_proto::message::{HealthClass, Presence};
 use palisade_proto::mutant::Mutant;
+use palisade_proto::wire::KNOWN_VERSION;
 use palisade_proto::{Founding, HostId, Incarnation, Seq, Time, mutant};
 
-use super::{Commit, Presented};
+use super::{CONFIRMING, Commit, Presented};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
 
@@ -31,6 +32,9 @@ impl Engine {
         } else {
             self.cold.commit = None;
             self.cold.lock.into_iter().for_each(|lock| self.read_this_site(lock.decider.host));
+        }
+        if self.cold.commit.is_none() {
+            self.cold.asks_since = None;
         }
         self.force_silent_hosts();
     }
@@ -151,7 +155,7 @@ impl Engine {
         }
         let host = lock.decider.host;
         if let Some(silent_from) = self.silent_since(host)
-            && (mutant::on(Mutant::LockReleasedOnSilence) || self.reads_off(host, silent_from))
+            && (mutant::on(Mutant::LockReleasedOnSilence) || self.awaits_off(host, silent_from, CONFIRMING))
         {
             self.set_lock(None, "the host that should form the cluster is confirmed off");
         }
@@ -196,6 +200,7 @@ impl Engine {
                 Commit { point: self.next_seq, at: self.now, presentations, confirm: None }
             }
         };
+        self.cold.commit = Some(commit.clone());
         let answered = self.all_answered(&commit);
         let confirm = answered.then(|| commit.confirm.unwrap_or(self.next_seq));
         self.dirty |= confirm.is_some() && commit.confirm.is_none();
@@ -248,7 +253,8 @@ impl Engine {
                     Presented::Locked(from)
                 }
                 Some((from, _, Presence::Left, at))
-                    if self.now < at.after(hold) || mutant::on(Mutant::OldLeftCounts) =>
+                    if (self.now < at.after(hold) || mutant::on(Mutant::OldLeftCounts))
+                        && self.knows_all_workloads(from) =>
                 {
                     Presented::Left(from)
                 }
@@ -262,8 +268,15 @@ impl Engine {
         Some(presentations)
     }
 
+    /// SAFE-1: a host whose configuration lacks a workload has left without stopping it.
+    fn knows_all_workloads(&self, who: Incarnation) -> bool {
+        let said =
+            self.heartbeat_of(who).filter(|said| said.digest != self.digest && said.speaks >= KNOWN_VERSION);
+        said.is_none_or(|said| self.cluster.workloads.iter().all(|workload| said.knows.contains(workload.id)))
+    }
+
     fn all_answered(&mut self, commit: &Commit) -> bool {
-        let mut all = true;
+        let (mut all, mut silent) = (true, Vec::new());
         for (host, presented) in &commit.presentations {
             let answered = match presented {
                 Presented::Locked(_) => true,
@@ -272,13 +285,15 @@ impl Engine {
                 }
                 Presented::Silent if mutant::on(Mutant::ColdStartWithoutSilent) => true,
                 Presented::Silent => {
-                    let confirmed = self.cold.confirmed.contains(host) && !self.is_doubted(*host);
-                    confirmed || self.reads_off(*host, commit.at)
+                    if !self.cold.confirmed.contains(host) || self.is_doubted(*host) {
+                        silent.push(*host);
+                    }
+                    true
                 }
             };
             all &= answered;
         }
-        all
+        self.confirm_off(&silent, commit.at) && all
     }
 
     fn has_echoed(&self, who: Incarnation, seq: Seq) -> bool {

@@ -41,17 +41,20 @@ impl Engine {
         // While this host has a quorum, no other one has. What lost it has killed its workloads by then.
         let end = Duration(self.timing().grace.0.saturating_add(KILL.0));
         let holds = self.quorum.since().is_some_and(|since| self.now >= since.after(end));
-        if self.cluster.witness.is_none()
-            || (holds && self.is_quorate(self.now))
-            || self.has_consent()
-            || mutant::on(Mutant::StatementUndoubted)
-        {
+        !(holds && self.is_quorate(self.now))
+            && self.witness_may_object(statement.at)
+            && !mutant::on(Mutant::StatementUndoubted)
+    }
+
+    /// Whether a question that was first asked `at` has neither the consent of the witness nor been unanswered for long enough.
+    pub(super) fn witness_may_object(&self, at: Time) -> bool {
+        if self.cluster.witness.is_none() || self.has_consent() {
             return false;
         }
         // A witness that cannot serve this cluster answers, and knows nothing.
         let is_blind = matches!(self.witness.verdict(), Some(Verdict::Full | Verdict::OtherTiming));
-        let silent = if is_blind { Some(statement.at) } else { self.witness.awaited() };
-        silent.is_none_or(|since| self.now < since.max(statement.at).after(UNANSWERED))
+        let silent = if is_blind { Some(at) } else { self.witness.awaited() };
+        silent.is_none_or(|since| self.now < since.max(at).after(UNANSWERED))
     }
 
     pub(super) fn is_any_doubted(&self) -> bool {

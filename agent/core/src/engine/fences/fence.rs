@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_ladder::{Abandoned, After, DeviceId, Effect, Fence, Level, Opening, Plan, PlannedDevice};
+use palisade_ladder::{Abandoned, After, DeviceId, Effect, Fence, Level, Opening, Plan};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
@@ -24,6 +24,7 @@ impl Engine {
         self.alarms.set(&mut self.actions, AlarmCode::FencingShadowed, what);
         self.note_heard_again();
         self.give_up_unwanted();
+        self.run_offs();
         self.return_owed_power();
         self.end_power_failure();
         self.open_closed_paths();
@@ -253,10 +254,13 @@ impl Engine {
                 self.wake_at(until);
                 continue;
             }
-            let opening = if self.budget_left(who) { Opening::LookFirst } else { Opening::OnlyIfOff };
+            let may_cut = self.budget_left(who) && self.one_stays_on();
+            let opening = if may_cut { Opening::LookFirst } else { Opening::OnlyIfOff };
             match self.fences.running.get(&who) {
-                // The budget is free again: a fence that could only look may cut now.
-                Some(running) if running.opening == Opening::OnlyIfOff && opening == Opening::LookFirst => {
+                // A fence that could only look may cut now.
+                Some(running)
+                    if running.opening == Opening::OnlyIfOff && may_cut && !running.power.has_proven() =>
+                {
                     self.abandon(who)
                 }
                 Some(_) => continue,
@@ -307,7 +311,9 @@ impl Engine {
         because: String,
         reason: FenceReason,
     ) {
-        let plan = self.plan(who.host, Effect::Power, opening);
+        let plan =
+            Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
+        self.fences.recorded.clear();
         let victim = self.who(who);
         self.record(record::FenceDecided { victim, because, reason: Some(reason) });
         let power = Fence::new(who, plan, self.now);
@@ -357,18 +363,22 @@ impl Engine {
             Opening::LookFirst | Opening::CutAtOnce | Opening::OnlyIfOff => opening,
         };
         for (id, device) in self.devices_of(host, effect) {
-            let (deadline, retries) = (device.deadline, device.retries);
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
-            let doubted = effect == Effect::Power && !read_on;
-            let planned = PlannedDevice { id, deadline, retries, doubted };
-            levels.entry(device.level).or_default().devices.push(planned);
+            levels.entry(device.level).or_default().devices.push(device.planned(id, read_on));
         }
         let after_off = match self.cluster.fencing.after_off {
             AfterOff::On => After::On,
             AfterOff::Off => After::Off,
         };
         let order_deadline = self.timing().order_deadline;
-        Plan { effect, levels: levels.into_values().collect(), opening, after_off, order_deadline }
+        Plan {
+            effect,
+            levels: levels.into_values().collect(),
+            opening,
+            after_off,
+            order_deadline,
+            follows_order: false,
+        }
     }
 
     pub(super) fn drive_fences(&mut self) {

@@ -3,6 +3,7 @@
 mod budget;
 mod fence;
 mod isolation;
+mod offs;
 mod orders;
 mod outcomes;
 mod peer_firewall;
@@ -14,11 +15,12 @@ mod unproven;
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_ladder::{Command, DeviceId, Effect, Fence, Opening, Order, Reading};
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Seq, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{OrderId, Ticket};
-use crate::persisted::Saved;
+use crate::persisted::{OffsUnderWay, OwnOff, Saved};
 
 /// The rest after a try that failed to give something back; it doubles up to [`RESTORE_REST_MAX`].
 const RESTORE_REST: Duration = Duration::secs(5);
@@ -50,9 +52,24 @@ pub(crate) struct Fences {
     next_order: u64,
     /// The last proof of each path, and what is wrong with it.
     paths: BTreeMap<DeviceId, Path>,
+    #[serde(default)]
+    offs: OffsUnderWay,
+    /// The last reading of each device since its last order. The journal gets no repetitions.
+    #[serde(default)]
+    recorded: BTreeMap<DeviceId, Reading>,
 }
 
 impl Fences {
+    pub(crate) fn restore(saved: &Saved) -> Self {
+        let offs =
+            if mutant::on(Mutant::OffUnwritten) { OffsUnderWay::default() } else { saved.offs.clone() };
+        Self { offs, ..Self::default() }
+    }
+
+    pub(crate) fn offs(&self) -> &OffsUnderWay {
+        &self.offs
+    }
+
     pub(crate) fn path(&self, device: DeviceId) -> Option<&Path> {
         self.paths.get(&device)
     }
@@ -134,6 +151,9 @@ struct Flight {
     command: Command,
     attempt: u32,
     sent: Time,
+    /// The order to power off that still stands if the device rejects this one.
+    #[serde(default)]
+    earlier_off: Option<OwnOff>,
 }
 
 /// Something that a host is to get back.

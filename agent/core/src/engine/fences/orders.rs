@@ -6,7 +6,7 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::outcomes::answer_in_words;
-use super::{Flight, Intended, Purpose};
+use super::{Authority, Flight, Intended, Purpose, Running};
 use crate::action::{Action, DeviceOrder, OrderId, Ticket};
 use crate::config::FencingMode;
 use crate::engine::Engine;
@@ -66,13 +66,19 @@ impl Engine {
                     .running
                     .get(&victim)
                     .filter(|running| is_power || !self.only_switches(running));
-                running.is_some_and(|running| self.is_wanted(victim, &running.authority))
+                let is_harmless = |running: &&Running| {
+                    !is_power
+                        || running.authority == Authority::Operator
+                        || self.only_looks(victim)
+                        || self.one_stays_on()
+                };
+                running.filter(is_harmless).is_some_and(|running| self.is_wanted(victim, &running.authority))
             }
             (Purpose::Fence(victim), Command::On) => {
                 self.fences.running.contains_key(&victim) && self.is_quorate(self.now)
             }
             (Purpose::Restore(host, effect), Command::On) => self.may_restore(host, effect),
-            (Purpose::Cold(host), Command::Off) => self.holds_consent(host),
+            (Purpose::Cold(host), Command::Off) => self.holds_consent(host) || self.may_confirm_off(host),
             (Purpose::PeerFirewall(who), command) => self.may_switch_wall(who, command),
             (Purpose::Restore(..), Command::Off)
             | (Purpose::Cold(_), Command::On)
@@ -113,7 +119,9 @@ impl Engine {
     }
 
     fn dispatch(&mut self, purpose: Purpose, order: Order) {
-        if matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
+        let cuts_power = order.command == Command::Off && self.effect_of(order.device) == Effect::Power;
+        let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
+        if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
             self.save();
         }
@@ -123,7 +131,9 @@ impl Engine {
         let stands = self.stands_until(purpose, order.command);
         let id = self.send_to_device(purpose.host(), order.device, order.command, order.deadline, stands);
         let Order { device, command, attempt, .. } = order;
-        self.fences.flights.insert(id, Flight { purpose, device, command, attempt, sent: self.now });
+        self.fences
+            .flights
+            .insert(id, Flight { purpose, device, command, attempt, sent: self.now, earlier_off });
     }
 
     pub(super) fn chain_of(
@@ -206,6 +216,8 @@ impl Engine {
             self.wall_stands_until(who, command)
         } else if opens_own {
             Some(Time(u64::MAX))
+        } else if matches!(purpose, Purpose::Cold(host) if self.may_confirm_off(host)) {
+            Some(self.now.after(self.timing().lease))
         } else if command == Command::Off && !self.is_admitted() {
             self.cold.consent_until()
         } else {
@@ -219,7 +231,10 @@ impl Engine {
         if !self.take_cold_reading(order, &answer)
             && let Some(flight) = self.fences.flights.remove(&order)
         {
-            let Flight { purpose, device, command, attempt, sent } = flight;
+            let Flight { purpose, device, command, attempt, sent, .. } = flight;
+            if command == Command::Off && self.effect_of(device) == Effect::Power {
+                self.note_off_answered(&flight, &answer);
+            }
             let event = record::OrderAnswered {
                 victim: self.who(self.whom(purpose)),
                 device: self.device_name(device),
@@ -230,22 +245,31 @@ impl Engine {
             };
             let told = match purpose {
                 Purpose::PeerFirewall(who) => self.take_wall_answer(who, command, &answer),
-                Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) => true,
+                Purpose::Fence(_) | Purpose::Restore(..) | Purpose::Cold(_) => self.is_news(device, &answer),
             };
             if told {
                 self.record(event);
             }
             let now = self.now;
+            if let (Purpose::Cold(host), Command::Off) = (purpose, command) {
+                self.cold.take_order(host, device, &answer, now);
+            }
             if let Some(chain) = self.chain_of(purpose, device) {
                 chain.handle_answer(device, command, attempt, answer, now);
-            }
-            if let (Purpose::Cold(host), Command::Off) = (purpose, command) {
-                self.cold.read_at_once(host);
             }
             // The proof is taken before anything else happens: what it releases should not wait for another input.
             self.drive_fences();
         }
         self.settle();
+    }
+
+    /// Whether an answer belongs in the journal. A slow BMC is read ten times a second.
+    fn is_news(&mut self, device: DeviceId, answer: &Result<Response, Failure>) -> bool {
+        if let Ok(Response::Reads(reads @ (Reading::On | Reading::Unknown))) = answer {
+            return self.fences.recorded.insert(device, *reads) != Some(*reads);
+        }
+        self.fences.recorded.remove(&device);
+        true
     }
 
     /// A fence path was tried without harm: it works, or why not.
@@ -315,19 +339,29 @@ impl Engine {
         (member && reads == Reading::Off).then_some(what)
     }
 
-    /// A cold start's off, with the witness's consent: intent first.
-    pub(in crate::engine) fn cold_off(&mut self, host: HostId) {
+    /// Whether a cold start may send this host an order at all.
+    pub(in crate::engine) fn may_order_cold(&self, host: HostId) -> bool {
+        self.cluster.fencing.mode == FencingMode::Enforce
+            && self.health.journal_failing().is_none()
+            && !self.is_disarmed()
+            && !self.keeps_out(host)
+            && self.cluster.reaches_power(self.me.host, host)
+    }
+
+    /// Whether a cold start's order for this host waits for the journal or for its answer.
+    pub(in crate::engine) fn is_ordering_cold(&self, host: HostId) -> bool {
         let purpose = Purpose::Cold(host);
-        let waiting = self.fences.intended.values().any(|intended| intended.purpose == purpose)
-            || self.fences.flights.values().any(|flight| flight.purpose == purpose);
-        let shadow = self.cluster.fencing.mode == FencingMode::Shadow;
-        if waiting || shadow || self.health.journal_failing().is_some() {
-            return;
-        }
-        self.cold.force(host, self.now);
+        self.fences.intended.values().any(|intended| intended.purpose == purpose)
+            || self.fences.flights.values().any(|flight| flight.purpose == purpose)
+    }
+
+    /// A cold start's off: intent first.
+    pub(in crate::engine) fn cold_off(&mut self, host: HostId, is_meant: impl Fn(DeviceId) -> bool) {
+        let purpose = Purpose::Cold(host);
         let devices: Vec<(DeviceId, Time)> = self
             .devices_of(host, Effect::Power)
-            .map(|(id, device)| (id, self.now.after(device.deadline)))
+            .filter(|(id, _)| is_meant(*id))
+            .map(|(id, device)| (id, self.now.after(device.power_timeout)))
             .collect();
         for (device, deadline) in devices {
             self.intend(purpose, Order { device, command: Command::Off, deadline, attempt: 1 });

@@ -29,6 +29,9 @@ impl Engine {
                     return self.isolate(proof);
                 }
                 self.bury(proof);
+                let settled_at =
+                    self.fences.running.get(&who).map_or(now, |running| running.power.settled_at());
+                self.note_off_proven(who.host, settled_at);
                 // Closed paths are opened before the host comes back. Otherwise, nobody could hear it.
                 self.end_isolation(who);
                 let kept = match () {
@@ -71,12 +74,18 @@ impl Engine {
                     Effect::Storage => format!("isolating {name} from its storage"),
                     Effect::Network => format!("isolating {name} from the network"),
                 };
+                let (why, reason) = match self.one_stays_on() {
+                    true => ("the fence budget is spent", Hindrance::BudgetSpent),
+                    false => {
+                        ("an order to power this host off may still take effect", Hindrance::OffUnderWay)
+                    }
+                };
                 let why = format!(
-                    "the fence budget is spent, and the state that {} reports is {}",
+                    "{why}, and the state that {} reports is {}",
                     self.device_name(device),
                     reading_in_words(reads)
                 );
-                self.withhold(who.host, (what, WithheldStep::Off), (why, Hindrance::BudgetSpent));
+                self.withhold(who.host, (what, WithheldStep::Off), (why, reason));
             }
             Outcome::WrongIdentity { device, failure } => {
                 let what = format!(

@@ -26,7 +26,7 @@ impl Engine {
         }
         let owed: Vec<(HostId, Time)> = self.lost.power_owed.iter().map(|(host, at)| (*host, *at)).collect();
         for (host, settled_at) in owed {
-            if self.is_to_be_fenced(host) || self.is_quarantined(host) {
+            if self.is_to_be_fenced(host) || self.is_quarantined(host) || self.expects_off(host) {
                 continue;
             }
             // An off that was never answered may lie in the device's queue.
@@ -145,6 +145,10 @@ impl Engine {
         }
     }
 
+    pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
+        self.lost.expected_back.get(&host).is_some_and(|since| self.now < since.after(BACK_WITHIN))
+    }
+
     /// Whether a fence ended the last life of that host, and nothing that is known keeps the next one from beginning. What does is an
     /// alarm of its own, or what an operator wants.
     fn is_expected_back(&self, host: HostId) -> bool {
@@ -168,6 +172,7 @@ impl Engine {
         running.into_iter().for_each(|who| self.abandon(who));
         self.drop_restore(host, Effect::Power);
         self.lost.power_owed.remove(&host);
+        self.note_off_proven(host, Time(u64::MAX));
     }
 
     fn is_to_be_fenced(&self, host: HostId) -> bool {
@@ -175,8 +180,10 @@ impl Engine {
         outside.chain(self.fences.running.keys().copied()).any(|who| who.host == host)
     }
 
+    /// Whether the host has left by its own will, and not for an order to power it off.
     pub(in crate::engine) fn has_left(&self, host: HostId) -> bool {
-        self.accepted(host).is_some_and(|last| last.heartbeat.presence == Presence::Left)
+        let said = self.accepted(host).map(|last| &last.heartbeat);
+        said.is_some_and(|said| said.presence == Presence::Left && !said.offs.expects(host))
     }
 
     pub(super) fn begin_restore(&mut self, host: HostId, effect: Effect, whom: Incarnation) {

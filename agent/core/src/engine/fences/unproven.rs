@@ -19,7 +19,7 @@ impl Engine {
         if !self.cluster.reaches_power(self.me.host, who.host) {
             let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
             let is_late = self.now >= lost.after(self.timing().order_deadline);
-            if is_late || self.switcher_of(who.host).is_none() {
+            if (is_late && !self.awaits_power_off(who.host)) || self.switcher_of(who.host).is_none() {
                 return Some(format!(
                     "No fence has succeeded, and {}. {}",
                     self.out_of_reach(who.host),
@@ -53,7 +53,8 @@ impl Engine {
     /// Of a host that is lost while the fence budget is spent: that it is not powered off, and the way out. `None` for others, and until its
     /// fence devices were asked, since a host that is already off does not count towards the budget.
     fn why_spared(&self, who: Incarnation) -> Option<String> {
-        let reads = self.fences.running.get(&who).filter(|_| self.only_looks(who))?.power.reads();
+        let is_spared = self.only_looks(who) && self.one_stays_on();
+        let reads = self.fences.running.get(&who).filter(|_| is_spared)?.power.reads();
         let host = self.name(who.host);
         match reads {
             Some(Reading::On) => Some(format!(
@@ -99,12 +100,22 @@ impl Engine {
     /// When this host tries to fence a lost host again, if nothing is under way now.
     pub(in crate::engine) fn next_fence_at(&self, who: Incarnation) -> Option<Time> {
         let running = self.fences.running.get(&who)?;
-        if self.only_looks(who) { self.budget_free_at() } else { running.power.tries_again_at() }
+        match self.only_looks(who) {
+            true if self.one_stays_on() => self.budget_free_at(),
+            true => self.fences.offs.gap_end.map(|(at, _)| at.after(self.power_timeout(self.me.host))),
+            false => running.power.tries_again_at(),
+        }
     }
 
     /// What helps where the fence devices of a lost host do not.
     pub(in crate::engine) fn way_out(&self, who: Incarnation) -> String {
         let host = self.name(who.host);
+        if self.awaits_power_off(who.host) {
+            return format!(
+                "Wait: {host} is being powered off, which may take {}",
+                self.power_timeout(who.host)
+            );
+        }
         if let Some((_, bound)) = self.watchdog_runs_since(who) {
             return format!(
                 "Wait: the hardware watchdog of {host} resets it within {bound} after the last contact. Then {host} counts as off"

@@ -69,6 +69,7 @@ impl Engine {
                 && !self.electorate.is_dead(x.from)
                 && !self.is_quarantined(x.from.host)
                 && !self.is_in_maintenance(x.from.host)
+                && (!self.expects_off(x.from.host) || mutant::on(Mutant::OffAdmitted))
                 && self.is_linked_with_all(x);
             if !fit {
                 continue;
@@ -209,6 +210,7 @@ impl Engine {
     /// This life is counted by everybody it counts: from here on it may ask, grant and run.
     pub(in crate::engine) fn admit(&mut self) {
         self.membership.presence = Presence::Admitted;
+        self.membership.found_from = self.next_seq;
         let now = self.now;
         self.cold.forced().into_iter().for_each(|host| self.lost.owe_power(host, now));
         self.note_off_at_this_site();

@@ -23,6 +23,9 @@ impl Engine {
     pub fn handle_leave(&mut self, why: &str, now: Time) {
         self.begin(now);
         match &mut self.departure.leaving {
+            Some(leaving) if self.departure.is_for_power_off => {
+                (leaving.how, leaving.stays) = (ExitKind::Left, false)
+            }
             Some(leaving) => leaving.stays = false,
             None => self.begin_to_leave(why, false),
         }
@@ -44,6 +47,23 @@ impl Engine {
         if self.departure.leaving.is_none() {
             self.begin_to_leave("an operator has put this host into maintenance", true);
         }
+    }
+
+    /// Ends a life that runs nothing. The next one joins the cluster.
+    pub(in crate::engine) fn leave_and_rejoin(&mut self, why: &str) {
+        let (how, next) = (ExitKind::Reborn, self.now);
+        self.departure.leaving = Some(Leaving { how, why: why.to_owned(), said: 0, next, stays: false });
+        self.record(record::Left { why: why.to_owned() });
+    }
+
+    /// PROTOCOL, "Orders under way": ends this life, and keeps the next one from beginning while the order can take effect.
+    pub(in crate::engine) fn leave_for_power_off(&mut self) {
+        if self.departure.has_begun() {
+            return;
+        }
+        self.end_this_life("another host has ordered this host off, and the order cannot be recalled");
+        self.departure.is_for_power_off = true;
+        self.departure.leaving.iter_mut().for_each(|leaving| leaving.stays = true);
     }
 
     /// It leaves, and its process does not wait for what it does not know.
@@ -158,6 +178,7 @@ impl Engine {
             if self.awaits_arrivals() || !self.workloads.here().is_empty() {
                 return;
             }
+            self.stop_outside_workloads();
             // "... drops claims, grants and lock, writes `left`, stops its watchdog, then says `left`". That life never again
             // asks, grants, claims, locks or runs.
             self.membership.presence = Presence::Left;
@@ -173,7 +194,8 @@ impl Engine {
                 self.disarm_watchdog();
             }
         }
-        let kept_out = self.is_in_maintenance(self.me.host);
+        let kept_out = self.is_in_maintenance(self.me.host)
+            || (self.departure.is_for_power_off && self.expects_off(self.me.host));
         let (words, gap) = match leaving.how {
             ExitKind::Restart => AWAY_WORDS,
             ExitKind::Reborn if self.is_heard_by_broker_alone() => RELAYED_WORDS,

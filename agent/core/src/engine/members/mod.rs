@@ -3,6 +3,7 @@
 mod growth;
 mod leave;
 mod packets;
+mod rivals;
 mod yielding;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,12 @@ pub(crate) struct Peer {
     /// Since when it has had another configuration than this host.
     #[serde(default)]
     differs_since: Option<Time>,
+    /// When a packet, accepted or not, has last said that its agent reads only an older version, and which.
+    #[serde(default)]
+    older: Option<(Time, u8)>,
+    /// The life of it that was reported as a member of another cluster.
+    #[serde(default)]
+    rival: Option<Incarnation>,
 }
 
 /// The last packet accepted from a host.
@@ -50,7 +57,7 @@ pub(crate) struct Accepted {
 pub(crate) struct Membership {
     presence: Presence,
     found: Option<Founding>,
-    /// A heartbeat that echoes at least this seq was built after `found` became what it is.
+    /// A heartbeat that echoes at least this seq was built after `found` became what it is, and after this life was admitted, if it is.
     found_from: Seq,
 }
 
@@ -149,9 +156,16 @@ pub(crate) struct Departure {
     leaving: Option<Leaving>,
     /// A restart that waits for its record to be durable, or for this time.
     restarts: Option<(Ticket, Time)>,
+    /// It leaves because another host has ordered it off.
+    #[serde(default)]
+    is_for_power_off: bool,
 }
 
 impl Departure {
+    pub(crate) fn is_for_power_off(&self) -> bool {
+        self.is_for_power_off
+    }
+
     pub(crate) fn has_begun(&self) -> bool {
         self.leaving.is_some()
     }

@@ -6,10 +6,8 @@ use palisade_ladder::Proof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Incarnation, Time, Verdict};
 
-use super::Leaving;
-use crate::action::{Action, ExitKind};
+use crate::action::Action;
 use crate::engine::Engine;
-use crate::record;
 
 /// A host that no member hears says `left` so often, so far apart: long enough for TCP to repeat what the internet has lost.
 pub(super) const RELAYED_WORDS: (u8, Duration) = (12, Duration::ms(250));
@@ -40,11 +38,8 @@ impl Engine {
         if mutant::on(Mutant::SiteLeftWhileRunning) {
             self.relay_left();
         }
-        if self.quorum.has_killed_workloads() && self.nothing_runs_here() {
-            let why = "this host has no quorum, and the witness votes for other hosts".to_owned();
-            self.record(record::Left { why: why.clone() });
-            self.departure.leaving =
-                Some(Leaving { how: ExitKind::Reborn, why, said: 0, next: self.now, stays: false });
+        if self.quorum.has_killed_workloads() && self.busy().is_empty() {
+            self.leave_and_rejoin("this host has no quorum, and the witness votes for other hosts");
         }
     }
 

@@ -5,6 +5,7 @@ use palisade_proto::{HostId, Time};
 use crate::action::Request;
 use crate::config::{FencingMode, Workload};
 use crate::engine::Engine;
+use crate::record::AlarmCode;
 use crate::status::{Concern, Departure, Status};
 
 impl Engine {
@@ -56,6 +57,17 @@ impl Engine {
                 });
                 told.collect()
             }
+            Request::Desire { workload, run: true, .. } => {
+                let (name, own) = (self.what(*workload).name, self.status(now));
+                let alarms = reports.into_iter().flatten().chain([&own]).flat_map(Status::active_alarms);
+                let is_outside = alarms
+                    .into_iter()
+                    .any(|alarm| alarm.code == AlarmCode::WorkloadOutside && alarm.is_about_workload(&name));
+                let told = (is_outside && self.workloads.desired().stopped.contains(*workload)).then(|| {
+                    format!("workload {name} may still run outside the cluster. If it does, it then runs twice and damages its data")
+                });
+                told.into_iter().collect()
+            }
             Request::RebuildCopy { workload, .. } => {
                 let lost =
                     self.cluster.workload(*workload).and_then(|workload| self.lost_with_copy(workload));
@@ -65,7 +77,6 @@ impl Engine {
             Request::AcceptLoss { .. }
             | Request::Drain { .. }
             | Request::Maintain { .. }
-            | Request::Desire { run: true, .. }
             | Request::Move { .. }
             | Request::MoveOrRestart { .. }
             | Request::Confirm { .. }

@@ -40,6 +40,9 @@ pub(crate) struct Quorum {
     self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
+    /// Whether there were workloads to kill when `grace` ended.
+    #[serde(default)]
+    had_workloads: bool,
 }
 
 impl Quorum {
@@ -56,6 +59,7 @@ impl Quorum {
             told_votes: (BTreeSet::new(), false),
             self_fenced: false,
             site_change,
+            had_workloads: false,
         }
     }
 

@@ -27,6 +27,7 @@ impl Engine {
         let until = if self.is_admitted() { tally.until } else { None };
         match (self.quorum.until.is_some(), until.is_some()) {
             (false, true) => {
+                self.note_gap_end();
                 self.quorum.since.get_or_insert(self.now);
                 self.quorum.lost_since = None;
             }
@@ -80,7 +81,8 @@ impl Engine {
         }
         self.quorum.self_fenced = true;
         let why = format!("no quorum for {}", self.now.since(lost));
-        if self.kill_everything() {
+        self.quorum.had_workloads = self.kill_everything();
+        if self.quorum.had_workloads {
             self.record(record::SelfFenced { why });
         }
     }

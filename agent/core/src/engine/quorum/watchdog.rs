@@ -13,6 +13,8 @@ use crate::record::AlarmCode;
 const REARM_REST: palisade_proto::Duration = palisade_proto::Duration::secs(1);
 /// Feeds per watchdog time-out (SAFE-10: feed at most every T/4).
 const FEEDS_PER_TIMEOUT: u64 = 4;
+/// A host that runs nothing has saved that it leaves, and has stopped its watchdog, well within this time.
+const LEAVING_TAKES: Duration = Duration::secs(1);
 
 impl Engine {
     /// "The watchdog is fed only right after a check says quorate."
@@ -32,6 +34,26 @@ impl Engine {
             self.watchdog.next_feed = self.now.after(palisade_proto::Duration(timeout.0 / FEEDS_PER_TIMEOUT));
         }
         self.wake_at(self.watchdog.next_feed);
+    }
+
+    /// PROTOCOL, "Loss of the quorum": a host that has run nothing ends its life just before its watchdog would.
+    pub(in crate::engine) fn spare_idle_host(&mut self) {
+        let Some((watchdog, lost)) = self.cluster.watchdog.as_ref().zip(self.quorum.lost_since) else {
+            return;
+        };
+        let is_idle = self.quorum.self_fenced && !self.quorum.had_workloads && self.busy().is_empty();
+        if !is_idle || !self.watchdog.armed || self.departure.has_begun() || mutant::on(Mutant::IdleHostReset)
+        {
+            return;
+        }
+        let surely_fed = watchdog.timeout.0 - watchdog.timeout.0 / FEEDS_PER_TIMEOUT;
+        let at = lost.after(Duration(surely_fed.saturating_sub(LEAVING_TAKES.0)));
+        if self.now < at {
+            return self.wake_at(at);
+        }
+        self.leave_and_rejoin(
+            "this host has no quorum and runs no workloads, so it leaves before its watchdog resets it",
+        );
     }
 
     /// A watchdog that this life had armed and that the configuration no longer wants: unfed it would reset a healthy host. It is

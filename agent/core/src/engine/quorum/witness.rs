@@ -35,7 +35,7 @@ impl Engine {
         match answer.verdict {
             Verdict::Granted => {
                 self.support.witness_granted(answer.ask);
-                self.cold.consented(answer.ask);
+                self.cold.consented(answer.ask, self.now);
             }
             Verdict::Noted
             | Verdict::Silent

@@ -15,7 +15,7 @@ use crate::record::{AlarmCode, WorkloadReason, WorkloadState};
 
 /// For so long two hosts may say that they run one guest: where it was from is asked to look again, which takes as long at most. Then
 /// the one that came later was started past the agent.
-const HANDED_OVER: Duration = Duration::secs(6);
+pub(super) const HANDED_OVER: Duration = Duration::secs(6);
 /// A guest that runs elsewhere so soon after it was gone here has moved, and not failed.
 const MOVED_WITHIN: Duration = Duration::secs(5);
 /// So soon after the beginning of a migration, the other host has a process for the guest.
@@ -30,10 +30,18 @@ impl Engine {
         })
     }
 
-    /// The host that says it runs a guest, by its last word, also if it is silent now.
+    /// A guest that was migrated here is never killed for that, even if this host is not one of its `hosts`.
+    pub(super) fn takes_arrival(&self, id: WorkloadId) -> bool {
+        self.may_arrive(id) || self.guest(id).is_some_and(|guest| guest.has_arrived)
+    }
+
+    /// The host that says it runs a guest, by its last word, also if it is silent now. The word of an isolated host is about a guest that
+    /// has been replaced.
     pub(super) fn runner(&self, id: WorkloadId) -> Option<Incarnation> {
         let mut others = self.electorate.living().filter(|who| *who != self.me);
-        others.find(|who| self.heartbeat_of(*who).is_some_and(|said| said.runs(id)))
+        others.find(|who| {
+            self.heartbeat_of(*who).is_some_and(|said| said.runs(id)) && !self.is_harmless_to(*who, id)
+        })
     }
 
     /// A member has spoken twice: what it ran before, and runs no more, may be here.
@@ -111,7 +119,7 @@ impl Engine {
         state: Option<LocalWorkload>,
         seen: &RunState,
     ) -> bool {
-        if !matches!(state, None | Some(LocalWorkload::Unseen)) || !self.may_arrive(id) {
+        if !matches!(state, None | Some(LocalWorkload::Unseen)) || !self.takes_arrival(id) {
             return false;
         }
         let guest = self.workloads.guests.each.get_mut(&id);
@@ -119,6 +127,7 @@ impl Engine {
             .map_or((false, false), |guest| (std::mem::take(&mut guest.is_arriving), guest.pause.is_some()));
         let (runner, is_stopped) = (self.runner(id), self.workloads.desired.stopped.contains(id));
         let comes = self.electorate.living().any(|who| who != self.me && self.is_busy(who, id));
+        let has_arrived = self.guest(id).is_some_and(|guest| guest.has_arrived);
         let was_expected = was_arriving || state.is_some();
         // The administrator switches a guest on again in libvirt, as the administrator has switched it off there.
         let is_switched_on = is_stopped
@@ -140,16 +149,25 @@ impl Engine {
             }
             // Its memory is being copied. This host is busy with it until it runs, or until libvirt removes it.
             RunState::Paused if !is_paused => {
+                let comes = comes || has_arrived;
                 if comes {
                     self.guest_mut(id).is_arriving = true;
                     self.dirty |= self.workloads.here.insert(id, LocalWorkload::Unseen).is_none();
                 }
                 return comes;
             }
+            RunState::Running | RunState::Paused if is_stopped && has_arrived && !comes => {
+                self.set_desired(
+                    id,
+                    true,
+                    "the agent, because the guest was migrated into the cluster".to_owned(),
+                );
+            }
             RunState::Running | RunState::Paused if is_stopped && !was_expected => return false,
             RunState::Running | RunState::Paused => {}
         }
         self.workloads.here.insert(id, LocalWorkload::Running);
+        self.workloads.outside.remove(&id);
         self.dirty = true;
         let reason = WorkloadReason::Arrived;
         let from = match runner {
@@ -229,6 +247,8 @@ impl Engine {
                 self.name(runner.host)
             );
             self.alarms.raise_for(&mut self.actions, (id, AlarmCode::StartedOutside), what);
+            let here = self.name(self.me.host).to_owned();
+            self.tell_twice(id, runner, &here);
             self.kill(id);
         }
     }

@@ -193,6 +193,36 @@ impl Engine {
         self.settle();
     }
 
+    /// SAFE-13: the workload has run on another host too, so only an operator may discard what this life has written.
+    pub(super) fn dispute_copy(&mut self, id: WorkloadId) {
+        let was_primary = self.workloads.copies.get(&id).is_some_and(|copy| copy.stored.by == Some(self.me));
+        if was_primary && !mutant::on(Mutant::TwiceOverwrites) {
+            self.workloads.disputed.insert(id);
+            self.save();
+        }
+    }
+
+    /// Stores that beside each such copy, as soon as its workload has ended here.
+    fn store_disputes(&mut self) {
+        for id in self
+            .workloads
+            .disputed
+            .iter()
+            .filter(|id| !self.workloads.here.contains_key(id))
+            .collect::<Vec<_>>()
+        {
+            match self.workloads.copies.get(&id) {
+                Some(copy) if !copy.looked || copy.storing.is_some() => {}
+                Some(copy) if !copy.stored.is_disputed() => {
+                    let register = copy.stored.disputed(u64::from_le_bytes(self.me.life.0));
+                    self.write_register(id, register.clone());
+                    self.store_register(id, register);
+                }
+                Some(_) | None => drop(self.workloads.disputed.remove(id)),
+            }
+        }
+    }
+
     /// Whether it is known what this host's copy is worth, if it is to have one.
     pub(super) fn has_looked_at_copy(&self, id: WorkloadId) -> bool {
         self.workloads.copies.get(&id).is_none_or(|copy| copy.looked)

@@ -37,7 +37,7 @@ impl Engine {
 
     pub(in crate::engine) fn is_busy(&self, on: Incarnation, id: WorkloadId) -> bool {
         if on == self.me {
-            self.workloads.here.contains_key(&id)
+            self.workloads.here.contains_key(&id) || self.holds(id)
         } else {
             self.heartbeat_of(on).is_some_and(|heartbeat| heartbeat.busy.contains(id))
         }

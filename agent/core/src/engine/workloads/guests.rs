@@ -47,6 +47,9 @@ pub(super) struct Guest {
     pub(super) is_arriving: bool,
     pub(super) migration: Option<Migration>,
     pub(super) not_moved: Option<NotMoved>,
+    /// By libvirt's word, its process here stems from a migration.
+    #[serde(default)]
+    pub(super) has_arrived: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -92,7 +95,15 @@ impl Engine {
                     self.stop(id, WorkloadReason::ShutDown);
                 }
             }
-            GuestReport::Condition(Condition::Ordinary) => self.guest_mut(id).pause = None,
+            GuestReport::Condition(
+                condition @ (Condition::Ordinary | Condition::MigratedAway | Condition::Arrived),
+            ) => {
+                let guest = self.guest_mut(id);
+                (guest.pause, guest.has_arrived) = (None, condition == Condition::Arrived);
+                if condition == Condition::MigratedAway {
+                    self.hold_migrated(id);
+                }
+            }
             GuestReport::Condition(
                 cause @ (Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep),
             ) => {
@@ -257,7 +268,11 @@ impl Engine {
             Condition::Asleep => {
                 format!("its system has suspended itself. To wake it, run `virsh dompmwakeup {domain}`")
             }
-            Condition::PausedByHand | Condition::Ordinary | Condition::ShutDown => {
+            Condition::PausedByHand
+            | Condition::Ordinary
+            | Condition::ShutDown
+            | Condition::MigratedAway
+            | Condition::Arrived => {
                 format!("a person or a program has paused it. To let it go on, run `virsh resume {domain}`")
             }
         })

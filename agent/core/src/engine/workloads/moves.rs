@@ -11,6 +11,7 @@ use super::{LocalWorkload, Move};
 use crate::action::RequestRefused;
 use crate::config::Workload;
 use crate::engine::Engine;
+use crate::persisted::Outside;
 use crate::record::WorkloadReason;
 
 /// How long a stop or a start is expected to take where only the unit says so: systemd's own default.
@@ -147,6 +148,9 @@ impl Engine {
         };
         let here = self.workloads.here.iter();
         let idle = here.filter(|(id, here)| !runs(**id, here)).map(|(id, _)| (*id, self.me));
+        let migrated =
+            self.held().filter(|(id, why)| *why != Outside::Removed && !self.workloads.here.contains_key(id));
+        let idle = idle.chain(migrated.map(|(id, _)| (id, self.me)));
         let orders = self
             .workloads
             .place

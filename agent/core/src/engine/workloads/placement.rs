@@ -159,7 +159,7 @@ impl Engine {
     /// Whether somebody in V is busy with it, or somebody `away` last said so: "A workload last said busy by such an x is no
     /// orphan."
     pub(in crate::engine) fn someone_busy(&self, id: WorkloadId) -> bool {
-        self.workloads.here.contains_key(&id) || self.another_says(id, |said, id| said.busy.contains(id))
+        self.is_busy(self.me, id) || self.another_says(id, |said, id| said.busy.contains(id))
     }
 
     /// Whether the agent of this host restarts. Its workloads run on.

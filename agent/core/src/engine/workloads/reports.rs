@@ -112,6 +112,11 @@ impl Engine {
 
     fn take_ended(&mut self, id: WorkloadId, state: Option<LocalWorkload>, why: &str) {
         match state {
+            Some(LocalWorkload::Running) if self.holds(id) => {
+                self.workloads.here.remove(&id);
+                self.dirty = true;
+                self.tell(id, WorkloadState::Stopped, "the guest was migrated by hand".to_owned(), None);
+            }
             Some(LocalWorkload::Starting | LocalWorkload::Running) => {
                 self.workloads.here.remove(&id);
                 self.dirty = true;
@@ -201,6 +206,8 @@ impl Engine {
                 self.workloads.here.remove(&id);
                 self.dirty = true;
             }
+            // Its guest runs elsewhere.
+            (Some(LocalWorkload::Running), RunState::Partly(_)) if self.holds(id) => self.kill(id),
             (Some(LocalWorkload::Running), RunState::Partly(why)) => self.take_broken(id, &why),
             (Some(LocalWorkload::Running), RunState::Stopped) => self.take_ended(id, state, "the workload stopped by itself"),
             (Some(LocalWorkload::Stopping { failed: true, .. }), RunState::Stopped) => self.take_ended(id, state, ""),

@@ -28,6 +28,20 @@ fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
 }
 
 #[test]
+fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
+    let left = || {
+        let ordered =
+            silent_b().orders(0, "b", "bmc-b").answers(10, "b", "bmc-b", Command::Off, "acknowledged");
+        let (proof, basis) = ("left".to_owned(), Some(record::Basis::Left { failed_probes: vec![] }));
+        ordered.says(1_990, record::Dead { victim: who("b"), proof, evidence: String::new(), basis })
+    };
+    let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the order could not be recalled";
+    is_told(left(), "b", Cause::Left, &format!("b was ordered off {rest}"));
+    let off = left().answers(5_000, "b", "bmc-b", Command::Read, "reads off");
+    is_told(off, "b", Cause::Fenced, &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"));
+}
+
+#[test]
 fn a_host_that_had_no_power_is_not_said_to_have_been_cut_off() {
     let was_off = format!("{OFF} (it was off before)");
     // The next host falls silent in the millisecond of the decision, which still had its quorum.

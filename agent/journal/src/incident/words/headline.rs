@@ -48,6 +48,7 @@ pub(in super::super) fn site(name: &str, lost: Option<&Fact<'_, Alarm>>, hosts: 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Fate {
     Fenced,
+    OrderedOff,
     FoundOff,
     Isolated,
 }
@@ -61,6 +62,7 @@ pub(in super::super) fn fenced(
 ) -> String {
     let did = match fate {
         Fate::Fenced => format!("{host} was fenced"),
+        Fate::OrderedOff => format!("{host} was ordered off"),
         Fate::FoundOff => format!("{host} was already powered off"),
         Fate::Isolated => format!("{host} was isolated"),
     };
@@ -74,6 +76,13 @@ pub(in super::super) fn fenced(
     let (by, writer) = (person(by), at.writer());
     let head = format!("operator {by} had {host} fenced at {} by {writer}: {reason}", time(at));
     if fate == Fate::Fenced { head } else { format!("{head}; {did}") }
+}
+
+pub(in super::super) fn back_before_off(host: &str, later: i64) -> String {
+    format!(
+        "{host} was back {} later and left the cluster, because the order could not be recalled",
+        secs(later)
+    )
 }
 
 /// Which devices proved it, how much later, and how often that had failed.
@@ -251,6 +260,7 @@ pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
         Some(Hindrance::JournalSlow) => format!("the journal of {by} took too long to record the order"),
         Some(
             Hindrance::BudgetSpent
+            | Hindrance::OffUnderWay
             | Hindrance::NotConfirmed
             | Hindrance::Maintenance
             | Hindrance::Quarantined

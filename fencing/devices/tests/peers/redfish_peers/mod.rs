@@ -26,6 +26,7 @@ use crate::configured::configured;
 
 pub(crate) const UUID: &str = "4c4c4544-0051-3510-8052-00000000000a";
 pub(crate) const OTHER: &str = "4c4c4544-0051-3510-8052-00000000000b";
+pub(crate) const SERVICE: &str = "7b3f9c1e-52aa-4d0e-9d6b-1c2f3a4b5c6d";
 pub(crate) const SYSTEM: &str = "/redfish/v1/Systems/1";
 const TWIN: &str = "/redfish/v1/Systems/2";
 pub(crate) const RESET: &str = "/redfish/v1/Systems/1/Actions/ComputerSystem.Reset";
@@ -35,7 +36,7 @@ const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 const HTPASSWD: &str = "admin:$2b$04$e59YmiJ3oCWCg3ZNB61O1OQU0Z7SGRdKmBCZMNvuNZXnagKKUZ1Ra\n";
 const START_WAIT: Duration = Duration::from_secs(120);
 
-/// `tls` has the lines of `cluster.toml` about the certificate. Without them, the device uses plain HTTP.
+/// `tls` has the lines of `cluster.toml` about the certificate. Without them, the device uses plain HTTP. `uuid` may be `serial NUMBER`.
 pub(crate) fn device(
     address: SocketAddr,
     tls: Option<String>,
@@ -44,8 +45,11 @@ pub(crate) fn device(
     uuid: &str,
 ) -> Redfish {
     let tls = tls.unwrap_or_else(|| "insecure_http = true".to_owned());
+    let identity = uuid
+        .strip_prefix("serial ")
+        .map_or(format!("uuid = \"{uuid}\""), |serial| format!("serial = \"{serial}\""));
     let settings = format!(
-        "address = \"{address}\"\nuser = \"admin\"\npassword = {{ file = \"/p\" }}\nauth = \"{auth}\"\nuuid = \"{uuid}\"\n{tls}"
+        "address = \"{address}\"\nuser = \"admin\"\npassword = {{ file = \"/p\" }}\nauth = \"{auth}\"\n{identity}\n{tls}"
     );
     let DeviceKind::Redfish(settings) = configured("redfish", &settings) else { unreachable!() };
     let load = |_: &SecretRef| Ok(Secret::new(password.as_bytes().to_vec()));
@@ -128,41 +132,45 @@ impl Sushy {
         self.known_by("other.pem", "127.0.0.1")
     }
 
-    /// A server beside it that knows no TLS newer than 1.1, with the same certificate.
-    pub(crate) fn old_tls(&self) -> OldTls {
-        let address = StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let mut process = Process::new("openssl");
-        process.args([
-            "s_server",
-            "-quiet",
-            "-tls1_1",
-            "-cipher",
-            "DEFAULT@SECLEVEL=0",
-            "-cert",
-            "bmc.pem",
-            "-key",
-            "bmc.key",
-        ]);
-        process.args(["-accept", &address.to_string()]).current_dir(self.folder.path());
+    fn log(&self) -> String {
+        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+    }
+}
+
+/// OpenSSL's own server with the habits of an old BMC. Killed when dropped.
+pub(crate) struct OldTls {
+    pub(crate) address: SocketAddr,
+    process: Child,
+    folder: tempfile::TempDir,
+}
+
+impl OldTls {
+    /// `certificate` has more options for `openssl x509`, and `server` for `openssl s_server`.
+    pub(crate) fn start(bits: u32, certificate: &str, server: &str) -> Self {
+        let (folder, address) =
+            (tempfile::tempdir().unwrap(), StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
+        let script = format!(
+            "echo basicConstraints=CA:FALSE >version-3
+\
+             openssl req -newkey rsa:{bits} -nodes -subj /CN=bmc -keyout key -out request\n\
+             openssl x509 -req -in request -signkey key -out pem {certificate}
+\
+             exec openssl s_server -quiet -cert pem -key key -accept {address} {server}"
+        );
+        let mut process = Process::new("sh");
+        process.args(["-c", &script]).current_dir(folder.path());
         let process =
             process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let old = OldTls { address, process };
-        let started = Instant::now();
+        let (old, started) = (Self { address, process, folder }, Instant::now());
         while StdStream::connect(address).is_err() {
             assert!(started.elapsed() < START_WAIT, "openssl s_server does not listen");
         }
         old
     }
 
-    fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+    pub(crate) fn pinned(&self) -> String {
+        format!("ca = \"{}\"", self.folder.path().join("pem").display())
     }
-}
-
-/// Killed when dropped.
-pub(crate) struct OldTls {
-    pub(crate) address: SocketAddr,
-    process: Child,
 }
 
 impl Drop for OldTls {
@@ -423,7 +431,13 @@ fn answer(state: &mut State, request: &Request) -> (u16, String, String) {
         }
         ("GET", ROOT) => {
             let links = format!("\"Links\": {{\"Sessions\": {{\"@odata.id\": \"{SESSIONS}\"}}}}");
-            (200, none(), format!("{{\"Systems\": {{\"@odata.id\": \"/redfish/v1/Systems\"}}, {links}}}"))
+            (
+                200,
+                none(),
+                format!(
+                    "{{\"UUID\": \"{SERVICE}\", \"Systems\": {{\"@odata.id\": \"/redfish/v1/Systems\"}}, {links}}}"
+                ),
+            )
         }
         ("POST", SESSIONS) => {
             if request.body != "{\"UserName\":\"admin\",\"Password\":\"secret\"}" {
@@ -491,7 +505,7 @@ fn answer(state: &mut State, request: &Request) -> (u16, String, String) {
                 200,
                 none(),
                 format!(
-                    "{{\"UUID\": \"{uuid}\", \"PowerState\": \"{power}\", \"Actions\": {{\"#ComputerSystem.Reset\": {action}}}}}"
+                    "{{\"UUID\": \"{uuid}\", \"SerialNumber\": \"HA19070097  \", \"PowerState\": \"{power}\", \"Actions\": {{\"#ComputerSystem.Reset\": {action}}}}}"
                 ),
             )
         }

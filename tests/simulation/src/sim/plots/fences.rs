@@ -31,6 +31,28 @@ pub(super) fn slow_fences(rng: &mut Rng, setup: &Setup, begin: Micros, length: M
     }
 }
 
+/// Each host is back before the order for it takes effect, and then loses the host that has sent that order.
+pub(super) fn by_turns(rng: &mut Rng, setup: &Setup, begin: Micros, _: Micros, line: &mut Timeline) {
+    let (mut at, first) = (begin, rng.index(setup.hosts));
+    for turn in 0..rng.range(2, 5) as usize {
+        let host = (first + turn) % setup.hosts;
+        let length = ms(setup.suspect + rng.below(setup.grace));
+        match rng.below(4) {
+            0 => isolate(setup, at, at + length, host, line),
+            1 => line.push((at, Fault::AgentCrash { host, down: length, after_actions: rng.index(6) })),
+            _ => line.push((at, Fault::Freeze { host, length })),
+        }
+        if rng.chance(200) {
+            let host = rng.index(setup.hosts);
+            line.push((
+                at + rng.below(length),
+                Fault::AgentCrash { host, down: ms(50), after_actions: rng.index(6) },
+            ));
+        }
+        at = (at + length + rng.below(ms(setup.lease * 3))).saturating_sub(ms(setup.lease));
+    }
+}
+
 /// Hosts stand still or are cut off, their BMCs are lost with them, and they come back as they were.
 pub(super) fn cut_off(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
     for _ in 0..rng.range(1, 4) {

@@ -159,7 +159,7 @@ pub(super) fn between(one: usize, other: usize, from: Micros, until: Micros, lin
     }
 }
 
-pub(super) fn isolate(setup: &Setup, from: Micros, until: Micros, one: usize, line: &mut Timeline) {
+pub(in crate::sim) fn isolate(setup: &Setup, from: Micros, until: Micros, one: usize, line: &mut Timeline) {
     for other in (0..setup.hosts).filter(|other| *other != one) {
         between(one, other, from, until, line);
     }

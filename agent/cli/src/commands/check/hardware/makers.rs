@@ -57,9 +57,12 @@ pub(super) fn model(findings: &Findings) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn known(findings: &Findings) -> impl Iterator<Item = String> {
-    let untested = "Palisade has not been tested with a real BMC of this model. `palisade drill host` proves that it switches";
-    maker(findings).map(|maker| maker.known).into_iter().chain([untested]).map(str::to_owned)
+/// `host` is the one that the BMC fences. A drill needs a spare vote, which a small cluster does not have.
+pub(super) fn known(findings: &Findings, host: &str) -> impl Iterator<Item = String> {
+    let untested = format!(
+        "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host} --reason TEXT`, and run `palisade fence {host} --reason TEXT` on another host"
+    );
+    maker(findings).map(|maker| maker.known.to_owned()).into_iter().chain([untested])
 }
 
 #[cfg(test)]
@@ -76,7 +79,10 @@ mod tests {
             ("", "", 1),
         ] {
             let findings = Findings { maker: maker.to_owned(), ..Findings::default() };
-            assert!(model(&findings).starts_with(begins) && known(&findings).count() == notes, "{maker}");
+            assert!(
+                model(&findings).starts_with(begins) && known(&findings, "b").count() == notes,
+                "{maker}"
+            );
         }
     }
 }

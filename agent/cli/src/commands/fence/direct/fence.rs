@@ -17,7 +17,7 @@ use palisade_devices::scsi::Me;
 use palisade_devices::{DeviceHandle, Warrant};
 use palisade_ladder::{
     After, Command, DeviceId, Effect, Evidence, Failure as DeviceFailure, Fence, Level, OffReading, Opening,
-    Order, Outcome, Plan, PlannedDevice, Proof, Reading, Response,
+    Order, Outcome, Plan, Proof, Reading, Response,
 };
 use palisade_proto::{HostId, Incarnation, Time};
 use tokio::sync::mpsc;
@@ -198,13 +198,8 @@ impl<'a> Direct<'a> {
     fn plan(&self, effect: Effect, levels: &BTreeMap<u8, Vec<DeviceId>>) -> Plan {
         let device = |id: &DeviceId| self.cluster.devices.get(usize::from(id.0)).map(|device| (*id, device));
         let all = || levels.values().flatten().filter_map(device);
-        let planned = |(id, device): (DeviceId, &Device)| PlannedDevice {
-            id,
-            deadline: device.deadline,
-            retries: device.retries,
-            // No earlier read has shown its state.
-            doubted: effect == Effect::Power,
-        };
+        // No earlier read has shown its state.
+        let planned = |(id, device): (DeviceId, &Device)| device.planned(id, false);
         let level =
             |ids: &Vec<DeviceId>| Level { devices: ids.iter().filter_map(device).map(planned).collect() };
         let looks = all().all(|(_, device)| device.kind.reads_soon());
@@ -215,6 +210,7 @@ impl<'a> Direct<'a> {
             // Who gives it back is the cluster's to say, or the operator's.
             after_off: After::Off,
             order_deadline: self.cluster.timing.order_deadline,
+            follows_order: false,
         }
     }
 

@@ -126,7 +126,7 @@ impl Engine {
         // The alarm about the disk says more.
         let (waits_for, _) = copy.asked_to_wait.as_ref().filter(|_| !copy.has_failed_disk())?;
         let late: Vec<HostId> = waits_for.iter().copied().filter(|host| copy.lags.contains(host)).collect();
-        let first = late.first()?;
+        let first = late.iter().find(|host| !self.awaits_power_off(**host))?;
         // The primary goes on without it as soon as all of these know about it, or are proven dead.
         let unaware = |(_, notice): &(Incarnation, Option<&CopyNotice>)| {
             notice.is_none_or(|notice| notice.register != copy.known)

@@ -141,7 +141,8 @@ impl Engine {
     pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<CopyNotice> {
         let newer = self.workloads.copies.iter().filter_map(|(id, copy)| {
             self.notice_in(said, *id).filter(|notice| {
-                notice.register.by == Some(said.from) && notice.register.is_newer(&copy.known)
+                let register = &notice.register;
+                register.by == Some(said.from) && register.is_newer(&copy.known) && !register.is_disputed()
             })
         });
         newer.cloned().collect()

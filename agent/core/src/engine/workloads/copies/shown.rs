@@ -153,15 +153,19 @@ impl Engine {
     pub(super) fn apart_in_words(&self, workload: &Workload) -> String {
         let name = &workload.name;
         format!(
-            "the copies of {name} have different writes, because a loss was accepted on two hosts. Choose the data to keep: run `palisade workload stop {name} --reason TEXT`, then `palisade workload start {name} --accept-loss --reason TEXT` on the host that has this data"
+            "the copies of {name} have different writes, because two hosts have written without each other. Choose the data to keep: run `palisade workload stop {name} --reason TEXT`, then `palisade workload start {name} --accept-loss --reason TEXT` on the host that has this data"
         )
     }
 
-    /// Whether two copies have different writes after different losses were accepted.
+    /// Whether two copies have different writes, after different losses were accepted or the workload has run twice.
     pub(super) fn were_written_apart(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         let is_apart = |notice: &CopyNotice| {
-            !notice.register.knows_losses_of(&copy.known) && !copy.known.knows_losses_of(&notice.register)
+            let is_open = |one: &SyncSet, other: &SyncSet| one.is_disputed() && !other.is_newer(one);
+            is_open(&notice.register, &copy.known)
+                || is_open(&copy.known, &notice.register)
+                || !(notice.register.knows_losses_of(&copy.known)
+                    || copy.known.knows_losses_of(&notice.register))
         };
         self.other_copies(id).any(|(_, notice)| notice.is_some_and(is_apart))
     }

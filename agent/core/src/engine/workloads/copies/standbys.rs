@@ -17,6 +17,7 @@ use crate::record::{CopyChange, WorkloadReason};
 impl Engine {
     /// A primary goes on without copies that are lost or fall behind, and lets them count again when they have caught up.
     pub(in crate::engine) fn run_copies(&mut self) {
+        self.store_disputes();
         self.note_lost_copies();
         self.run_copied_guests();
         let here = &self.workloads.here;
@@ -42,7 +43,9 @@ impl Engine {
             self.leave_failed_disk(id);
         }
         if self.is_admitted() {
-            let standby_of = |id: &&WorkloadId| !self.workloads.here.contains_key(*id);
+            let standby_of = |id: &&WorkloadId| {
+                !self.workloads.here.contains_key(*id) && !self.workloads.disputed.contains(**id)
+            };
             let standby_of: Vec<WorkloadId> =
                 self.workloads.copies.keys().filter(standby_of).copied().collect();
             for id in standby_of {

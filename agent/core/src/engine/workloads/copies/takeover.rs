@@ -72,7 +72,8 @@ impl Engine {
             return Ok(after_loss(random));
         }
         // Two hosts have written apart from each other, each after a loss was accepted there.
-        if !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.register)) {
+        let is_disputed = newest.is_disputed() || self.workloads.disputed.contains(id);
+        if is_disputed || !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.register)) {
             return Err(Lack::WrittenApart);
         }
         let names = |register: &SyncSet, who: Incarnation| {

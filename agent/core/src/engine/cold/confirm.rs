@@ -1,0 +1,112 @@
+//! The proof that the hosts which are silent in a cold start are off (PROTOCOL, "Cold start", rule 4). It is as strong as that of a fence:
+//! readings before and after an order. A witness that hears a living cluster forbids it.
+
+use palisade_proto::arbiter::BEACON_TTL;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, HostId, Time};
+
+use super::readings::UNORDERED;
+use super::{CONFIRMING, Presented};
+use crate::engine::Engine;
+use crate::record::AlarmCode;
+
+/// The rest after an order that has failed.
+const ORDER_REST: Duration = Duration::secs(5);
+
+impl Engine {
+    /// Whether these hosts are proven off by readings since `from`. Takes the next step towards that.
+    pub(super) fn confirm_off(&mut self, hosts: &[HostId], from: Time) -> bool {
+        let mut all_read_off = true;
+        for host in hosts {
+            let times = if self.may_order_cold(*host) { CONFIRMING } else { UNORDERED };
+            all_read_off &= self.awaits_off(*host, from, times);
+        }
+        let asks = all_read_off && !hosts.is_empty();
+        self.cold.asks_since = asks.then(|| self.cold.asks_since.unwrap_or(self.now));
+        if !asks || self.witness_forbids() {
+            return hosts.is_empty();
+        }
+        let mut are_off = true;
+        for host in hosts.iter().copied() {
+            if self.may_order_cold(host) && !mutant::on(Mutant::ColdUnordered) {
+                are_off &= self.is_off_by_order(host, from);
+            }
+        }
+        are_off
+    }
+
+    fn witness_forbids(&self) -> bool {
+        self.cold.asks_since.is_none_or(|since| self.witness_may_object(since))
+            && !mutant::on(Mutant::ColdIgnoresWitness)
+    }
+
+    fn is_off_by_order(&mut self, host: HostId, from: Time) -> bool {
+        let devices = self.first_level(host);
+        let is_waiting = self.is_ordering_cold(host);
+        let reads = self.cold.reads.entry(host).or_default();
+        let accepted =
+            devices.iter().map(|(device, _)| reads.ordered.get(device).copied().filter(|at| *at >= from));
+        if let Some(at) = accepted.collect::<Option<Vec<Time>>>().and_then(|all| all.into_iter().max()) {
+            return self.has_read_off(host, at, CONFIRMING);
+        }
+        if !is_waiting && reads.next_order.is_none_or(|next| self.now >= next) {
+            reads.next_order = Some(self.now.after(ORDER_REST));
+            self.cold_off(host, |id| devices.iter().any(|(device, _)| *device == id));
+        }
+        false
+    }
+
+    /// SAFE-2: the right to send that order, checked again right before it is sent. It takes the power of no host.
+    pub(in crate::engine) fn may_confirm_off(&self, host: HostId) -> bool {
+        let commit = self
+            .cold
+            .commit
+            .as_ref()
+            .filter(|commit| commit.presentations.get(&host) == Some(&Presented::Silent));
+        commit.is_some_and(|commit| self.has_read_off(host, commit.at, CONFIRMING)) && !self.witness_forbids()
+    }
+
+    /// As [`Self::reads_off`], with an alarm about what keeps the cold start waiting.
+    pub(super) fn awaits_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
+        let is_off = self.reads_off(host, from, times);
+        let what = self
+            .why_waiting_for(host)
+            .map(|why| format!("the start of the cluster waits for {}: {why}", self.name(host)));
+        self.alarms.set(&mut self.actions, (host, AlarmCode::ColdStartWaits), what);
+        is_off
+    }
+
+    fn why_waiting_for(&self, host: HostId) -> Option<String> {
+        let reads = self
+            .cold
+            .reads
+            .get(&host)
+            .filter(|_| !self.cold.confirmed.contains(&host) && !self.awaits_power_off(host))?;
+        let name = self.name(host);
+        let way_out = format!(
+            "If {name} cannot start, make sure that it has no power, then run {}",
+            self.confirm_command(host)
+        );
+        if reads.is_on {
+            return Some(format!(
+                "it is unreachable, and its power is on. Look at the console of {name}, and at the network to it. {way_out}"
+            ));
+        }
+        if let Some(last) =
+            reads.last.as_ref().filter(|_| reads.row.len() < self.first_level(host).len().max(1))
+        {
+            return Some(format!("it is unreachable, and its power {last}. Start {name}. {way_out}"));
+        }
+        // The witness forgets a cluster that has ended within this time.
+        let is_late = self.cold.asks_since.is_some_and(|since| self.now >= since.after(BEACON_TTL.times(2)));
+        if is_late && self.witness_forbids() {
+            return Some(format!(
+                "its fence device reports `off`, but the witness hears a running cluster. Check that the device belongs to {name}, and repair the network"
+            ));
+        }
+        let rejected = reads.rejected.as_ref()?;
+        Some(format!(
+            "its fence device reports `off`, but does not accept the order that confirms this ({rejected}). Start {name}. {way_out}"
+        ))
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads the power of a host once a second, for a cold start or for an order whose fence was given up.
+
+use palisade_ladder::attempt::FLICKER;
+use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
+use palisade_proto::mutant::Mutant;
+use palisade_proto::{Duration, HostId, Time, mutant};
+
+use crate::action::OrderId;
+use crate::engine::Engine;
+
+/// The rest between two readings. It is longer than a device reports `off` wrongly.
+const READ_REST: Duration = Duration::secs(1);
+/// So many readings in a row show that a host is off.
+pub(crate) const CONFIRMING: usize = 2;
+/// So many take the place of an order that may not be sent.
+pub(super) const UNORDERED: usize = 5;
+/// For so long, one host reads the devices of the other site. The next one may have a better way to them.
+const READER_TURN: Duration = Duration::secs(10);
+
+impl Engine {
+    /// Whether every power device of the host's first level has read off so many `times` in a row since `from`, the last time at most
+    /// `rejoin_hold` ago.
+    pub(super) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
+        let (devices, hold) = (self.first_level(host), self.timing().rejoin_hold.max(READ_REST));
+        let times = if mutant::on(Mutant::ColdReadsOnce) { 1 } else { times };
+        let is_off = |row: &Vec<Time>| {
+            let is_fresh = row.last().is_some_and(|sent| self.now < sent.after(hold));
+            (is_fresh && row.iter().filter(|sent| **sent >= from).count() >= times)
+                || mutant::on(Mutant::OldReadingCounts)
+        };
+        let row = |device| self.cold.reads.get(&host)?.row.get(device);
+        !devices.is_empty() && devices.iter().all(|(device, _)| row(device).is_some_and(is_off))
+    }
+
+    /// The same, and asks for the next readings when they are due.
+    pub(in crate::engine) fn reads_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
+        let is_off = self.has_read_off(host, from, times);
+        if is_off && mutant::on(Mutant::OldReadingCounts) {
+            return true;
+        }
+        let (now, reader, devices) = (self.now, self.reader_of(host), self.first_level(host));
+        let reads = self.cold.reads.entry(host).or_default();
+        if let Some(next) = reads.next.filter(|next| now < *next) {
+            self.wake_at(next);
+        } else if reads.in_flight.is_empty() {
+            reads.next = Some(now.after(READ_REST));
+            if reader.is_none() {
+                (reads.last, reads.is_on) = (Some("can be read only at its own site".to_owned()), false);
+            }
+            for (reader, (device, deadline)) in
+                devices.into_iter().filter_map(|device| Some((reader?, device)))
+            {
+                let id = if reader == self.me.host {
+                    self.send_to_device(host, device, Command::Read, now.after(deadline), None)
+                } else {
+                    self.read_through(reader, host, device, now.after(deadline))
+                };
+                self.cold.reads.entry(host).or_default().in_flight.insert(id, (device, now));
+            }
+        }
+        is_off
+    }
+
+    /// The host that asks the power devices of a silent one: this host, or each host at that site in turn that has the same configuration.
+    fn reader_of(&self, host: HostId) -> Option<HostId> {
+        if self.cluster.reaches_power(self.me.host, host) {
+            return Some(self.me.host);
+        }
+        let mut near = self.linked_unadmitted();
+        near.retain(|who| {
+            self.cluster.reaches_power(who.host, host) && !mutant::on(Mutant::SiteNeighbourUnasked)
+        });
+        let turn = usize::try_from(self.now.0 / READER_TURN.0).unwrap_or(0).checked_rem(near.len())?;
+        near.get(turn).map(|who| who.host)
+    }
+
+    pub(super) fn first_level(&self, host: HostId) -> Vec<(DeviceId, Duration)> {
+        let all = || {
+            let devices = (0u16..).map(DeviceId).zip(&self.cluster.devices);
+            devices.filter(|(_, device)| device.fences == host && device.effect == Effect::Power)
+        };
+        let lowest = all().map(|(_, device)| device.level).min();
+        all()
+            .filter(|(_, device)| Some(device.level) == lowest)
+            .map(|(id, device)| (id, device.deadline))
+            .collect()
+    }
+
+    /// A device answered such a reading. True if the order was one of these.
+    pub(in crate::engine) fn take_cold_reading(
+        &mut self,
+        order: OrderId,
+        answer: &Result<Response, Failure>,
+    ) -> bool {
+        let Some((host, reads)) =
+            self.cold.reads.iter_mut().find(|(_, reads)| reads.in_flight.contains_key(&order))
+        else {
+            return false;
+        };
+        let host = *host;
+        let Some((device, sent)) = reads.in_flight.remove(&order) else { return false };
+        let off = match answer {
+            Ok(Response::Reads(Reading::Off)) => true,
+            Ok(
+                Response::Reads(Reading::On | Reading::Unknown)
+                | Response::Acknowledged
+                | Response::AlreadySo
+                | Response::Proven(_),
+            )
+            | Err(_) => false,
+        };
+        // A device that answers late has read late.
+        reads.next = reads.next.max(Some(self.now.after(FLICKER)));
+        reads.is_on = matches!(answer, Ok(Response::Reads(Reading::On)));
+        reads.last = Some(match answer {
+            Ok(Response::Reads(Reading::On)) => "is on".to_owned(),
+            Ok(Response::Reads(Reading::Off)) => "is off".to_owned(),
+            Ok(_) => "is unknown".to_owned(),
+            Err(failure) => format!("cannot be read ({failure})"),
+        });
+        if off {
+            reads.off.insert(device, sent);
+            let row = reads.row.entry(device).or_default();
+            row.push(sent);
+            row.drain(..row.len().saturating_sub(UNORDERED));
+        } else {
+            reads.off.remove(&device);
+            reads.row.remove(&device);
+            // The host was powered on just before the order, and gets its power back.
+            if reads.ordered.remove(&device).is_some() && reads.is_on {
+                self.cold.forced.entry(host).or_insert(self.now);
+            }
+        }
+        true
+    }
+}

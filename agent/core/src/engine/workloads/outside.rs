@@ -1,0 +1,135 @@
+//! Workloads that go on running outside the agent's control: one that was removed from this host's configuration alone, and a guest that a
+//! person has migrated to an unknown place (PROTOCOL, "Workloads").
+//!
+//! SAFE-1: this host keeps its claim for as long as a member could start such a workload. When the claim has to end, the workload is marked
+//! as stopped in the whole cluster, so that only an operator starts it.
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
+
+use super::LocalWorkload;
+use super::migration::SEEN_WITHIN;
+use crate::engine::Engine;
+use crate::persisted::Outside;
+use crate::record::AlarmCode;
+
+impl Engine {
+    /// The workloads with which this host is busy although it has no process of them to look after.
+    pub(in crate::engine) fn held(&self) -> impl Iterator<Item = (WorkloadId, Outside)> {
+        let all = self.workloads.outside.iter().map(|(id, why)| (*id, *why));
+        all.filter(|(_, why)| matches!(why, Outside::Removed | Outside::Migrated(_)))
+    }
+
+    pub(super) fn holds(&self, id: WorkloadId) -> bool {
+        self.held().any(|(held, _)| held == id)
+    }
+
+    pub(super) fn hold_removed(&mut self, id: WorkloadId) {
+        if !mutant::on(Mutant::RemovedUnclaimed) {
+            self.workloads.outside.insert(id, Outside::Removed);
+        }
+    }
+
+    /// libvirt says that a guest which this host runs was migrated away.
+    pub(super) fn hold_migrated(&mut self, id: WorkloadId) {
+        if self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
+            && !mutant::on(Mutant::MigratedRestarts)
+        {
+            self.workloads.outside.insert(id, Outside::Migrated(self.now));
+        }
+    }
+
+    /// This host is about to say `left`.
+    pub(in crate::engine) fn stop_outside_workloads(&mut self) {
+        if mutant::on(Mutant::OutsideLeftBehind) {
+            return self.workloads.outside.clear();
+        }
+        for (id, _) in self.held().collect::<Vec<_>>() {
+            self.keep_stopped(id);
+        }
+    }
+
+    /// A member says `left`, and is still busy with these workloads. Its mark may lose against a newer change of this host.
+    pub(in crate::engine) fn note_left_behind(&mut self, said: &Heartbeat) {
+        let is_news = self.electorate.is_living(said.from);
+        let known: Vec<WorkloadId> =
+            said.busy.iter().filter(|id| is_news && self.cluster.workload(*id).is_some()).collect();
+        for id in known {
+            self.keep_stopped(id);
+            self.workloads.outside.insert(id, Outside::LeftWith(said.from.host));
+        }
+    }
+
+    fn keep_stopped(&mut self, id: WorkloadId) {
+        self.set_desired(id, false, "the agent, because the workload may run outside the cluster".to_owned());
+    }
+
+    pub(in crate::engine) fn run_outside(&mut self) {
+        for (id, why) in self.workloads.outside.clone() {
+            let next = self.next_outside(id, why);
+            self.dirty |= next.is_none();
+            self.workloads.outside.remove(&id);
+            self.workloads.outside.extend(next.map(|next| (id, next)));
+        }
+        let cluster = std::sync::Arc::clone(&self.cluster);
+        for workload in &cluster.workloads {
+            let (id, name, here) = (workload.id, &workload.name, self.name(self.me.host));
+            let start = || {
+                format!(
+                    "To start it here, first shut it down there, then run `palisade workload start {name} --reason TEXT`"
+                )
+            };
+            let is_stray = self.guest(id).is_some_and(|guest| guest.has_arrived)
+                && !workload.hosts.contains(&self.me.host);
+            let what = match self.workloads.outside.get(&id) {
+                Some(Outside::Missing) => Some(format!(
+                    "guest {name} was migrated from {here} to a host outside the cluster, so no host starts it. Migrate it back to one of its `hosts`. {}",
+                    start()
+                )),
+                Some(Outside::LeftWith(host)) => Some(format!(
+                    "workload {name} may still run on {}, which has left the cluster, so no host starts it. To leave it there, remove it from cluster.toml on all hosts. {}",
+                    self.name(*host),
+                    start()
+                )),
+                _ if is_stray && self.workloads.here.get(&id) == Some(&LocalWorkload::Running) => {
+                    Some(format!(
+                        "guest {name} was migrated to {here}, which is not one of its `hosts`. Run `palisade workload move {name} --reason TEXT`, or add {here} to `hosts`"
+                    ))
+                }
+                Some(Outside::Removed | Outside::Migrated(_)) | None => None,
+            };
+            self.alarms.set(&mut self.actions, (id, AlarmCode::WorkloadOutside), what);
+        }
+    }
+
+    /// `None`: the cluster knows again where the workload is, or no longer has it.
+    fn next_outside(&mut self, id: WorkloadId, why: Outside) -> Option<Outside> {
+        let is_configured = self.cluster.workload(id).is_some();
+        let others = || self.electorate.living().filter(|who| *who != self.me);
+        match why {
+            Outside::Removed => {
+                let agrees =
+                    |who: Incarnation| self.heartbeat_of(who).is_some_and(|said| said.digest == self.digest);
+                (!is_configured && !others().all(agrees)).then_some(why)
+            }
+            _ if !is_configured || self.runner(id).is_some() => None,
+            Outside::Migrated(since) if self.now < since.after(SEEN_WITHIN) => {
+                self.wake_at(since.after(SEEN_WITHIN));
+                Some(why)
+            }
+            // A member may be about to find it.
+            Outside::Migrated(_)
+                if !self.is_quorate(self.now) || others().any(|who| self.is_busy(who, id)) =>
+            {
+                Some(why)
+            }
+            Outside::Migrated(_) => {
+                self.keep_stopped(id);
+                Some(Outside::Missing)
+            }
+            Outside::Missing | Outside::LeftWith(_) => {
+                self.workloads.desired.stopped.contains(id).then_some(why)
+            }
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! BMCs that need seconds to switch, or read `off` for a moment (PROTOCOL, "Orders under way" and counterexamples 55 to 58).
+
+use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
+use palisade_core::persisted::SavedState;
+use palisade_core::status::HostState;
+use palisade_ladder::{Command, Reading, Response};
+use palisade_proto::message::{Grant, Offs, Presence};
+use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::{AskKind, Heartbeat, HostId, Incarnation, Time, Verdict, WitnessAnswer, WorkloadId};
+
+use crate::common::{BEGIN, Bench, WITNESS, cluster, life, unadmitted_host};
+
+/// These members speak the present version, and say so much more. Each BMC accepts every order, and reads so.
+pub(crate) fn live(
+    bench: &mut Bench,
+    ms: u64,
+    members: &[Incarnation],
+    reads: Reading,
+    says: impl Fn(&mut Heartbeat),
+) {
+    for _ in 0..ms / 50 {
+        bench.wait(50);
+        for from in members {
+            let mut word = bench.word(*from, bench.now * 1000, members);
+            word.speaks = HEARTBEAT_VERSION;
+            word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            says(&mut word);
+            bench.hear(word);
+        }
+        for order in std::mem::take(&mut bench.orders) {
+            bench.answer(
+                &order,
+                if order.command == Command::Read { Response::Reads(reads) } else { Response::Acknowledged },
+            );
+        }
+    }
+}
+
+/// Host a of three, whose BMC has accepted the order to power c off.
+fn ordered_off() -> (Bench, Incarnation, Incarnation) {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    live(&mut bench, 1_500, &[b], Reading::On, |_| ());
+    assert_eq!(bench.offs(), [2]);
+    (bench, b, c)
+}
+
+#[test]
+pub(crate) fn a_slow_bmc_gets_one_order_and_nobody_is_called() {
+    let (mut bench, b, c) = ordered_off();
+    live(&mut bench, 20_000, &[b], Reading::On, |_| ());
+    let status = bench.engine.status(Time(bench.now));
+    assert!(!format!("{status:?}").contains("palisade confirm"), "{status:?}");
+    live(&mut bench, 600, &[b], Reading::Off, |_| ());
+    assert!(bench.is_dead(c) && bench.offs() == [2]);
+}
+
+#[test]
+pub(crate) fn ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by_a_restarted_agent() {
+    let (bench, b, c) = ordered_off();
+    let mut bench =
+        Bench::start(bench.cluster.clone(), SavedState::Found(Box::new(bench.saved.clone())), bench.now + 50);
+    live(&mut bench, 1_000, &[b, c], Reading::On, |_| ());
+    assert!(bench.told().offs.expects(c.host));
+    assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state, HostState::Fencing);
+    live(&mut bench, 30_000, &[b, c], Reading::On, |_| ());
+    assert_eq!(bench.told().offs, Offs::default());
+}
+
+#[test]
+fn an_order_is_not_told_in_a_version_that_a_member_cannot_read() {
+    let (mut bench, b, _) = ordered_off();
+    live(&mut bench, 500, &[b], Reading::On, |word| word.speaks = HEARTBEAT_VERSION - 1);
+    assert_eq!(bench.told().offs, Offs::default());
+}
+
+#[test]
+pub(crate) fn ce57_a_host_that_is_told_kills_its_workloads_and_leaves() {
+    let members = [life(1, 1), life(2, 1)];
+    let mut bench = Bench::new(3, "", &members);
+    live(&mut bench, 2_500, &members, Reading::On, |_| ());
+    bench.report(WorkloadReport::Started);
+    let tells = |word: &mut Heartbeat| word.offs.expected = u32::from(word.from.host.number() == 1);
+    live(&mut bench, 100, &members, Reading::On, tells);
+    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
+    bench.report(WorkloadReport::Stopped);
+    live(&mut bench, 5_000, &members, Reading::On, tells);
+    assert_eq!(
+        (bench.told().presence, bench.exits()),
+        (Presence::Left, vec![]),
+        "no new life while the order stands"
+    );
+    live(&mut bench, 2_000, &members, Reading::On, |_| ());
+    assert_eq!(bench.exits(), [ExitKind::Reborn]);
+}
+
+#[test]
+pub(crate) fn ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for expected in [0, 0b100] {
+        let mut bench = Bench::new(3, "", &[b]);
+        for _ in 0..300 {
+            live(&mut bench, 50, &[b], Reading::On, |word| {
+                word.offs.expected = expected;
+                word.heard = word.heard.iter().chain([c]).collect();
+            });
+            let mut word = unadmitted_host(&bench, c, None);
+            (word.speaks, word.heard) = (HEARTBEAT_VERSION, [bench.me(), b, c].into_iter().collect());
+            bench.hear(word);
+        }
+        assert_eq!(bench.engine.counted().contains(&c), expected == 0);
+    }
+}
+
+/// Host a of two. The witness answers each question so, and b is silent.
+fn alone(bench: &mut Bench, ms: u64, verdict: Verdict, reads: Reading) {
+    for _ in 0..ms / 50 {
+        live(bench, 50, &[], reads, |_| ());
+        for ask in std::mem::take(&mut bench.asks) {
+            let verdict = if ask.kind == AskKind::Beacon { Verdict::Noted } else { verdict };
+            let answer = WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+            bench.engine.handle_answer(&answer, Time(bench.now));
+            bench.drain();
+        }
+    }
+}
+
+/// While a had no quorum, b may have had one, and may have ordered a off.
+#[test]
+pub(crate) fn ce58_after_a_time_without_a_quorum_a_host_only_looks_until_an_order_would_have_come() {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, WITNESS, &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    alone(&mut bench, 2_500, Verdict::Conflict, Reading::On);
+    alone(&mut bench, 5_000, Verdict::Granted, Reading::On);
+    // One wrong reading must not count as an off that needs no order.
+    let looks = bench.looks(1);
+    while bench.looks(1) == looks {
+        alone(&mut bench, 50, Verdict::Granted, Reading::Off);
+    }
+    alone(&mut bench, 20_000, Verdict::Granted, Reading::On);
+    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());
+    alone(&mut bench, 6_000, Verdict::Granted, Reading::On);
+    assert_eq!(bench.offs(), [1]);
+}
+
+fn booted() -> Bench {
+    Bench::start(
+        cluster(2, &format!("[timing]\ncold_off_wait = \"60s\"\n{WITNESS}")),
+        SavedState::Absent,
+        BEGIN,
+    )
+}
+
+#[test]
+pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
+    let mut bench = booted();
+    alone(&mut bench, 5_000, Verdict::Granted, Reading::On);
+    let looks = bench.looks(1);
+    while bench.looks(1) == looks {
+        alone(&mut bench, 50, Verdict::Granted, Reading::Off);
+    }
+    alone(&mut bench, 500, Verdict::Granted, Reading::On);
+    alone(&mut bench, 1_500, Verdict::ElectorateLives, Reading::On);
+    alone(&mut bench, 40_000, Verdict::ElectorateLives, Reading::Off);
+    assert!(!bench.engine.admitted() && bench.offs().is_empty());
+    assert!(bench.has_alarm("the witness hears a running cluster"));
+    alone(&mut bench, 4_000, Verdict::Granted, Reading::Off);
+    assert!(bench.engine.admitted() && bench.offs() == [1]);
+    assert!(!bench.engine.counted().iter().any(|who| who.host == HostId::new(1).unwrap()));
+}
+
+#[test]
+pub(crate) fn ce58_a_cold_start_holds_the_consent_for_a_while_before_it_powers_a_host_off() {
+    let mut bench = booted();
+    alone(&mut bench, 85_000, Verdict::Granted, Reading::On);
+    assert!(bench.offs().is_empty());
+    alone(&mut bench, 10_000, Verdict::Granted, Reading::On);
+    assert_eq!(bench.offs(), [1]);
+}

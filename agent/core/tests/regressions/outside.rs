@@ -1,0 +1,98 @@
+//! Workloads that go on running without the agent (PROTOCOL, "Workloads" and counterexamples 60 and 61).
+
+use palisade_core::action::{RunState, WorkloadAction, WorkloadReport};
+use palisade_core::guest::{Condition, GuestReport};
+use palisade_ladder::Reading;
+use palisade_proto::message::Presence;
+use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
+
+use crate::common::{BEGIN, Bench, cluster_of, life, parsed, text};
+use crate::orders_under_way::live;
+
+const VM: WorkloadId = WorkloadId(1);
+const GUEST: &str =
+    "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\nlibvirt = { domain = \"vm\" }\n";
+
+fn others() -> [Incarnation; 2] {
+    [life(1, 1), life(2, 1)]
+}
+
+fn report(bench: &mut Bench, report: WorkloadReport) {
+    bench.engine.handle_workload(VM, report, Time(bench.now));
+    bench.drain();
+}
+
+/// Host a of three, which runs the guest.
+fn running() -> Bench {
+    let mut bench = Bench::new(3, GUEST, &others());
+    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    assert!(bench.acts.contains(&(VM, WorkloadAction::Start)));
+    report(&mut bench, WorkloadReport::Started);
+    bench.report(WorkloadReport::Started);
+    bench.acts.clear();
+    bench
+}
+
+#[test]
+pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
+    for others_follow in [true, false] {
+        let bench = running();
+        let old = bench.cluster.digest();
+        let saved = palisade_core::persisted::SavedState::Found(Box::new(bench.saved.clone()));
+        let mut bench = Bench::start(cluster_of(3, "", &[0]), saved, BEGIN + 3_000);
+        let keeps_old = |word: &mut Heartbeat| word.digest = old;
+        live(&mut bench, 3_000, &others(), Reading::On, keeps_old);
+        assert!(bench.told().busy.contains(VM));
+        if others_follow {
+            live(&mut bench, 500, &others(), Reading::On, |_| ());
+        }
+        bench.engine.handle_leave("stopped", Time(bench.now));
+        for _ in 0..10 {
+            live(&mut bench, 200, &others(), Reading::On, keeps_old);
+            bench.report(WorkloadReport::Stopped);
+        }
+        let left = bench.told();
+        assert_eq!(left.presence, Presence::Left);
+        assert_eq!(
+            (left.busy.contains(VM), left.desired.stopped.contains(VM)),
+            (!others_follow, !others_follow)
+        );
+    }
+}
+
+#[test]
+fn ce60_what_a_host_leaves_behind_is_not_started() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, GUEST, &[b, c]);
+    let says = |presence| {
+        move |word: &mut Heartbeat| {
+            if word.from == b {
+                (word.presence, word.digest) = (presence, parsed(&text(3, "", &[0])).digest());
+                word.busy.insert(VM);
+            }
+        }
+    };
+    live(&mut bench, 2_500, &[b, c], Reading::On, says(Presence::Admitted));
+    live(&mut bench, 100, &[b, c], Reading::On, says(Presence::Left));
+    live(&mut bench, 5_000, &[c], Reading::On, |_| ());
+    assert!(bench.is_dead(b) && !bench.acts.contains(&(VM, WorkloadAction::Start)));
+    assert!(bench.has_alarm("workload vm may still run on b"));
+}
+
+#[test]
+pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back() {
+    let mut bench = running();
+    let sees = |bench: &mut Bench, condition, seen| {
+        report(bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
+        report(bench, WorkloadReport::Seen(seen));
+    };
+    sees(&mut bench, Condition::MigratedAway, RunState::Stopped);
+    live(&mut bench, 10_000, &others(), Reading::On, |_| ());
+    assert!(bench.told().busy.contains(VM));
+    live(&mut bench, 20_000, &others(), Reading::On, |_| ());
+    assert!(bench.told().desired.stopped.contains(VM) && bench.has_alarm("to a host outside the cluster"));
+    sees(&mut bench, Condition::Arrived, RunState::Running);
+    live(&mut bench, 1_000, &others(), Reading::On, |_| ());
+    assert!(bench.told().runs(VM) && !bench.has_alarm("outside the cluster"));
+    assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
+}

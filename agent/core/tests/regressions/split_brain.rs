@@ -1,0 +1,71 @@
+//! The last line of defence (PROTOCOL, "Split brain" and counterexample 59).
+
+use palisade_core::action::{WorkloadAction, WorkloadReport};
+use palisade_core::persisted::{Saved, SavedState};
+use palisade_core::record::{AlarmCode, Event};
+use palisade_ladder::Reading;
+use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::{Founding, Heartbeat, Incarnation, WorkloadId};
+
+use crate::common::{BEGIN, Bench, cluster, life};
+use crate::orders_under_way::live;
+
+const DB: WorkloadId = WorkloadId(0);
+
+/// A member that runs the workload, beside these others.
+fn running(host: u8, others: &[Incarnation]) -> Bench {
+    let start = |saved| Bench::start_on(host, cluster(3, ""), SavedState::Found(Box::new(saved)), BEGIN);
+    let electorate = others.iter().copied().chain([start(Saved::new(0)).me()]).collect();
+    let found = Some(Founding { decider: life(9, 9), epoch: 5 });
+    let mut bench = start(Saved { admitted: true, found, electorate, claims: vec![DB], ..Saved::new(0) });
+    bench.report(WorkloadReport::Seen(palisade_core::action::RunState::Running));
+    live(&mut bench, 2_500, others, Reading::On, |_| ());
+    assert!(bench.told().runs(DB));
+    bench
+}
+
+pub(crate) fn runs_too(word: &mut Heartbeat) {
+    word.busy.insert(DB);
+}
+
+fn outcome(bench: &Bench) -> (usize, bool) {
+    let alarms = bench
+        .recorded(|event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain) && alarm.what.contains("w0 has run on")));
+    (alarms, bench.acts.contains(&(DB, WorkloadAction::Kill)))
+}
+
+#[test]
+fn ce59_of_two_clusters_the_smaller_one_ends_and_of_equal_ones_the_higher_founding() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for (ours, theirs, epoch, speaks, ends) in [
+        (vec![c], vec![b], 1, HEARTBEAT_VERSION, false),
+        (vec![], vec![b, c], 9, HEARTBEAT_VERSION, true),
+        (vec![], vec![b], 1, HEARTBEAT_VERSION, true),
+        (vec![], vec![b], 9, HEARTBEAT_VERSION, false),
+        // It does not know the rule.
+        (vec![c], vec![b], 9, HEARTBEAT_VERSION - 1, true),
+    ] {
+        let mut bench = running(0, &ours);
+        live(&mut bench, 200, &[b], Reading::On, |word| {
+            (word.found, word.speaks) = (Some(Founding { decider: life(9, 9), epoch }), speaks);
+            (word.view, word.electorate) =
+                (theirs.iter().copied().collect(), theirs.iter().copied().collect());
+            runs_too(word);
+        });
+        assert_eq!(outcome(&bench), (1, ends), "{ours:?} against {theirs:?} of {epoch}");
+    }
+}
+
+#[test]
+pub(crate) fn ce59_of_two_members_that_run_one_workload_the_higher_one_kills_it() {
+    for (host, other) in [(0, life(1, 1)), (1, life(0, 1))] {
+        let members = [other, life(2, 1)];
+        let mut bench = running(host, &members);
+        live(&mut bench, 1_000, &members, Reading::On, |word| {
+            if word.from == other {
+                runs_too(word);
+            }
+        });
+        assert_eq!(outcome(&bench), (1, host == 1));
+    }
+}

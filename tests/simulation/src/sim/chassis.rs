@@ -1,0 +1,122 @@
+//! BMCs as they are when nothing is wrong with them: slow to switch, and now and then wrong for a moment (PROTOCOL, "Assumptions").
+
+use std::collections::BTreeMap;
+
+use palisade_ladder::attempt::FLICKER;
+use palisade_ladder::{Command, Reading};
+
+use super::event::{Event, Given};
+use super::world::World;
+use super::{Micros, NAMES, Rng, ms};
+
+/// What all BMCs of a cluster have in common.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Chassis {
+    /// In ms, from an accepted order to the loss of power.
+    pub off_takes: u64,
+    /// In ms, from an accepted order to the return of power.
+    pub on_takes: u64,
+    /// So many of 1000 readings of a running host begin to say `off`.
+    pub flicker_permille: u64,
+}
+
+impl Chassis {
+    pub(super) fn draw(mut rng: Rng) -> Self {
+        let off_takes = rng.pick(&[0, 0, 0, 100, 500, 1000, 3000, 7000, 7000, 20_000]);
+        let on_takes = off_takes * rng.pick(&[0, 4, 11]) / 4;
+        Self { off_takes, on_takes, flicker_permille: rng.pick(&[0, 20, 200]) }
+    }
+}
+
+/// What one BMC has told each host.
+#[derive(Default)]
+pub(super) struct Readers(BTreeMap<usize, Reader>);
+
+#[derive(Default)]
+struct Reader {
+    /// The number of readings since its last order to power off.
+    readings: Option<u32>,
+    /// The end of the wrong readings, if its last reading was one.
+    wrong_until: Option<Micros>,
+}
+
+impl Readers {
+    /// Counts a command. Returns whether it is the second reading after an order to power off.
+    pub(super) fn count(&mut self, by: usize, command: Command) -> bool {
+        let reader = self.0.entry(by).or_default();
+        reader.readings =
+            if command == Command::Off { Some(0) } else { reader.readings.map(|readings| readings + 1) };
+        reader.readings == Some(2)
+    }
+}
+
+/// The order that has cut the power of a host.
+#[derive(Clone, Copy)]
+pub(super) struct CutBy {
+    host: usize,
+    given: Given,
+}
+
+impl World {
+    pub(super) fn read_power(&mut self, host: usize, by: usize, given: Given) -> Reading {
+        let (now, mut rng) = (self.now, self.rng.aside(self.now));
+        // The reader measures this time, and its clock may be fast.
+        let longest =
+            ms(FLICKER.0) * 1_000_000 / (1_000_000 + self.setup.clock_ppm[by].max(0) as u64) - ms(2);
+        let machine = &mut self.machines[host];
+        let reader = machine.readers.0.entry(by).or_default();
+        reader.wrong_until = match reader.wrong_until {
+            _ if !machine.power => None,
+            Some(until) => (now < until && !given.is_second_reading).then_some(until),
+            None => rng.chance(self.setup.chassis.flicker_permille).then(|| now + rng.below(longest)),
+        };
+        if reader.wrong_until.is_some() {
+            self.trace(|| format!("{}: its BMC reads off for a moment", NAMES[host]));
+            return Reading::Off;
+        }
+        if machine.power { Reading::On } else { Reading::Off }
+    }
+
+    /// A BMC has accepted an order.
+    pub(super) fn switch(&mut self, host: usize, by: usize, on: bool, given: Given) {
+        match if on { self.setup.chassis.on_takes } else { self.setup.chassis.off_takes } {
+            _ if self.machines[host].power == on => {}
+            0 => self.switched(host, by, on, given),
+            takes => self.queue.push(self.now + ms(takes), Event::Switched { host, by, on, given }),
+        }
+    }
+
+    pub(super) fn switched(&mut self, host: usize, by: usize, on: bool, given: Given) {
+        if on {
+            let boots_after = ms(self.rng.scale(50, 20_000));
+            self.give_power(host, boots_after);
+        } else if self.machines[host].power {
+            self.trace(|| format!("{}: power is cut", NAMES[host]));
+            self.report.cuts += 1;
+            self.check_cut(host, by, given);
+            self.lose_power(host, None);
+            let is_in_time = self.now < given.at + ms(self.setup.power_timeout) * 9 / 10;
+            let is_promised =
+                is_in_time && self.clocks_keep_bound() && !self.truth.was_fenced_by_operator(host);
+            self.machines[host].cut_by = is_promised.then_some(CutBy { host: by, given });
+            self.check_one_stays_on(host);
+        }
+    }
+
+    /// I5: the agents' own orders never leave a cluster without a powered host.
+    fn check_one_stays_on(&mut self, last: usize) {
+        let cut_by = |host: usize| {
+            self.machines[host].cut_by.filter(|by| self.machines[by.host].boot == by.given.by_boot)
+        };
+        let orders = std::iter::successors(cut_by(last), |by| cut_by(by.host));
+        let orders: Vec<CutBy> = orders.take(self.machines.len() + 1).collect();
+        let first = orders.iter().map(|by| by.given.at).min().filter(|_| orders.len() > self.machines.len());
+        // A host that has failed since then may have been the one that was to stay on.
+        let is_off = |machine: &super::machine::Machine| {
+            !machine.power && (machine.cut_by.is_some() || Some(machine.power_lost) < first)
+        };
+        if first.is_some() && self.machines.iter().all(is_off) {
+            self.fail(format!("I5: the hosts have powered each other off, {} last", NAMES[last]));
+        }
+    }
+}
