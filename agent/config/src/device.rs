@@ -82,7 +82,15 @@ impl Device {
     pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
         let &Self { deadline, retries, power_timeout, .. } = self;
         let doubted = self.effect == Effect::Power && !read_on;
-        PlannedDevice { id, deadline, retries, doubted, power_timeout, verifies: self.kind.verifies() }
+        PlannedDevice {
+            id,
+            deadline,
+            retries,
+            doubted,
+            power_timeout,
+            verifies: self.kind.verifies(),
+            has_read_off: false,
+        }
     }
 
     /// The value of `power_timeout` unless it is written.

@@ -20,6 +20,7 @@ use palisade_client::notes::NoteHead;
 use palisade_client::notices::{Mute, NOTICES, Notice, Notices, NotifyEvent};
 use palisade_client::status::NoteState;
 use palisade_core::config::{Channel, Cluster, SentBy};
+use palisade_core::record::AlarmCode;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::notes::{self, Change, Content, Needs};
@@ -80,12 +81,20 @@ pub(crate) fn post(cluster: &Cluster, event: NotifyEvent, key: &str, text: &str)
 
 /// The order `acknowledge`.
 pub(crate) fn acknowledge(by: &str) -> Result<String, String> {
-    let mut told = String::new();
+    let mut told = "acknowledged: the alarm ends on this host".to_owned();
+    // The agent ends these alarms when it records the order.
+    let ends_alarm = crate::agent::status().is_ok_and(|status| {
+        [AlarmCode::DataLost, AlarmCode::SplitBrain].into_iter().any(|code| status.alarm(code).is_some())
+    });
     change(|notices| {
         let numbers: Vec<String> =
             incidents::acknowledge(notices, by).iter().map(ToString::to_string).collect();
         if numbers.is_empty() {
-            return Err("no notification waits for an acknowledgement".to_owned());
+            return if ends_alarm {
+                Ok(None)
+            } else {
+                Err("no notification waits for an acknowledgement".to_owned())
+            };
         }
         told = format!("acknowledged, and no longer repeated: incident {}", numbers.join(", "));
         Ok(None)

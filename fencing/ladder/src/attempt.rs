@@ -134,6 +134,9 @@ pub(crate) struct ReadBack {
     pause: Duration,
     /// The last reading of this attempt.
     last: Option<Reading>,
+    /// The reading before the order was `on`.
+    #[serde(default)]
+    was_on: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -395,8 +398,10 @@ impl DeviceAttempt {
         let before = self.last_reading.replace(reads);
         self.device.doubted &= reads != Reading::On;
         let is_first_off = reads == Reading::Off && self.off_since.is_none();
-        self.off_since =
-            self.off_since.or(Some((now, self.off_must_last(false)))).filter(|_| reads == Reading::Off);
+        self.off_since = self
+            .off_since
+            .or(Some((now, self.off_must_last(self.is_power() && !self.device.has_read_off))))
+            .filter(|_| reads == Reading::Off);
         match (reads, self.goal) {
             // One wrong reading must not cost a host its power.
             (Reading::Off, Goal::Off(Opening::OnlyIfOff))
@@ -436,8 +441,8 @@ impl DeviceAttempt {
         if mutant::on(Mutant::ProofWithoutReading) {
             return self.reach(already, now, now);
         }
-        let until = now.after(self.switch_takes());
-        let back = ReadBack { already, answered_at: now, until, pause: READ_PAUSE, last: None };
+        let (until, was_on) = (now.after(self.switch_takes()), self.last_reading == Some(Reading::On));
+        let back = ReadBack { already, answered_at: now, until, pause: READ_PAUSE, last: None, was_on };
         self.go(Step::ReadBack { back }, now);
     }
 
@@ -452,10 +457,11 @@ impl DeviceAttempt {
         let before = back.last;
         back.last = reads.or(before);
         self.last_reading = reads.or(self.last_reading);
-        self.device.doubted =
-            reads.map_or(self.is_power(), |reads| self.device.doubted && reads != Reading::On);
+        self.device.doubted = reads.map_or(self.device.doubted || self.is_power(), |reads| {
+            self.device.doubted && reads != Reading::On
+        });
         if reads == Some(self.goal.wanted()) {
-            match self.confirm_at(before, asked, now) {
+            match self.confirm_at(before, back.was_on, asked, now) {
                 Some(at) => self.go(Step::ReadBack { back }, at),
                 // SAFE-4: read after the device's answer to the switch, in the same attempt.
                 None => self.reach(back.already, back.answered_at, now),
@@ -489,29 +495,31 @@ impl DeviceAttempt {
         }
     }
 
-    /// PROTOCOL, "Death and shrinking", Power: for how long the readings must stay `off`. `is_late`: the first reading after the order was not.
-    fn off_must_last(&self, is_late: bool) -> Duration {
+    /// PROTOCOL, "Death and shrinking", Power: for how long the readings must stay `off`. `is_unseen`: the first `off` has not followed the order at once, so it
+    /// may be the error of a moment.
+    fn off_must_last(&self, is_unseen: bool) -> Duration {
         match () {
             () if self.device.doubted => SECOND_READING,
-            () if is_late && !mutant::on(Mutant::OffNeedNotLast) => FLICKER,
+            () if is_unseen && !mutant::on(Mutant::OffNeedNotLast) => FLICKER,
             () => Duration(0),
         }
     }
 
     /// When the wanted state has to be read again. `None`: this reading is enough. `before` is the previous reading since the order.
-    fn confirm_at(&mut self, before: Option<Reading>, asked: Time, now: Time) -> Option<Time> {
+    fn confirm_at(&mut self, before: Option<Reading>, was_on: bool, asked: Time, now: Time) -> Option<Time> {
         if self.goal == Goal::On || !(self.is_power() || self.device.doubted) {
             return None;
         }
-        let lasts = self.off_must_last(before.is_some());
+        let is_seen = before.is_none() && (was_on || self.device.has_read_off || self.device.verifies);
+        let lasts = self.off_must_last(!is_seen);
         let (since, lasts) = *self.off_since.get_or_insert((now, lasts));
         let is_second = before == Some(Reading::Off)
             || (before.is_none() && self.device.verifies)
             || mutant::on(Mutant::OneReadingProves);
         let end = since.after(lasts);
+        let pause = if self.is_power() { Duration(lasts.0 / 4) } else { lasts };
         // A reading may be as old as its question.
-        (!is_second || (lasts > Duration(0) && asked < end))
-            .then(|| end.min(now.after(Duration(lasts.0 / 4))).max(now))
+        (!is_second || (lasts > Duration(0) && asked < end)).then(|| end.min(now.after(pause)).max(now))
     }
 
     fn reach(&mut self, already_off: bool, answered_at: Time, read_at: Time) {

@@ -95,6 +95,9 @@ pub struct PlannedDevice {
     /// It answers an order only after it has read the new state itself, as fence agents do.
     #[serde(default)]
     pub verifies: bool,
+    /// It has read `off` some time before the fence, and after its host fell silent. So a look that finds `off` is not a moment's error.
+    #[serde(default)]
+    pub has_read_off: bool,
 }
 
 /// What a fence does first.

@@ -43,6 +43,7 @@ scenes! {
     cold_two_witness "cold-two-witness" 1 3_000
     cold_three "cold-three" 1 7_000
     old_lineage "old-lineage" 1 3_000
+    old_silence "old-silence" 2 100
     old_lock "old-lock" 1 3_000
     leaving "leaving" 1 11_000
     old_ask "old-ask" 1 6_000

@@ -48,6 +48,12 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
     passes(sim::Plot::Misjudged, 0..20);
 }
 
+/// SAFE-4: a BMC does not answer the look, and then reads `off` for a moment.
+#[test]
+fn seed_with_a_bmc_that_restarts_proves_nothing_too_early() {
+    assert_eq!(sim::run(562, false).failure, None);
+}
+
 /// I5: hosts that lose each other by turns never power each other off.
 #[test]
 fn seeds_with_orders_under_way_leave_a_host_on() {

@@ -38,6 +38,7 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
             let mut replayed = replay(lab.palisade(), &from)?;
             if let Some(release) = earlier
                 && replayed.text.contains(OTHER_VERSION)
+                && !replayed.text.contains("FIRST DIFFERENCE")
             {
                 replayed = replay(&earlier_palisade(release)?, &from)?;
             }

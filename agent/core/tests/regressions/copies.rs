@@ -560,3 +560,22 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     );
     assert!(bench.has_alarm("Choose the data to keep"));
 }
+
+/// This host went on alone, with a loss that an operator accepted. It has rebooted, and b has run the workload all the time.
+#[test]
+fn safe_13_a_split_brain_that_a_reboot_has_ended_is_found_by_the_registers() {
+    let (mut bench, b, before) = (bench("", true), life(1, 1), life(0, 9));
+    found(
+        &mut bench,
+        &SyncSet { losses: [1 << 32].into_iter().collect(), ..register(4, 0, before, &[before]) },
+    );
+    live(&mut bench, 3000, &register(3, 9, b, &[b]), true);
+    assert_eq!(
+        bench.recorded(|event| event.to_string().contains("split brain: workload shop has run on a while b")),
+        1
+    );
+    assert_eq!(
+        orders(&bench, |order| matches!(order, CopyOrder::Store(register) if register.is_disputed())),
+        1
+    );
+}

@@ -137,6 +137,10 @@ fn in_shadow_mode_a_fence_is_told_and_not_sent() {
     assert_eq!(bench.engine.handle_request(request, Time(bench.now)), Err(RequestRefused::Shadow));
 }
 
+fn decided(bench: &Bench) -> usize {
+    bench.recorded(|event| matches!(event, Event::FenceDecided(_)))
+}
+
 /// I4: a split heals, and the witness answers before the two hosts are linked again (found by a scenario, once in many runs).
 #[test]
 fn whoever_is_only_just_heard_again_is_not_fenced_at_once() {
@@ -144,7 +148,7 @@ fn whoever_is_only_just_heard_again_is_not_fenced_at_once() {
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.live(2_500, &[b]);
     bench.wait(30_000);
-    assert!(bench.offs().is_empty() && bench.looks(1) == 0, "no quorum, no fence");
+    assert!(bench.offs().is_empty() && decided(&bench) == 0, "no quorum, no fence");
     let heals = |bench: &mut Bench| {
         // It has not heard us yet.
         let mut word = bench.word(b, bench.now * 1000, &[b]);
@@ -160,13 +164,13 @@ fn whoever_is_only_just_heard_again_is_not_fenced_at_once() {
         bench.wait(50);
     }
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    assert_eq!(bench.looks(1), 0);
+    assert_eq!(decided(&bench), 0);
     // One that stays deaf is fenced.
     for _ in 0..20 {
         heals(&mut bench);
         bench.wait(50);
     }
-    assert!(bench.looks(1) > 0);
+    assert!(decided(&bench) > 0);
 }
 
 /// I4: this host was cut off from everybody and comes back, and the witness is the first that it hears (found by a scenario, once in
@@ -178,7 +182,7 @@ fn whoever_may_be_about_to_be_heard_again_is_not_fenced_at_once() {
         let mut bench = Bench::new(2, WITNESS, &[b]);
         bench.live(2_500, &[b]);
         let mut lost_for = 0;
-        while bench.looks(1) == 0 && lost_for < 30_000 {
+        while decided(&bench) == 0 && lost_for < 30_000 {
             bench.wait(50);
             lost_for += 50;
             for ask in std::mem::take(&mut bench.asks) {

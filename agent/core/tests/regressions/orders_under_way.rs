@@ -179,3 +179,22 @@ pub(crate) fn ce58_a_cold_start_holds_the_consent_for_a_while_before_it_powers_a
     alone(&mut bench, 10_000, Verdict::Granted, Reading::On);
     assert_eq!(bench.offs(), [1]);
 }
+
+/// A BMC that restarts can take its host's network away for a moment, and read `off` meanwhile.
+#[test]
+fn ce55_a_host_that_reads_off_before_the_order_must_have_done_so_for_a_while() {
+    for (before, is_dead) in [(Reading::Off, true), (Reading::On, false)] {
+        let (b, c) = (life(1, 1), life(2, 1));
+        let mut bench = Bench::new(3, "", &[b, c]);
+        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 1_000, &[b], before, |word| {
+            word.heard = [word.electorate.iter().next().unwrap(), b, c].into_iter().collect();
+            word.view = word.heard.clone();
+        });
+        while bench.offs().is_empty() {
+            live(&mut bench, 50, &[b], Reading::Off, |_| ());
+        }
+        live(&mut bench, 200, &[b], Reading::Off, |_| ());
+        assert_eq!((bench.offs(), bench.is_dead(c)), (vec![2], is_dead));
+    }
+}

@@ -96,3 +96,41 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     assert!(bench.told().runs(VM) && !bench.has_alarm("outside the cluster"));
     assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
 }
+
+/// The host would wait for ever until the other one is no longer busy with the guest.
+#[test]
+fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
+    let mut bench = Bench::new(3, &GUEST.replace("\"vm\" }", "\"vm\", migrate = true }"), &others());
+    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    report(&mut bench, WorkloadReport::Started);
+    bench.engine.handle_leave("stopped", Time(bench.now));
+    live(&mut bench, 500, &others(), Reading::On, |word| {
+        if word.from == others()[0] {
+            word.busy.insert(VM);
+        }
+    });
+    assert!(bench.acts.contains(&(VM, WorkloadAction::Kill)), "{:?}", bench.acts);
+}
+
+#[test]
+fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_runs_it() {
+    for is_found in [false, true] {
+        let mut bench = running();
+        bench.engine.handle_leave("stopped", Time(bench.now));
+        bench.drain();
+        report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway)));
+        report(&mut bench, WorkloadReport::Stopped);
+        bench.report(WorkloadReport::Stopped);
+        live(&mut bench, 5_000, &others(), Reading::On, |_| ());
+        live(&mut bench, 11_000, &others(), Reading::On, |word| {
+            if is_found && word.from == others()[0] {
+                word.busy.insert(VM);
+            }
+        });
+        let left = bench.told();
+        assert_eq!(
+            (left.presence, left.busy.contains(VM), left.desired.stopped.contains(VM)),
+            (Presence::Left, !is_found, !is_found)
+        );
+    }
+}

@@ -131,6 +131,9 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
 fn proves_off(bench: &mut Bench, host: u8, looks: Reading) {
     for response in crate::common::fenced(looks) {
         let order = *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
+        if order.command == Command::Off && looks == Reading::Off {
+            bench.now += palisade_ladder::attempt::FLICKER.0;
+        }
         bench.answer(&order, response);
     }
 }
@@ -150,6 +153,9 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
         proves_off(&mut bench, 2, looks);
+        if looks == Reading::Unknown {
+            crate::orders_under_way::live(&mut bench, 600, &[b], Reading::Off, |_| ());
+        }
         assert!(bench.is_dead(c) && bench.offs() == [2]);
         bench.live(60_000, &[b]);
         let mut given = bench.ons();
@@ -199,9 +205,8 @@ fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
     assert!(bench.orders.is_empty() && !bench.engine.view().contains(&c));
     bench.live(1_500, &[d, e]);
     assert!(bench.engine.is_coordinator(Time(bench.now)));
-    for host in [0, 2] {
-        proves_off(&mut bench, host, Reading::Off);
-    }
+    answer_readings(&mut bench, Reading::Off);
+    crate::orders_under_way::live(&mut bench, 800, &[d, e], Reading::Off, |_| ());
     assert!(bench.is_dead(a) && bench.is_dead(c));
     assert_eq!(bench.ons(), [2]);
     assert!(bench.has_alarm("`palisade unfence a --reason TEXT`"));

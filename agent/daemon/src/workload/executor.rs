@@ -457,9 +457,18 @@ impl Executor {
                 let why = format!("a part that was removed cannot be stopped: {error}");
                 self.looked(id, Observed::Unknown { why }).into_iter().collect()
             }
-            Outcome::Stopped(result) => vec![Report::Workload(id, stopped(result))],
-            Outcome::Killed(result) => vec![Report::Workload(id, self.killed(id, result))],
-            Outcome::Migrated(result) => vec![Report::Workload(id, migrated(result))],
+            Outcome::Stopped(result) => {
+                self.migration(id).into_iter().chain([Report::Workload(id, stopped(result))]).collect()
+            }
+            Outcome::Killed(result) => self
+                .migration(id)
+                .into_iter()
+                .chain([Report::Workload(id, self.killed(id, result))])
+                .collect(),
+            Outcome::Migrated(result) => {
+                let left = result.is_ok().then(|| self.migration(id)).flatten();
+                left.into_iter().chain([Report::Workload(id, migrated(result))]).collect()
+            }
         };
         if let Some(act) = waiting {
             reports.extend(self.order(id, act));
@@ -481,6 +490,12 @@ impl Executor {
             Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep => true,
         };
         is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
+    }
+
+    /// SAFE-1: a guest that reads as stopped after an order may have been migrated away just before it.
+    fn migration(&mut self, id: WorkloadId) -> Option<Report> {
+        let has_left = self.entries.get(&id)?.parts.condition() == Some(Condition::MigratedAway);
+        has_left.then(|| self.condition(id)).flatten()
     }
 
     fn looked(&mut self, id: WorkloadId, found: Observed) -> Option<Report> {

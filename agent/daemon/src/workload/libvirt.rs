@@ -99,8 +99,9 @@ impl Drive for Domain {
             State::Off | State::ShutDown | State::Paused(_) | State::Other => {}
         }
         let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
-        *self.journey.lock().await = Journey::STARTED;
+        *self.journey.lock().await = Journey::by_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
+        *self.journey.lock().await = Journey::by_start(true);
         *self.condition.lock().unwrap_or_else(PoisonError::into_inner) = Condition::Ordinary;
         Ok(runs)
     }
@@ -167,7 +168,7 @@ impl Drive for Domain {
         let waits = self.virsh.uri == Options::LIBVIRT_URI && waits_in_migration(self.name());
         let state = if waits { Ok(State::Paused(Pause::Passing)) } else { self.state().await };
         if let Ok(state) = state {
-            let migration = self.journey.lock().await.follow(&self.virsh, state, waits).await;
+            let migration = self.journey.lock().await.follow(&self.virsh, state).await;
             let condition = Some(self.condition_of(state).await)
                 .filter(|own| *own != Condition::Ordinary)
                 .unwrap_or(migration);

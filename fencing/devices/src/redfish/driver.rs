@@ -146,7 +146,7 @@ impl Redfish {
             None => self.find_system().await?,
         };
         let mut system = self.system_at(&path).await?;
-        if let Some(stranger) = self.not_this_one(&system).await? {
+        if let Some(stranger) = self.not_this_one(&system, true).await? {
             self.system = None;
             return Err(stranger);
         }
@@ -166,11 +166,12 @@ impl Redfish {
         let Root { systems, .. } = self.body("the service root", &reply)?;
         let reply = self.read(&path_of("Systems", systems)?).await?;
         let collection: Collection = self.body("Systems", &reply)?;
+        let is_only_one = collection.members.len() == 1;
         let (mut ours, mut trouble) = (Vec::new(), None);
         for member in collection.members.into_iter().take(SYSTEMS_MAX) {
             let path = path_of("Systems", Some(member))?;
             match self.system_at(&path).await {
-                Ok(system) => match self.not_this_one(&system).await? {
+                Ok(system) => match self.not_this_one(&system, is_only_one).await? {
                     None => ours.push(path),
                     stranger => trouble = stranger,
                 },
@@ -195,7 +196,8 @@ impl Redfish {
     }
 
     /// SAFE-4: why this is another system, or one that does not say who it is. A BMC that has just started may not know that yet.
-    async fn not_this_one(&mut self, system: &System) -> Result<Option<Failure>, Failure> {
+    /// `is_meant`: the service has no other system, or the configuration names this one.
+    async fn not_this_one(&mut self, system: &System, is_meant: bool) -> Result<Option<Failure>, Failure> {
         let config = Arc::clone(&self.config);
         let wrong = |expected: &Identity, found: &Identity| Failure::WrongIdentity {
             expected: expected.clone(),
@@ -223,7 +225,10 @@ impl Redfish {
         let reply = self.read(ROOT).await?;
         let of_service = resource::uuid(self.body::<Root>("the service root", &reply)?.uuid);
         match () {
-            () if is_told(&of_service) && of_service.is_same_uuid(uuid) => Ok(None),
+            () if is_told(&of_service) && of_service.is_same_uuid(uuid) && is_meant => Ok(None),
+            () if is_told(&of_service) && of_service.is_same_uuid(uuid) => {
+                untold("UUID", "write its path in `system`, because the service has several".to_owned())
+            }
             () if is_told(&of_service) => untold(
                 "UUID",
                 format!("write the UUID of the service into the device: uuid = \"{}\"", of_service.0),

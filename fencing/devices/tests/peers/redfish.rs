@@ -209,6 +209,9 @@ async fn safe_4_a_system_without_a_uuid_is_known_by_its_service_or_its_serial_nu
     for identity in [SERVICE, "serial HA19070097"] {
         assert_eq!(off(identity).await, Ok(Response::Acknowledged), "{identity}");
     }
+    fake.state().wrong = Wrong::EmptySlot;
+    assert!(off(SERVICE).await.unwrap_err().to_string().contains("write its path in `system`"));
+    fake.state().wrong = Wrong::Nothing;
     // The service stands only for a system that has no UUID of its own.
     fake.state().uuid = OTHER;
     assert!(matches!(off(SERVICE).await, Err(Failure::WrongIdentity { .. })));

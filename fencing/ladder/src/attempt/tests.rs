@@ -14,6 +14,7 @@ fn device() -> PlannedDevice {
         doubted: false,
         power_timeout: Duration(0),
         verifies: false,
+        has_read_off: false,
     }
 }
 

@@ -20,6 +20,7 @@ fn plan(levels: &[&[u16]]) -> Plan {
         doubted: false,
         power_timeout: Duration(0),
         verifies: false,
+        has_read_off: false,
     };
     let level = |ids: &&[u16]| Level { devices: ids.iter().map(device).collect() };
     Plan {

@@ -67,7 +67,7 @@ pub struct Failure {
 /// Rules whose loss a scene shows within its own bounds and random histories do not, or late: which rule, and the scene.
 pub const SEEN: [(Mutant, &str); 10] = [
     (Mutant::LockedJoinsAnyone, "old-lineage"),
-    (Mutant::LockReleasedOnSilence, "old-lineage"),
+    (Mutant::LockReleasedOnSilence, "old-silence"),
     (Mutant::ColdStartUnconfirmed, "old-lock"),
     (Mutant::WitnessLeasesByHost, "old-ask"),
     (Mutant::OldLeftCounts, "leaving"),

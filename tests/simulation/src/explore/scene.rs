@@ -356,6 +356,13 @@ fn old_packets() -> Vec<Scene> {
             ],
         )
     };
+    let old_silence = Scene {
+        name: "old-silence",
+        words: "the same, and the decider is no longer heard just before it forms the cluster",
+        kinds: vec![D::Leak(1, 2), D::Leak(0, 2)],
+        prelude: [old_lineage.prelude.clone(), vec![(None, 12), (Some(D::Hold(0, 2)), 1)]].concat(),
+        ..old_lineage.clone()
+    };
     // b and d count c; d's word of it and one of b's are under way when both are gone. So is a's first word of its new life, from
     // before it locked on itself.
     let before_lock: Prelude = vec![
@@ -451,7 +458,7 @@ fn old_packets() -> Vec<Scene> {
             vec![D::WitnessRestart(1)],
         ],
     );
-    vec![old_lineage, old_unlocked, old_lock, leaving, old_ask]
+    vec![old_lineage, old_silence, old_unlocked, old_lock, leaving, old_ask]
 }
 
 /// What was so once is no more: words and readings that were true when they were said.

@@ -38,12 +38,17 @@ struct Reader {
     readings: Option<u32>,
     /// The end of the wrong readings, if its last reading was one.
     wrong_until: Option<Micros>,
+    /// Whether they began before that order.
+    was_wrong_before: bool,
 }
 
 impl Readers {
     /// Counts a command. Returns whether it is the second reading after an order to power off.
     pub(super) fn count(&mut self, by: usize, command: Command) -> bool {
         let reader = self.0.entry(by).or_default();
+        if command == Command::Off {
+            reader.was_wrong_before = reader.wrong_until.is_some();
+        }
         reader.readings =
             if command == Command::Off { Some(0) } else { reader.readings.map(|readings| readings + 1) };
         reader.readings == Some(2)
@@ -65,9 +70,11 @@ impl World {
             ms(FLICKER.0) * 1_000_000 / (1_000_000 + self.setup.clock_ppm[by].max(0) as u64) - ms(2);
         let machine = &mut self.machines[host];
         let reader = machine.readers.0.entry(by).or_default();
+        reader.was_wrong_before &= reader.wrong_until.is_some() && self.setup.suspect >= 1000;
+        let must_be_true = given.is_second_reading && !reader.was_wrong_before;
         reader.wrong_until = match reader.wrong_until {
             _ if !machine.power => None,
-            Some(until) => (now < until && !given.is_second_reading).then_some(until),
+            Some(until) => (now < until && !must_be_true).then_some(until),
             None => rng.chance(self.setup.chassis.flicker_permille).then(|| now + rng.below(longest)),
         };
         if reader.wrong_until.is_some() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use palisade_agent::recording::{Ending, Head};
+use palisade_agent::recording::{Ending, Head, LAYOUT};
 use palisade_client::plain;
 use palisade_core::Input;
 use palisade_core::config::Override;
@@ -152,6 +152,12 @@ fn parted(head: &Head, parting: &Parting) -> String {
         if events.is_empty() { "no decision".to_owned() } else { events.join("; ") }
     };
     text.push_str(&format!("  recorded: {}\n  now:      {}\n", list(recorded), list(decided)));
+    if head.layout < LAYOUT {
+        text.push_str(&format!(
+            "  the rules may have changed since {}. Replay it with the version that recorded it\n",
+            head.program
+        ));
+    }
     if recorded == decided {
         text.push_str("  the decisions are the same, but the actions differ. Actions in this replay:\n");
         for action in actions.iter().take(ACTIONS_SHOWN) {

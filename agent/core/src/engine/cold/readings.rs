@@ -1,9 +1,9 @@
-//! Reads the power of a host once a second, for a cold start or for an order whose fence was given up.
+//! Reads the power of a host once a second, for a cold start or for an order whose fence was given up. Also reads it once before a fence.
 
 use palisade_ladder::attempt::FLICKER;
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{Duration, HostId, Time, mutant};
+use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
 use crate::action::OrderId;
 use crate::engine::Engine;
@@ -22,7 +22,7 @@ impl Engine {
     /// `rejoin_hold` ago.
     pub(super) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
         let (devices, hold) = (self.first_level(host), self.timing().rejoin_hold.max(READ_REST));
-        let times = if mutant::on(Mutant::ColdReadsOnce) { 1 } else { times };
+        let times = if mutant::on(Mutant::ColdReadsOnce) || self.replays_older_fences { 1 } else { times };
         let is_off = |row: &Vec<Time>| {
             let is_fresh = row.last().is_some_and(|sent| self.now < sent.after(hold));
             (is_fresh && row.iter().filter(|sent| **sent >= from).count() >= times)
@@ -35,7 +35,7 @@ impl Engine {
     /// The same, and asks for the next readings when they are due.
     pub(in crate::engine) fn reads_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
         let is_off = self.has_read_off(host, from, times);
-        if is_off && mutant::on(Mutant::OldReadingCounts) {
+        if is_off && (mutant::on(Mutant::OldReadingCounts) || self.replays_older_fences) {
             return true;
         }
         let (now, reader, devices) = (self.now, self.reader_of(host), self.first_level(host));
@@ -59,6 +59,42 @@ impl Engine {
             }
         }
         is_off
+    }
+
+    /// Reads the power of a member that has been silent for half of `suspect`, if this host would fence it. So the fence of a host that has
+    /// lost its power need not wait for readings that last.
+    pub(in crate::engine) fn read_ahead(&mut self) {
+        let (view, suspect, me) = (self.quorum.view(), self.timing().suspect, self.me);
+        let is_ours = |who: &&Incarnation| {
+            view.iter().find(|other| other != who) == Some(&me) && !self.replays_older_fences
+        };
+        let last = |who: &Incarnation| Some((who.host, self.accepted(who.host).filter(|_| *who != me)?.at));
+        for (host, last) in view.iter().filter(is_ours).filter_map(last).collect::<Vec<_>>() {
+            let due = last.after(Duration(suspect.0 / 2));
+            if self.now < due {
+                self.wake_at(due);
+            } else if self.cluster.reaches_power(me.host, host)
+                && self.cold.reads.entry(host).or_default().read_ahead.replace(last) != Some(last)
+            {
+                // A fence agent takes longer than that, and the order must not wait behind a reading.
+                let is_quick = |(device, _): &(DeviceId, Duration)| {
+                    self.cluster
+                        .devices
+                        .get(usize::from(device.0))
+                        .is_some_and(|device| !device.kind.verifies())
+                };
+                for (device, _) in self.first_level(host).into_iter().filter(is_quick).collect::<Vec<_>>() {
+                    let id = self.send_to_device(host, device, Command::Read, last.after(suspect), None);
+                    self.cold.reads.entry(host).or_default().in_flight.insert(id, (device, self.now));
+                }
+            }
+        }
+    }
+
+    /// Whether this device has read `off` since the last heartbeat of its host.
+    pub(in crate::engine) fn has_read_off_ahead(&self, host: HostId, device: DeviceId) -> bool {
+        let sent = self.cold.reads.get(&host).and_then(|reads| reads.off.get(&device));
+        sent.zip(self.accepted(host)).is_some_and(|(sent, last)| *sent > last.at)
     }
 
     /// The host that asks the power devices of a silent one: this host, or each host at that site in turn that has the same configuration.

@@ -25,6 +25,7 @@ impl Engine {
         self.note_heard_again();
         self.give_up_unwanted();
         self.run_offs();
+        self.read_ahead();
         self.return_owed_power();
         self.end_power_failure();
         self.open_closed_paths();
@@ -364,7 +365,12 @@ impl Engine {
         };
         for (id, device) in self.devices_of(host, effect) {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
-            levels.entry(device.level).or_default().devices.push(device.planned(id, read_on));
+            let mut planned = device.planned(id, read_on);
+            planned.has_read_off = self.has_read_off_ahead(host, id);
+            if self.replays_older_fences {
+                (planned.power_timeout, planned.verifies) = (palisade_proto::Duration(0), false);
+            }
+            levels.entry(device.level).or_default().devices.push(planned);
         }
         let after_off = match self.cluster.fencing.after_off {
             AfterOff::On => After::On,

@@ -157,7 +157,7 @@ impl Engine {
 
     /// A member that dies during the gap may have sent an order before.
     pub(in crate::engine) fn note_gap(&mut self) {
-        if self.is_in_gap() {
+        if self.is_in_gap() && !self.replays_older_fences {
             self.begin_gap();
         }
     }

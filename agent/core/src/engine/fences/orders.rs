@@ -119,7 +119,9 @@ impl Engine {
     }
 
     fn dispatch(&mut self, purpose: Purpose, order: Order) {
-        let cuts_power = order.command == Command::Off && self.effect_of(order.device) == Effect::Power;
+        let cuts_power = order.command == Command::Off
+            && self.effect_of(order.device) == Effect::Power
+            && !self.replays_older_fences;
         let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
         if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
@@ -266,7 +268,7 @@ impl Engine {
     /// Whether an answer belongs in the journal. A slow BMC is read ten times a second.
     fn is_news(&mut self, device: DeviceId, answer: &Result<Response, Failure>) -> bool {
         if let Ok(Response::Reads(reads @ (Reading::On | Reading::Unknown))) = answer {
-            return self.fences.recorded.insert(device, *reads) != Some(*reads);
+            return self.fences.recorded.insert(device, *reads) != Some(*reads) || self.replays_older_fences;
         }
         self.fences.recorded.remove(&device);
         true

@@ -175,7 +175,7 @@ impl Engine {
         if leaving.how != ExitKind::Restart && self.membership.presence != Presence::Left {
             let running: Vec<WorkloadId> = self.workloads.here().keys().copied().collect();
             running.into_iter().for_each(|id| self.give_away(id, WorkloadReason::HostLeaves));
-            if self.awaits_arrivals() || !self.workloads.here().is_empty() {
+            if self.awaits_arrivals() || self.awaits_migrated() || !self.workloads.here().is_empty() {
                 return;
             }
             self.stop_outside_workloads();

@@ -202,8 +202,34 @@ impl Engine {
         }
     }
 
+    /// The same for a copy that went on alone, after a loss of which the running primary has never heard. A reboot has ended that split.
+    fn dispute_unheard_losses(&mut self) {
+        let is_unheard = |(id, copy): (&WorkloadId, &LocalCopy)| {
+            let is_new = copy.looked
+                && !copy.stored.losses.is_empty()
+                && !copy.stored.is_disputed()
+                && !self.workloads.disputed.contains(*id);
+            let primary = is_new.then(|| self.runner(*id)).flatten()?;
+            let theirs = &self.notice_in(self.heartbeat_of(primary)?, *id)?.register;
+            let is_unheard = theirs.by == Some(primary)
+                && copy.stored.knows_losses_of(theirs)
+                && !theirs.knows_losses_of(&copy.stored);
+            is_unheard.then_some((*id, primary))
+        };
+        for (id, primary) in self.workloads.copies.iter().filter_map(is_unheard).collect::<Vec<_>>() {
+            let (name, here, there) = (self.what(id), self.name(self.me.host), self.name(primary.host));
+            let what = format!(
+                "workload {name} has run on {here} while {there} went on with it. Both copies are kept. Check its data"
+            );
+            self.tell_split_brain(Some(id), &what);
+            self.workloads.disputed.insert(id);
+            self.save();
+        }
+    }
+
     /// Stores that beside each such copy, as soon as its workload has ended here.
     fn store_disputes(&mut self) {
+        self.dispute_unheard_losses();
         for id in self
             .workloads
             .disputed

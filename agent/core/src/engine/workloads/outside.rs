@@ -4,6 +4,7 @@
 //! SAFE-1: this host keeps its claim for as long as a member could start such a workload. When the claim has to end, the workload is marked
 //! as stopped in the whole cluster, so that only an operator starts it.
 
+use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
 
@@ -30,13 +31,19 @@ impl Engine {
         }
     }
 
-    /// libvirt says that a guest which this host runs was migrated away.
+    /// libvirt says that a guest which this host runs or stops was migrated away. The agent's own migrations have their own rules.
     pub(super) fn hold_migrated(&mut self, id: WorkloadId) {
-        if self.workloads.here.get(&id) == Some(&LocalWorkload::Running)
-            && !mutant::on(Mutant::MigratedRestarts)
-        {
+        use LocalWorkload::{Broken, Running, Stopping};
+        let was_here = matches!(self.workloads.here.get(&id), Some(Running | Broken(_) | Stopping { .. }));
+        if was_here && !self.has_begun_migration(id) && !mutant::on(Mutant::MigratedRestarts) {
             self.workloads.outside.insert(id, Outside::Migrated(self.now));
         }
+    }
+
+    /// Whether a member may be about to find a guest. A host that left now would have to mark the guest as stopped.
+    pub(in crate::engine) fn awaits_migrated(&self) -> bool {
+        self.held()
+            .any(|(_, why)| matches!(why, Outside::Migrated(since) if self.now < since.after(SEEN_WITHIN)))
     }
 
     /// This host is about to say `left`.
@@ -44,7 +51,9 @@ impl Engine {
         if mutant::on(Mutant::OutsideLeftBehind) {
             return self.workloads.outside.clear();
         }
-        for (id, _) in self.held().collect::<Vec<_>>() {
+        // Its last heartbeats name all of them, so that the alarms go on at the other hosts.
+        for id in self.workloads.outside.keys().copied().collect::<Vec<_>>() {
+            self.workloads.outside.insert(id, Outside::Removed);
             self.keep_stopped(id);
         }
     }
@@ -65,6 +74,9 @@ impl Engine {
     }
 
     pub(in crate::engine) fn run_outside(&mut self) {
+        if self.membership.presence() == Presence::Left {
+            return;
+        }
         for (id, why) in self.workloads.outside.clone() {
             let next = self.next_outside(id, why);
             self.dirty |= next.is_none();
@@ -76,18 +88,18 @@ impl Engine {
             let (id, name, here) = (workload.id, &workload.name, self.name(self.me.host));
             let start = || {
                 format!(
-                    "To start it here, first shut it down there, then run `palisade workload start {name} --reason TEXT`"
+                    "To start it in the cluster, first shut it down where it runs, then run `palisade workload start {name} --reason TEXT`"
                 )
             };
             let is_stray = self.guest(id).is_some_and(|guest| guest.has_arrived)
                 && !workload.hosts.contains(&self.me.host);
             let what = match self.workloads.outside.get(&id) {
                 Some(Outside::Missing) => Some(format!(
-                    "guest {name} was migrated from {here} to a host outside the cluster, so no host starts it. Migrate it back to one of its `hosts`. {}",
+                    "guest {name} was migrated from {here} to a host outside the cluster, so no host starts it. Migrate it back to one of its `hosts`. An agent that starts on that other host kills the guest. {}",
                     start()
                 )),
                 Some(Outside::LeftWith(host)) => Some(format!(
-                    "workload {name} may still run on {}, which has left the cluster, so no host starts it. To leave it there, remove it from cluster.toml on all hosts. {}",
+                    "workload {name} may still run on {}, which has left the cluster, or on a host to which it was migrated. So no host starts it. To leave it there, remove it from cluster.toml on all hosts. {}",
                     self.name(*host),
                     start()
                 )),

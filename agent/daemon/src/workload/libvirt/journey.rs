@@ -6,7 +6,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use palisade_core::guest::Condition;
 
 use super::super::{Options, STATUS_TIMEOUT};
-use super::states::State;
+use super::states::{Pause, State};
 use super::virsh::Virsh;
 
 /// libvirt notes here when each process of a domain begins and ends (`qemuLogOperation` and `qemuProcessStop` in its source).
@@ -22,15 +22,23 @@ pub(super) struct Journey {
 }
 
 impl Journey {
-    pub(super) const STARTED: Self = Self { had_process: Some(true), is_by_migration: false };
+    /// The agent starts the guest, or has started it.
+    pub(super) fn by_start(has_process: bool) -> Self {
+        Self { had_process: Some(has_process), is_by_migration: false }
+    }
 
-    /// Takes the state of each look. `waits`: libvirt has paused the guest for a migration, and should not be disturbed.
-    pub(super) async fn follow(&mut self, virsh: &Virsh, state: State, waits: bool) -> Condition {
+    /// Takes the state of each look.
+    pub(super) async fn follow(&mut self, virsh: &Virsh, state: State) -> Condition {
         let has_process = !state.is_off();
+        // libvirt says `starting up` at the beginning of a migration too. The reason is known when the guest runs.
+        if self.had_process == Some(false) && state == State::Paused(Pause::Passing) {
+            self.is_by_migration = false;
+            return Condition::Arrived;
+        }
         let is_by_migration = match (self.had_process, has_process) {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
-            (Some(false), true) => waits || says_migration(virsh).await == Some(true),
+            (Some(false), true) => says_migration(virsh).await == Some(true),
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
             (Some(true), false) => has_logged_migration(virsh) || says_migration(virsh).await == Some(true),
             (None, false) => has_logged_migration(virsh),
@@ -47,7 +55,7 @@ impl Journey {
 /// The reasons are those of `tools/virsh-domain-monitor.c`.
 async fn says_migration(virsh: &Virsh) -> Option<bool> {
     let state = virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await.ok()?;
-    Some(["(migrated)", "(migrating)", "(post-copy)"].iter().any(|reason| state.contains(reason)))
+    Some(["(migrated)", "(post-copy)"].iter().any(|reason| state.contains(reason)))
 }
 
 fn has_logged_migration(virsh: &Virsh) -> bool {

@@ -51,7 +51,10 @@ pub(in super::super) fn by_hand(course: &Course<'_>, now: &Now<'_>) -> String {
 /// Another host has taken the order.
 pub(in super::super) fn wanted(wanted: &Fact<'_, Desired>, now: &Now<'_>) -> String {
     let did = if matches!(now, Now::Stopped) { "stopped it" } else { "let it run again" };
-    format!("an operator {did}, as {} reports", person(&wanted.by))
+    match wanted.by.strip_prefix("the agent, because ") {
+        Some(why) => format!("the agent {did}: {why}"),
+        None => format!("an operator {did}, as {} reports", person(&wanted.by)),
+    }
 }
 
 pub(in super::super) fn drained(host: &str) -> String {
