@@ -48,10 +48,10 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
     passes(sim::Plot::Misjudged, 0..20);
 }
 
-/// SAFE-4: a BMC does not answer the look, and then reads `off` for a moment.
+/// SAFE-4: a BMC reads `off` for a moment. It has not answered the look, it was read ahead late, or that reading was for an earlier fence.
 #[test]
-fn seed_with_a_bmc_that_restarts_proves_nothing_too_early() {
-    assert_eq!(sim::run(562, false).failure, None);
+fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
+    assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
 }
 
 /// I5: hosts that lose each other by turns never power each other off.

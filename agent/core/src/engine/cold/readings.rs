@@ -91,10 +91,17 @@ impl Engine {
         }
     }
 
-    /// Whether this device has read `off` since the last heartbeat of its host.
+    /// Whether this device has read `off` since the last heartbeat of its host, and long enough ago.
     pub(in crate::engine) fn has_read_off_ahead(&self, host: HostId, device: DeviceId) -> bool {
+        let lasted = FLICKER.min(Duration(self.timing().suspect.0 * 2 / 5));
         let sent = self.cold.reads.get(&host).and_then(|reads| reads.off.get(&device));
-        sent.zip(self.accepted(host)).is_some_and(|(sent, last)| *sent > last.at)
+        sent.zip(self.accepted(host))
+            .is_some_and(|(sent, last)| *sent > last.at && self.now >= sent.after(lasted))
+    }
+
+    /// Such a reading serves one fence, whose own readings are newer.
+    pub(in crate::engine) fn forget_reading_ahead(&mut self, host: HostId) {
+        self.cold.reads.get_mut(&host).into_iter().for_each(|reads| reads.off.clear());
     }
 
     /// The host that asks the power devices of a silent one: this host, or each host at that site in turn that has the same configuration.

@@ -314,6 +314,7 @@ impl Engine {
     ) {
         let plan =
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
+        self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
         let victim = self.who(who);
         self.record(record::FenceDecided { victim, because, reason: Some(reason) });
