@@ -302,3 +302,26 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
         Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use palisade_core::record::Subject;
+
+    use super::*;
+
+    #[test]
+    fn a_split_brain_is_sent_at_once_and_once_for_both_hosts() {
+        let [of_a, of_b] = ["a", "b"].map(|host| {
+            let mut status = Status { host: host.to_owned(), quorate: true, ..Status::default() };
+            let about = Subject {
+                host: Some(host.to_owned()),
+                workload: Some("db".to_owned()),
+                ..Subject::default()
+            };
+            status.add_alarm_about(AlarmCode::SplitBrain, about, "split brain".to_owned());
+            let (seen, hold) = seen(Verdict::of(&status).problems.first().unwrap(), &status);
+            (seen.key, seen.event, hold)
+        });
+        assert_eq!((&of_a.0, of_a.1, of_a.2), (&of_b.0, NotifyEvent::Down, Duration::ZERO));
+    }
+}

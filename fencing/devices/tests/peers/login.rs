@@ -302,3 +302,14 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
         assert_eq!(told.split_whitespace().nth(2), Some("01"), "{lost:#x}: {told}");
     }
 }
+
+/// The login and the three questions after it take longer than one `deadline`.
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn a_bmc_that_needs_a_second_for_each_request_is_proven() {
+    let bmc = Bmc::pyghmi();
+    bmc.knob("slow_login", "0.8");
+    bmc.knob("slow", "1");
+    let proven = bmc.device(CipherSuite::Suite3).prove_within(DEADLINE).await;
+    assert!(matches!(proven, Ok(Response::Proven(_))), "{proven:?}");
+}

@@ -141,8 +141,10 @@ impl Engine {
 
     /// Whether this host has been without a quorum for so long that other hosts may have had one.
     fn is_in_gap(&self) -> bool {
-        self.is_admitted()
-            && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(self.timing().suspect))
+        // A majority waits for a lease when it drops a host that is still heard. No order for all of it fits into that time.
+        let (view, voters) = (self.quorum.view().len(), self.electorate.counted().len());
+        let gap = self.timing().suspect.times(if view < voters && view * 2 > voters { 2 } else { 1 });
+        self.is_admitted() && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(gap))
     }
 
     /// The quorum is back. Until the other members have been heard, any of them may have ordered this host off.
