@@ -61,7 +61,7 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
 /// never stood waits for it as for one that has announced a restart (found by exploration: it cut the power of a host whose
 /// agent was being restarted), and then waits no more.
 #[test]
-pub(crate) fn whoever_may_be_restarting_unheard_is_not_fenced() {
+pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
     let (b, c) = (life(1, 1), life(2, 1));
     let hold = |bench: &Bench| bench.cluster.timing.restart_hold.0;
     // c is not heard at all.
