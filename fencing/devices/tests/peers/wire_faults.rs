@@ -52,10 +52,10 @@ const FIRST_COPY: Duration = Duration::from_millis(200);
 type Row = (Fault, Duration, &'static [&'static str]);
 
 /// Each command ends in time with one of the names. `begin` begins the fault anew.
-async fn each_is_named(kind: &str, row: Row, device: &mut impl Device, mut begin: impl AsyncFnMut()) {
+async fn each_is_named<D: Device>(kind: &str, row: Row, device: &mut D, mut begin: impl AsyncFnMut(&mut D)) {
     let (fault, wait, expected) = row;
     for command in [Command::Prove, Command::Read, Command::Off] {
-        begin().await;
+        begin(device).await;
         let deadline = Instant::now() + wait;
         let answer = in_time(&format!("{kind}: {fault:?}"), device, command, deadline.into()).await;
         let Err(failure) = answer else { panic!("{kind}: {fault:?}, {command:?}: {answer:?}") };
@@ -109,7 +109,7 @@ async fn over_connections<D: Device>(
             if is_warm {
                 assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind}");
             }
-            each_is_named(kind, row, &mut device, async || link.goes(row.0).await).await;
+            each_is_named(kind, row, &mut device, async |_| link.goes(row.0).await).await;
             if row.0 == Fault::Closed {
                 link = Link::start(&link.place, peer).await;
             }
@@ -180,11 +180,16 @@ async fn over_datagrams<D: Device>(kind: &str, peer: SocketAddr, device: impl Fn
         for row in table {
             let (proxy, condition, address) = proxy(peer).await;
             let (mut proxy, mut closed) = (Some(proxy), None);
-            let mut device = device(address);
+            let new_device = || device(address);
+            let mut device = new_device();
             if is_warm {
                 assert!(run(&mut device, Command::Prove).await.is_ok(), "{kind}");
             }
-            each_is_named(kind, row, &mut device, async || {
+            each_is_named(kind, row, &mut device, async |device| {
+                // A driver keeps the steps of its login, so the halves of three commands can add up to a whole one.
+                if !is_warm && matches!(row.0, Fault::Stops(_)) {
+                    *device = new_device();
+                }
                 condition.goes(row.0);
                 if row.0 == Fault::Closed {
                     proxy = None;
