@@ -212,8 +212,10 @@ impl<'a> Effect<'a> {
         let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
         status.workload_named(name).filter(|workload| workload.on.is_empty())?;
         let failed = status.active_alarms().find(|alarm| {
-            matches!(alarm.code, AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere)
-                && alarm.is_about_workload(name)
+            matches!(
+                alarm.code,
+                AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere | AlarmCode::WorkloadOutside
+            ) && alarm.is_about_workload(name)
         });
         failed.map(|alarm| alarm.what)
     }

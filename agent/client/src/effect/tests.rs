@@ -73,12 +73,14 @@ fn a_start_is_done_when_a_host_runs_the_workload_and_not_when_it_claims_it() {
         status.workloads[0].check = state.map(|state| CheckStatus { state, why: None });
         assert_eq!(Effect::Answers("db").progress(&status).is_done(), is_done);
     }
-    let mut status = status(&[], &[]);
-    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
-    status.add_alarm_about(AlarmCode::RunsNowhere, about, "workload db runs nowhere".to_owned());
-    assert_eq!(Effect::Runs("db").alarm(&status), Some("workload db runs nowhere"));
-    status.workloads[0].on.push("b".to_owned());
-    assert_eq!(Effect::Runs("db").alarm(&status), None, "b tries it again");
+    for code in [AlarmCode::RunsNowhere, AlarmCode::WorkloadOutside] {
+        let mut status = status(&[], &[]);
+        let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+        status.add_alarm_about(code, about, "workload db runs nowhere".to_owned());
+        assert_eq!(Effect::Runs("db").alarm(&status), Some("workload db runs nowhere"));
+        status.workloads[0].on.push("b".to_owned());
+        assert_eq!(Effect::Runs("db").alarm(&status), None, "b tries it again");
+    }
 }
 
 #[test]

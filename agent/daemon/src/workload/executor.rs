@@ -312,7 +312,10 @@ impl Executor {
     fn begin_or_wait(&mut self, id: WorkloadId, act: WorkloadAction) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if !Task::Order(act).only_reads() {
-            entry.condition = Condition::Ordinary;
+            // The driver says this until the guest has run here again, and the engine would take it for a new migration.
+            if entry.condition != Condition::MigratedAway {
+                entry.condition = Condition::Ordinary;
+            }
             self.checks.end(id);
         }
         // libvirt reports the end of a guest by itself.
@@ -429,6 +432,9 @@ impl Executor {
             return Vec::new();
         }
         let waiting = entry.waiting.take();
+        if matches!(outcome, Outcome::Started(Ok(_))) {
+            entry.condition = Condition::Ordinary;
+        }
         let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
         let mut reports = match outcome {
             Outcome::Autostart(found, lacks) => {

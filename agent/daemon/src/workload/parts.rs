@@ -379,6 +379,15 @@ fn together(seen: Vec<(&str, Observed)>) -> Observed {
 }
 
 #[cfg(test)]
+impl Parts {
+    /// The same parts with another driver for the first one.
+    pub(super) fn driven_by(mut self, driver: Driver) -> Self {
+        Arc::get_mut(&mut self.parts[0]).unwrap().driver = driver;
+        self
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use palisade_core::config::part;
 

@@ -1,7 +1,10 @@
-//! The order of several tasks for one workload, and their reports. The workloads are real programs.
+//! The order of several tasks for one workload, and their reports. The workloads are real programs, except one fake guest.
 
 use std::fs;
+use std::sync::Mutex;
 
+use super::super::Autostart;
+use super::super::driver::{Drive, StartError};
 use super::super::tests::{Bench, SERVICE, STUBBORN, alive};
 use super::*;
 use crate::testing::run;
@@ -415,5 +418,60 @@ fn safe_1_a_kill_ends_a_removed_part_that_still_stops() {
         test.order(WorkloadAction::Kill);
         assert_eq!(test.all().await[0], WorkloadReport::Stopped);
         assert!(!pids.iter().any(|pid| alive(pid)));
+    });
+}
+
+/// A fake guest that is migrated away as soon as it has started. The value says whether it can start.
+struct Restless(Arc<Mutex<bool>>);
+
+#[async_trait::async_trait]
+impl Drive for Restless {
+    async fn start(&self) -> Result<(), StartError> {
+        self.0.lock().unwrap().then_some(()).ok_or_else(|| StartError::NotBegun("no disk".to_owned()))
+    }
+    async fn start_and_look(&self) -> Result<bool, StartError> {
+        self.start().await.map(|()| true)
+    }
+    async fn stop(&self) -> Result<(), String> {
+        Ok(())
+    }
+    async fn kill(&self) -> Result<(), String> {
+        Ok(())
+    }
+    async fn status(&self) -> Observed {
+        Observed::Stopped
+    }
+    async fn autostart(&self) -> Autostart {
+        Autostart::Off
+    }
+    fn condition(&self) -> Option<Condition> {
+        Some(Condition::MigratedAway)
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn safe_1_each_migration_is_reported_and_only_once() {
+    let bench = Bench::in_session();
+    run(async {
+        let mut test = Test::of(&bench, SERVICE).idle().await;
+        let can_start = Arc::new(Mutex::new(false));
+        let entry = test.executor.entries.get_mut(&W).unwrap();
+        entry.parts =
+            Arc::new(Parts::new(&entry.spec, &bench.host()).driven_by(Restless(can_start.clone()).into()));
+        let mut migrations = async |orders: &[WorkloadAction]| {
+            orders.iter().for_each(|order| test.order(*order));
+            let migrated = WorkloadReport::Guest(GuestReport::Condition(Condition::MigratedAway));
+            test.all().await.iter().filter(|report| **report == migrated).count()
+        };
+        assert_eq!(migrations(&[WorkloadAction::Look]).await, 1);
+        assert_eq!(
+            migrations(&[WorkloadAction::Start, WorkloadAction::Stop]).await,
+            0,
+            "it has not run since"
+        );
+        *can_start.lock().unwrap() = true;
+        assert_eq!(migrations(&[WorkloadAction::Start]).await, 0);
+        assert_eq!(migrations(&[WorkloadAction::Stop]).await, 1);
     });
 }
