@@ -31,8 +31,8 @@ impl Forecast<'_> {
             let devices = cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
             let (working, failing): (Vec<&Device>, Vec<&Device>) =
                 devices.partition(|device| fence.devices.contains(&device.name));
-            let deadline = working.iter().map(|device| device.deadline.0).max().unwrap_or(0);
-            spared + deadline + timing.order_deadline.0 * failing.len() as u64
+            let switching = working.iter().map(|device| device.power_timeout.0).max().unwrap_or(0);
+            spared + switching + timing.order_deadline.0 * failing.len() as u64
         };
         let sudden = self.lives.iter().zip(fences).filter(|_| !self.departure.is_planned());
         // The loss is noticed after `suspect`, and the quorum for the new view takes up to a lease.

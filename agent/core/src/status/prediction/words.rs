@@ -383,7 +383,7 @@ impl Obstacle {
             Self::TakeoverFails(why) => format!("{host} cannot take over ({why})"),
             Self::Unreported => format!("{host} has not reported whether it can take over"),
             Self::BeyondMaxLoss(ms) => format!(
-                "{host} would lack the writes of {} s by the time of the proof, which is more than `max_loss`",
+                "{host} could lack the writes of {} s by the time of the proof, which is more than `max_loss`",
                 ms.div_ceil(1000)
             ),
         }
