@@ -402,11 +402,15 @@ impl DeviceAttempt {
             .off_since
             .or(Some((now, self.off_must_last(self.is_power() && !self.device.has_read_off))))
             .filter(|_| reads == Reading::Off);
-        match (reads, self.goal) {
+        let looks_again = match self.goal {
             // One wrong reading must not cost a host its power.
-            (Reading::Off, Goal::Off(Opening::OnlyIfOff))
-                if is_first_off && self.is_power() && !mutant::on(Mutant::OneLookFindsOff) =>
-            {
+            Goal::Off(Opening::OnlyIfOff) => !mutant::on(Mutant::OneLookFindsOff),
+            // A host that was off before the order stays off, and spends no budget.
+            Goal::Off(Opening::LookFirst) => !self.device.has_read_off,
+            Goal::Off(Opening::CutAtOnce) | Goal::On => false,
+        };
+        match (reads, self.goal) {
+            (Reading::Off, _) if is_first_off && self.is_power() && looks_again => {
                 self.go(Step::Look, now.after(FLICKER));
                 None
             }

@@ -187,6 +187,11 @@ pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
         bench.live(1_300, &[b]);
+        if reads == Reading::Off {
+            let look = *bench.orders.last().unwrap();
+            bench.answer(&look, Response::Reads(reads));
+            bench.live(palisade_ladder::attempt::FLICKER.0, &[b]);
+        }
         let look = *bench.orders.last().unwrap();
         bench.answer(&look, Response::Reads(reads));
         assert_eq!(bench.offs(), [2]);

@@ -191,10 +191,9 @@ fn ce55_a_host_that_reads_off_before_the_order_must_have_done_so_for_a_while() {
             word.heard = [word.electorate.iter().next().unwrap(), b, c].into_iter().collect();
             word.view = word.heard.clone();
         });
-        while bench.offs().is_empty() {
-            live(&mut bench, 50, &[b], Reading::Off, |_| ());
-        }
-        live(&mut bench, 200, &[b], Reading::Off, |_| ());
-        assert_eq!((bench.offs(), bench.is_dead(c)), (vec![2], is_dead));
+        live(&mut bench, 350, &[b], Reading::Off, |_| ());
+        assert_eq!(bench.is_dead(c), is_dead);
+        live(&mut bench, 500, &[b], Reading::Off, |_| ());
+        assert_eq!((bench.offs(), bench.is_dead(c)), (vec![2], true));
     }
 }

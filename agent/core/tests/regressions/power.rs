@@ -129,12 +129,14 @@ fn power_that_is_being_given_back_outlasts_a_reload() {
 
 /// Answers the look, the off and the reading after it for this host, whichever order is the last of its.
 fn proves_off(bench: &mut Bench, host: u8, looks: Reading) {
+    let last =
+        |bench: &Bench| *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
+    if looks == Reading::Off {
+        bench.answer(&last(bench), Response::Reads(looks));
+        bench.live(palisade_ladder::attempt::FLICKER.0, &[life(1, 1)]);
+    }
     for response in crate::common::fenced(looks) {
-        let order = *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
-        if order.command == Command::Off && looks == Reading::Off {
-            bench.now += palisade_ladder::attempt::FLICKER.0;
-        }
-        bench.answer(&order, response);
+        bench.answer(&last(bench), response);
     }
 }
 

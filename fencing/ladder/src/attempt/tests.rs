@@ -196,6 +196,27 @@ fn a_bmc_must_read_off_for_longer_than_it_can_do_so_wrongly() {
     assert_eq!(proven_after(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
 }
 
+/// SAFE-8: the BMC switches at once, so no reading after the order can correct the look.
+#[test]
+fn one_wrong_look_does_not_make_a_running_host_already_off() {
+    for (wrong_for, is_cut) in [(FLICKER.0 - 1, true), (u64::MAX, false)] {
+        let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
+        let mut course = DeviceAttempt::new(device, Goal::Off(Opening::LookFirst), 0, NOW, Time(100_000));
+        let (mut now, mut is_ordered) = (NOW, false);
+        while let Some(order) = course.poll_order(now) {
+            is_ordered |= order.command == Command::Off;
+            let answer = match order.command {
+                Command::Read if is_ordered || now.since(NOW).0 < wrong_for => Response::Reads(Reading::Off),
+                Command::Read => Response::Reads(Reading::On),
+                Command::Off | Command::On | Command::Prove => Response::Acknowledged,
+            };
+            course.handle_answer(order.command, order.attempt, Ok(answer), now);
+            now = course.wake().unwrap_or(now);
+        }
+        assert_eq!((word(&course), course.switched(), now.since(NOW)), ("REACHED", is_cut, FLICKER));
+    }
+}
+
 #[test]
 fn a_device_is_tried_as_often_as_planned_and_no_more() {
     let mut course = course(Goal::Off(Opening::CutAtOnce));
