@@ -1,4 +1,5 @@
-//! The locks of a restic repository. A lock is removed only if restic itself calls it stale, or if its host is proven dead.
+//! The locks of a restic repository. Only restic decides which locks are stale: a lock has just the name of its host, and a host of
+//! another cluster may have the name of a dead one.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -42,10 +43,7 @@ impl Restic<'_> {
             }
             // Removes the locks of dead processes of this host, and those that are older than 30 min.
             self.ask(&["unlock"], run)?;
-            let locks = self.locks(run)?;
-            let dead = crate::agent::status().map(|status| status.dead).unwrap_or_default();
-            let is_dead = |lock: &&Lock| dead.contains(&lock.hostname);
-            match locks.iter().find(|lock| !is_dead(lock)) {
+            match self.locks(run)?.first() {
                 Some(Lock { time, hostname, pid }) if last_attempt => {
                     let time = crate::time::parse(time).map_or_else(|| time.clone(), crate::time::shown);
                     return Err(Stopped::failed(
@@ -57,8 +55,7 @@ impl Restic<'_> {
                 }
                 None if last_attempt => return Ok(ended),
                 Some(_) => run.pause(RETRY_DELAY)?,
-                None if locks.is_empty() => {}
-                None => drop(self.ask(&["unlock", "--remove-all"], run)?),
+                None => {}
             }
             last_attempt = begun.elapsed() > patience;
         }
