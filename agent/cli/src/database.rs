@@ -14,21 +14,17 @@ use std::process::Command;
 use clap::ValueEnum;
 use palisade_os::program::{self, Output, TimeLimit};
 use palisade_postgres::Cluster;
+use palisade_postgres::files::START_FILE;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::command::Failure;
-use crate::this_host::output_of;
+use crate::this_host::answer_of;
 pub(crate) use facts::DatabaseFacts;
 pub(crate) use files::{configuration, receive};
 pub(crate) use needs::{Findings, Needs, size};
 pub(crate) use origin::{Origin, examine};
 pub(crate) use port::Route;
-
-/// The file that says whether Debian starts a cluster at boot.
-const START: &str = "start.conf";
-/// The file in the data directory that `ALTER SYSTEM` writes.
-const ALTERED: &str = "postgresql.auto.conf";
 
 /// One step on one host. Its input and its answer are JSON.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -56,7 +52,7 @@ pub(crate) enum Step {
 /// Takes a step, and returns its answer.
 pub(crate) fn take_step(cluster: &Cluster, step: Step, input: &[u8]) -> Result<String, Failure> {
     let done = match step {
-        Step::Look => return json(&DatabaseFacts::of(cluster)),
+        Step::Look => return json(&DatabaseFacts::of(cluster).map_err(Failure::failed)?),
         Step::Check => return json(&read::<Needs>(input)?.check(cluster)),
         Step::Listen => read::<Route>(input)?.listen(),
         Step::Connect => read::<Route>(input)?.connect(),
@@ -79,15 +75,15 @@ pub(crate) fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, Failure> {
 
 /// From now on, Debian does not start the cluster at boot.
 pub(crate) fn disable_autostart(cluster: &Cluster) -> Result<(), String> {
-    let path = cluster.config_folder().join(START);
+    let path = cluster.config_folder().join(START_FILE);
     fs::write(&path, "manual\n").map_err(at(&path))?;
     reload_units();
     Ok(())
 }
 
-/// systemd's generator reads [`START`], and makes the link of the unit anew.
+/// systemd's generator reads [`START_FILE`], and makes the link of the unit anew.
 fn reload_units() {
-    drop(output_of("systemctl", &["daemon-reload"]));
+    drop(answer_of("systemctl", &["daemon-reload"]));
 }
 
 pub(crate) fn stop(cluster: &Cluster) -> Result<(), String> {

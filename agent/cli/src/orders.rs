@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{HostState, Status, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET, routes};
+use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
 
@@ -70,10 +71,21 @@ fn send_accepted(socket: &Path, verb: Verb, body: &OrderBody, yes: bool) -> Ende
     send(socket, verb, body)
 }
 
-/// The protection that the order would take away. Empty if the agent cannot tell: then the order itself fails, or the agent is of an
-/// earlier release.
+/// The protection that the order would take away.
 pub(crate) fn losses(socket: &Path, verb: Verb, body: &OrderBody) -> Vec<String> {
-    routes::losses(verb, body).send(socket).map(|answer| answer.losses).unwrap_or_default()
+    routes::losses(verb, body)
+        .send(socket)
+        .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
+}
+
+/// An agent that does not run, or rejects the question, also rejects the order, and says why then. An agent of an earlier release rejects
+/// only the question.
+fn unknown_losses(error: &AgentError) -> Vec<String> {
+    error
+        .may_have_effect()
+        .then(|| format!("what this order takes away is unknown: {error}"))
+        .into_iter()
+        .collect()
 }
 
 pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
@@ -273,6 +285,14 @@ mod tests {
                 assert_eq!(give_for(verb, name, length, "x", false).unwrap_err().status, 2, "{length}");
             }
         }
+    }
+
+    #[test]
+    fn a_host_that_cannot_be_asked_does_not_mean_that_nothing_is_lost() {
+        let losses =
+            |status| unknown_losses(&AgentError::Refused { status, why: "b cannot be asked".to_owned() });
+        assert_eq!(losses(502), ["what this order takes away is unknown: b cannot be asked"]);
+        assert_eq!(losses(404), [""; 0]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statfs::statfs;
 
-use crate::this_host::output_of;
+use crate::this_host::unit_property;
 
 /// Services that keep data, and where their packages put them. The part of the unit's name before `@`, `-` or `.` counts.
 const FOLDERS: [(&str, &str); 35] = [
@@ -61,11 +61,11 @@ const SHARED: [u32; 10] = [
 ];
 
 /// The first folder with data of this unit that lies on a file system of this host alone.
-pub(crate) fn folder(unit: &str) -> Option<PathBuf> {
-    let state = output_of("systemctl", &["show", "-P", "StateDirectory", unit]);
+pub(crate) fn folder(unit: &str) -> Result<Option<PathBuf>, String> {
+    let state = unit_property(unit, "StateDirectory")?.unwrap_or_default();
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let folders = folders(unit, &state, &read("/etc/exports"), &read("/etc/samba/smb.conf"));
-    folders.into_iter().find(|folder| folder.is_dir() && is_local(folder))
+    Ok(folders.into_iter().find(|folder| folder.is_dir() && is_local(folder)))
 }
 
 /// Where a unit may have data. `state` is its `StateDirectory`; `exports` and `shares` are the files of the NFS and the Samba server.

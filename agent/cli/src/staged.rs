@@ -1,11 +1,7 @@
-//! Files from another host: laid out, checked, taken, and put back.
-//!
-//! Files arrive beside the real ones, as NAME.new. They replace the real ones once every host has checked them. The previous files
-//! stay as NAME.old until every agent uses the new ones.
+//! The checks of the files that `palisade push` has sent from another host, before they replace those of this host.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
@@ -14,6 +10,7 @@ use palisade_client::guests::is_volume;
 use palisade_core::config::part::{HandOver, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
+use palisade_os::staged::StagedFile;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -22,7 +19,7 @@ use crate::guests::copied::status_of;
 use crate::losses::{self, Losses};
 use crate::objections::{self, Judged};
 use crate::parcel::{self, Packed};
-use crate::this_host::{self, output_of};
+use crate::this_host::{self, unit_property};
 
 /// The answer of a host to files that have arrived.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,23 +31,13 @@ pub(crate) struct Staged {
     pub(crate) running: Vec<String>,
 }
 
-/// The file that a name stands for, whether or not it is a link.
-fn real(path: &Path) -> PathBuf {
-    fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
-}
-
-fn beside(path: &Path, ending: &str) -> PathBuf {
-    let mut name = real(path).into_os_string();
-    name.push(ending);
-    PathBuf::from(name)
-}
-
 /// Lays the files out, has them checked, and leaves the real ones as they were. The last file is the configuration. Returns what was not
 /// replaced, and what may keep a workload from starting here.
 pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, Failure> {
     let (mut notes, mut lent) = (Vec::new(), Vec::new());
     for file in files {
-        clear(file.path);
+        let staged = StagedFile::of(file.path);
+        staged.clear();
         let there = fs::read(file.path).ok().map(Zeroizing::new);
         match fate(file, there.as_ref().map(|there| there.as_slice()), config) {
             Fate::Same => {}
@@ -59,12 +46,11 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
                 file.path.display()
             )),
             Fate::New => {
-                let new = beside(file.path, ".new");
                 let mode = match fs::metadata(file.path) {
                     Ok(there) if file.mode != parcel::SECRET => there.mode() & 0o7777,
                     Ok(_) | Err(_) => file.mode,
                 };
-                write(&new, &Packed { mode, ..*file }).map_err(|error| failed(new.display(), &error))?;
+                let new = staged.stage(file.content, mode).map_err(|error| failed(file.path.display(), &error))?;
                 if there.is_none() && file.path != config {
                     lent.push((new, file.path));
                 }
@@ -100,20 +86,7 @@ fn fate(sent: &Packed<'_>, there: Option<&[u8]>, config: &Path) -> Fate {
 
 /// Where the new version of a file lies, if one has arrived.
 pub(crate) fn arrived(path: &Path) -> Option<String> {
-    let new = beside(path, ".new");
-    new.exists().then(|| new.display().to_string())
-}
-
-/// Never readable by others, not even for an instant, and on the disk before anything relies on it.
-fn write(path: &Path, file: &Packed<'_>) -> io::Result<()> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    let mut new = OpenOptions::new().write(true).create_new(true).mode(parcel::SECRET).open(path)?;
-    new.write_all(file.content)?;
-    // The command's own umask does not count.
-    new.set_permissions(fs::Permissions::from_mode(file.mode))?;
-    new.sync_all()
+    StagedFile::of(path).new_version().map(|new| new.display().to_string())
 }
 
 /// The doubts about workloads on this host, and the reasons why this host rejects the configuration.
@@ -148,15 +121,16 @@ fn running_additions(new: &Cluster) -> Vec<String> {
         let added = workload.parts.iter().filter(|part| {
             !is_known(part) && !part.kind.copies_data() && !runs_on_own_volumes(&new, workload, part)
         });
-        let running = added.filter_map(|part| part.kind.hand_over()).filter(this_host::runs);
         let name = &workload.name;
-        running
-            .map(|HandOver { what, end, .. }| {
-                format!(
-                    "{what} is added to workload {name}, but already runs on this host. First run `{end}`"
-                )
-            })
-            .collect()
+        let fault = |part: HandOver| match this_host::runs(&part) {
+            Ok(false) => None,
+            Ok(true) => Some(format!(
+                "{} is added to workload {name}, but already runs on this host. First run `{}`",
+                part.what, part.end
+            )),
+            Err(why) => Some(why),
+        };
+        added.filter_map(|part| part.kind.hand_over()).filter_map(fault).collect()
     };
     new.workloads.iter().filter(grows).flat_map(of).collect()
 }
@@ -172,9 +146,8 @@ fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> b
 }
 
 /// Whether systemd reports that a unit does not exist.
-pub(crate) fn is_missing_unit(unit: &str) -> bool {
-    const NOT_FOUND: &str = "not-found";
-    output_of("systemctl", &["show", "-P", "LoadState", unit]) == NOT_FOUND
+pub(crate) fn is_missing_unit(unit: &str) -> Result<bool, String> {
+    Ok(unit_property(unit, "LoadState")?.as_deref() == Some("not-found"))
 }
 
 /// The workloads of this host that cannot run here, each with a reason: a part of them is not installed, or rejects its settings.
@@ -193,7 +166,7 @@ pub(crate) fn unable(cluster: &Cluster) -> Vec<(String, String)> {
 }
 
 /// The units that this host is to run and does not have.
-fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> bool) -> Vec<String> {
+fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> Result<bool, String>) -> Vec<String> {
     let Some(me) = identity::host_in(cluster) else { return Vec::new() };
     let cluster = crate::this_host::parts_here(cluster);
     let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
@@ -204,74 +177,33 @@ fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> bool) -> Vec<St
         });
         units.map(move |unit| (&workload.name, unit))
     });
-    let missing = units.filter(|(_, unit)| is_missing(unit));
-    missing
-        .map(|(workload, unit)| {
-            format!(
-                "the unit {unit} of workload `{workload}` does not exist on this host. Install it, or remove `{}` from the workload's `hosts`",
-                me.name
-            )
-        })
-        .collect()
+    let fault = |(workload, unit)| match is_missing(unit) {
+        Ok(false) => None,
+        Ok(true) => Some(format!(
+            "the unit {unit} of workload `{workload}` does not exist on this host. Install it, or remove `{}` from the workload's `hosts`",
+            me.name
+        )),
+        Err(why) => {
+            Some(format!("the unit {unit} of workload `{workload}` cannot be checked on this host: {why}"))
+        }
+    };
+    units.filter_map(fault).collect()
 }
 
 /// Puts a secret in the place of an earlier one.
 pub(crate) fn replace(path: &Path, secret: &[u8]) -> Result<(), Failure> {
-    clear(path);
-    let new = beside(path, ".new");
-    let written = write(&new, &Packed { path, mode: parcel::SECRET, content: secret });
-    written.map_err(|error| failed(new.display(), &error))?;
-    take(path)?;
-    finish(path);
+    let file = StagedFile::of(path);
+    file.stage(secret, parcel::SECRET)
+        .and_then(|_| file.take())
+        .map_err(|error| failed(path.display(), &error))?;
+    file.finish();
     Ok(())
-}
-
-pub(crate) fn take(path: &Path) -> Result<(), Failure> {
-    let (new, old, path) = (beside(path, ".new"), beside(path, ".old"), real(path));
-    if !new.exists() {
-        return Ok(());
-    }
-    // The name stands for a whole file at every moment: an agent may start meanwhile. After an interrupted run, the agents still use the
-    // earlier file that it has left.
-    let kept = if path.exists() && !old.exists() { fs::hard_link(&path, &old) } else { Ok(()) };
-    let taken = kept.and_then(|()| fs::rename(&new, &path)).and_then(|()| sync_folder(&path));
-    taken.map_err(|error| failed(path.display(), &error))
-}
-
-pub(crate) fn back(path: &Path) -> Result<(), Failure> {
-    let (old, path) = (beside(path, ".old"), real(path));
-    if !old.exists() {
-        return Ok(());
-    }
-    fs::rename(&old, &path).and_then(|()| sync_folder(&path)).map_err(|error| failed(path.display(), &error))
-}
-
-fn sync_folder(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), palisade_os::file::sync_folder)
-}
-
-/// Removes the staged file, if there is one.
-pub(crate) fn clear(path: &Path) {
-    drop(fs::remove_file(beside(path, ".new")));
-}
-
-/// Keeps the previous file as NAME.previous. Returns whether there was one.
-pub(crate) fn keep(path: &Path) -> Result<bool, Failure> {
-    let old = beside(path, ".old");
-    match fs::rename(&old, beside(path, ".previous")) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(failed(old.display(), &error)),
-    }
-}
-
-/// Removes the previous file, once every agent uses the new one.
-pub(crate) fn finish(path: &Path) {
-    drop(fs::remove_file(beside(path, ".old")));
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
     use palisade_agent::testing::TempDir;
 
@@ -325,16 +257,16 @@ mod tests {
         assert_eq!(fs::read_to_string(&config).unwrap(), old);
         for _ in 0..2 {
             assert_eq!(stage(&sent, &config).unwrap(), [""; 0]);
-            assert_eq!(names(), ["cluster.toml", "cluster.toml.new", "new.key.new"]);
-            assert_eq!(fs::metadata(at("new.key.new")).unwrap().mode() & 0o7777, 0o600);
+            assert_eq!(names(), [".palisade-push", "cluster.toml"]);
+            assert_eq!(fs::metadata(arrived(&name).unwrap()).unwrap().mode() & 0o7777, 0o600);
         }
-        sent.iter().for_each(|file| take(file.path).unwrap());
+        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), new);
-        assert_eq!(names(), ["cluster.toml", "cluster.toml.old", "new.key"]);
+        assert_eq!(names(), [".palisade-push", "cluster.toml", "new.key"]);
         // That run was interrupted. The next one fails, and returns to the files that were there before both runs.
         stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| take(file.path).unwrap());
-        sent.iter().for_each(|file| back(file.path).unwrap());
+        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
+        sent.iter().for_each(|file| StagedFile::of(file.path).back().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), old);
         // Modes stay as the administrator has set them, and a secret that others could read is refused.
         let set_mode = |name: &str, mode| {
@@ -346,11 +278,11 @@ mod tests {
         assert!(refused.message.contains("other users can read"), "{}", refused.message);
         set_mode("new.key", 0o600);
         stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| take(file.path).unwrap());
+        sent.iter().for_each(|file| StagedFile::of(file.path).take().unwrap());
         assert_eq!(fs::metadata(&config).unwrap().mode() & 0o7777, 0o600);
-        assert!(keep(&config).unwrap() && !keep(&config).unwrap());
+        assert_eq!([(); 2].map(|()| StagedFile::of(&config).keep_previous().unwrap()), [true, false]);
         assert_eq!(fs::read_to_string(at("cluster.toml.previous")).unwrap(), old);
-        sent.iter().for_each(|file| finish(file.path));
+        sent.iter().for_each(|file| StagedFile::of(file.path).finish());
         assert_eq!(names(), ["cluster.toml", "cluster.toml.previous", "new.key"]);
     }
 
@@ -366,8 +298,8 @@ mod tests {
              [[workload]]\nid = 2\nname = \"web\"\nhosts = [\"b\"]\nsystemd = {{ unit = \"web.service\" }}\n"
         );
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(missing_units(&cluster, |_| false), [""; 0]);
-        let missing = missing_units(&cluster, |_| true);
+        assert_eq!(missing_units(&cluster, |_| Ok(false)), [""; 0]);
+        let missing = missing_units(&cluster, |_| Ok(true));
         assert!(
             missing.len() == 1
                 && missing[0].starts_with("the unit db.service of workload `db` does not exist")

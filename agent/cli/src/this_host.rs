@@ -11,7 +11,7 @@ use nix::net::if_::InterfaceFlags;
 use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::config_file;
-use palisade_os::program::{self, TimeLimit};
+use palisade_os::program::{self, ErrorKind, Output, TimeLimit};
 
 use super::command::Failure;
 
@@ -63,11 +63,34 @@ pub(crate) fn towards(peer: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// The English output of a program, without the white space around it.
-pub(crate) fn output_of(program: &str, arguments: &[&str]) -> String {
-    let output =
-        program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION);
-    output.map(|output| output.stdout.trim().to_owned()).unwrap_or_default()
+/// Asks a program a question, in English. `None`: the program is not installed.
+fn ask(program: &str, arguments: &[&str]) -> Result<Option<Output>, String> {
+    match program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUESTION) {
+        Err(program::Error { kind: ErrorKind::NotStarted(error), .. })
+            if error.kind() == io::ErrorKind::NotFound =>
+        {
+            Ok(None)
+        }
+        output => Ok(Some(output?)),
+    }
+}
+
+/// The English output of a program that has succeeded, without the white space around it.
+pub(crate) fn answer_of(program: &str, arguments: &[&str]) -> Result<String, String> {
+    let output = ask(program, arguments)?.ok_or_else(|| format!("{program} is not installed"))?;
+    match output.status.success() {
+        true => Ok(output.stdout.trim().to_owned()),
+        false => Err(format!("{program}: {} ({})", output.stderr.trim(), output.status)),
+    }
+}
+
+/// A property of a unit, such as `ActiveState`. `None`: systemd does not run on this host.
+pub(crate) fn unit_property(unit: &str, property: &str) -> Result<Option<String>, String> {
+    // `sd_booted(3)`.
+    let has_systemd = Path::new("/run/systemd/system").is_dir();
+    answer_of("systemctl", &["show", "-P", property, "--", unit])
+        .map(Some)
+        .or_else(|why| if has_systemd { Err(why) } else { Ok(None) })
 }
 
 /// The configuration without the parts of workloads that exist only at the other site.
@@ -77,17 +100,54 @@ pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
 }
 
 /// The parts of workloads that run on this host, each with its workload and how it is ended.
-pub(crate) fn running(cluster: &Cluster) -> impl Iterator<Item = (&Workload, HandOver)> {
-    let parts = cluster.workloads.iter().flat_map(|workload| {
-        workload.parts.iter().filter_map(move |part| Some((workload, part.kind.hand_over()?)))
-    });
-    parts.filter(|(_, part)| runs(part))
+pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOver)>, String> {
+    let mut running = Vec::new();
+    for workload in &cluster.workloads {
+        for part in workload.parts.iter().filter_map(|part| part.kind.hand_over()) {
+            if runs(&part)? {
+                running.push((workload, part));
+            }
+        }
+    }
+    Ok(running)
 }
 
-/// Whether it runs on this host now.
-pub(crate) fn runs(HandOver { ask, runs, .. }: &HandOver) -> bool {
-    let ask: Vec<&str> = ask.iter().map(String::as_str).collect();
-    ask.split_first().is_some_and(|(program, arguments)| {
-        output_of(program, arguments).lines().any(|line| line.trim() == runs)
-    })
+/// Whether a part runs on this host now. Most programs also fail if the part does not exist, so their exit status says nothing.
+pub(crate) fn runs(HandOver { what, ask: question, runs, file, .. }: &HandOver) -> Result<bool, String> {
+    let question: Vec<&str> = question.iter().map(String::as_str).collect();
+    let Some((program, arguments)) = question.split_first() else { return Ok(false) };
+    let unknown = |why| format!("this host cannot tell whether {what} runs: {why}");
+    let Some(output) = ask(program, arguments).map_err(unknown)? else { return Ok(false) };
+    if output.status.code().is_none() {
+        return Err(unknown(format!("{program}: {}", output.status)));
+    }
+    let has_file = || file.as_ref().is_some_and(|file| Path::new(file).exists());
+    Ok(output.stdout.lines().any(|line| line.trim() == runs) || (!output.status.success() && has_file()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `virsh` translates the state of a domain.
+    #[test]
+    fn programs_answer_in_english() {
+        assert_eq!(answer_of("sh", &["-c", "echo $LC_ALL"]).as_deref(), Ok("C"));
+    }
+
+    #[test]
+    fn a_program_that_fails_does_not_mean_that_nothing_runs() {
+        assert!(answer_of("sh", &["-c", "echo a; exit 1"]).is_err());
+        for (script, file, expected) in [
+            ("echo db", "/missing", Some(true)),
+            ("echo other", "/", Some(false)),
+            ("exit 1", "/missing", Some(false)),
+            ("exit 1", "/", Some(true)),
+            ("kill -9 $$", "/missing", None),
+        ] {
+            let (ask, file) = (["sh", "-c", script].map(str::to_owned).to_vec(), Some(file.to_owned()));
+            let part = HandOver { what: String::new(), ask, runs: "db".to_owned(), file, end: String::new() };
+            assert_eq!(runs(&part).ok(), expected, "{script}");
+        }
+    }
 }

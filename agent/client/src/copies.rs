@@ -50,14 +50,6 @@ pub struct CopySettings {
     pub is_strict: bool,
 }
 
-/// The script beside `postgresql.conf` that archives a file of the log. `palisade-jobs` writes it when it has seen whose the repository is.
-pub const ARCHIVE_SCRIPT: &str = "palisade-pgbackrest.sh";
-/// Until then, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
-pub const PGBACKREST_FILE: &str = "palisade-pgbackrest.conf";
-/// While this file lies beside `postgresql.conf`, PostgreSQL archives nothing: its data was just restored, and may be taken back.
-pub const RESTORING_FILE: &str = "palisade-restoring";
-/// If this file lies beside `postgresql.conf`, the next copy that is made anew keeps the old one aside, which is corrupt.
-pub const CORRUPT_FILE: &str = "palisade-corrupt";
 /// The file beside the data that says what the copy is worth.
 pub const COPY_FILE: &str = "palisade-copy.json";
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::{Cluster, PartKind};
 use palisade_core::guest::GuestReading;
+use palisade_libvirt::RUNNING;
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -35,9 +36,6 @@ impl Guest {
         Some(if is_volume(state) { state.clone() } else { state.join(&self.domain) })
     }
 }
-
-/// Where libvirt's QEMU driver notes the state and the process of each guest that is not off.
-pub const RUNNING: &str = "/run/libvirt/qemu";
 
 /// Whether libvirt has noted that a guest arrives, or stands still for the last step of a live migration. Each program that runs meanwhile
 /// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.

@@ -98,6 +98,22 @@ pub struct Losses {
     pub losses: Vec<String>,
 }
 
+/// What a host lacks for a plan or a drill.
+#[derive(Serialize, Deserialize)]
+pub struct MissingRequirements {
+    /// A sentence for each.
+    #[serde(rename = "losses")]
+    pub missing: Vec<String>,
+}
+
+/// The backups that a host is making.
+#[derive(Default, Serialize, Deserialize)]
+pub struct RunningBackups {
+    /// The names of their jobs.
+    #[serde(rename = "losses")]
+    pub jobs: Vec<String>,
+}
+
 /// The result of an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]

@@ -17,8 +17,8 @@ use crate::plans::{PLANS, PlanText};
 use crate::push::{PUSH, PushAnswer, PushRequest};
 use crate::status::{Departure, Prediction};
 use crate::{
-    ClientError, LACKS, LOSSES, Losses, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome, PREDICTION, Response,
-    Status,
+    ClientError, LACKS, LOSSES, Losses, MissingRequirements, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome,
+    PREDICTION, Response, RunningBackups, Status,
 };
 
 /// The path of [`status`].
@@ -93,12 +93,12 @@ pub fn push(request: &PushRequest) -> Request<PushAnswer> {
 }
 
 /// What a host lacks for a plan. Without a plan: what it lacks for the fault of a drill.
-pub fn lacks(plan: Option<&str>) -> Request<Losses> {
+pub fn lacks(plan: Option<&str>) -> Request<MissingRequirements> {
     Request::get(plan.map_or_else(|| LACKS.to_owned(), |plan| format!("{LACKS}?plan={plan}")))
 }
 
 /// The names of the jobs that are making a backup on a host.
-pub fn saving() -> Request<Losses> {
+pub fn saving() -> Request<RunningBackups> {
     Request::get(SAVING.to_owned())
 }
 

@@ -54,6 +54,8 @@ pub struct HandOver {
     pub ask: Vec<String>,
     /// A line that this program prints if the part runs.
     pub runs: String,
+    /// A file that exists while the part runs, for a program that fails without its daemon.
+    pub file: Option<String>,
     /// The shell command that ends it for good.
     pub end: String,
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
 use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_drbd::{Connection, Disk, State};
 use palisade_proto::HostId;
 
 use crate::copy_file::CopyFile;
@@ -27,7 +28,6 @@ use crate::pause;
 use peer::{Answer, Peer};
 use promotion::Promotion;
 use resource::Resource;
-use state::{Connection, Disk, State};
 
 /// How often a state is reported that has not changed, because a new agent does not know it.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);

@@ -29,9 +29,10 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CORRUPT_FILE, CopyDetails, CopyMessage, CopySettings};
+use palisade_client::copies::{CopyDetails, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_postgres::State;
+use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
 use palisade_proto::copies::CopyState;
 

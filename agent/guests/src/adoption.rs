@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
+use palisade_libvirt::DomainRef;
 use serde::{Deserialize, Serialize};
 
 use crate::custody::Custody;
@@ -72,10 +73,10 @@ pub fn survey() -> Result<Vec<Found>, String> {
         return Ok(Vec::new());
     }
     let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);
-    let found = |guest: (String, String)| Found {
+    let found = |guest: (DomainRef, String)| Found {
         is_active: active.contains(&guest),
         has_autostart: autostarted.contains(&guest),
-        uuid: guest.0,
+        uuid: guest.0.to_string(),
         name: guest.1,
     };
     Ok(libvirt::list(&["--all"])?.into_iter().map(found).collect())
@@ -184,7 +185,7 @@ pub fn adopt(me: &str, guest: &Guest) -> Result<StatePlace, String> {
     disable_autostart(&guest.domain).map(|()| custody.place_of(&saved))
 }
 
-fn has_autostart(name: &str) -> Result<Option<String>, String> {
+fn has_autostart(name: &str) -> Result<Option<DomainRef>, String> {
     Ok(libvirt::list(&["--all", "--autostart"])?
         .into_iter()
         .find(|(_, other)| other == name)
@@ -193,7 +194,7 @@ fn has_autostart(name: &str) -> Result<Option<String>, String> {
 
 fn disable_autostart(name: &str) -> Result<(), String> {
     let Some(uuid) = has_autostart(name)? else { return Ok(()) };
-    libvirt::virsh(&["autostart", "--disable", "--domain", &uuid])?;
+    libvirt::virsh(&uuid.command(&["autostart", "--disable"]))?;
     has_autostart(name)?.map_or(Ok(()), |_| Err(format!("libvirt still starts {name} at boot")))
 }
 

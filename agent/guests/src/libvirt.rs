@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_client::guests::RUNNING;
+use palisade_libvirt::{DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
@@ -40,21 +40,13 @@ impl From<Failure> for String {
 
 pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, Failure> {
     let mut command = Command::new("virsh");
-    command.args(["--quiet", "--connect", "qemu:///system"]).args(words).env("LC_ALL", "C");
+    command.args(connect(SYSTEM)).args(words).env("LC_ALL", "C");
     let output = program::output(&mut command, ANSWER).map_err(|error| Failure::Silent(error.to_string()))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let lines = output
-        .stderr
-        .lines()
-        .map(|line| line.trim().trim_start_matches("error: "))
-        .filter(|line| !line.is_empty());
-    let why = lines.collect::<Vec<_>>().join(": ");
-    let is_silent = ["failed to connect", "Disconnected from", "Cannot recv data", "End of file"]
-        .iter()
-        .any(|words| why.contains(words));
-    Err(if is_silent {
+    let why = errors(&output.stderr);
+    Err(if is_silent(&why) {
         Failure::Silent(format!("libvirt does not answer: {why}"))
     } else {
         Failure::Refused(why)
@@ -62,10 +54,9 @@ pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, Fa
 }
 
 /// The UUID and the name of each domain that `virsh list` shows with these options.
-pub(crate) fn list(options: &[&str]) -> Result<Vec<(String, String)>, Failure> {
+pub(crate) fn list(options: &[&str]) -> Result<Vec<(DomainRef, String)>, Failure> {
     let all = virsh(&[&["list", "--uuid", "--name"], options].concat())?;
-    let pairs = all.lines().filter_map(|line| line.trim().split_once(' '));
-    Ok(pairs.map(|(uuid, name)| (uuid.to_owned(), name.trim().to_owned())).collect())
+    Ok(listed(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
 }
 
 pub(crate) fn is_defined(name: &str) -> bool {
@@ -101,7 +92,7 @@ pub(crate) struct Snapshot {
 
 /// A guest that this host's libvirt knows.
 pub(crate) struct Domain {
-    pub(crate) uuid: String,
+    pub(crate) uuid: DomainRef,
     /// The definition for its next start. `None`: it disappears when it stops.
     pub(crate) lasting: Option<Definition>,
     /// The guest as it runs.
@@ -114,15 +105,8 @@ impl Domain {
         if !is_defined && !is_active {
             return Ok(None);
         }
-        // `virsh` would take such a name for the id or the UUID of another domain.
-        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-            && !name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-        let domain = match is_plain {
-            true => Some(name.to_owned()),
-            false => list(&["--all"])?.into_iter().find(|(_, other)| other == name).map(|(uuid, _)| uuid),
-        };
-        let Some(domain) = domain else { return Ok(None) };
-        let dump = |option| format!("dumpxml --security-info {option} --domain={domain}");
+        let Some(domain) = DomainRef::find(name, |words| virsh(words))? else { return Ok(None) };
+        let dump = |option| domain.command(&["dumpxml", "--security-info", option]).join(" ");
         let both = virsh(&[format!("{}; {}", dump("--inactive"), dump("--migratable"))])?;
         let mut texts = both.split_inclusive(END).map(|xml| Definition::parse(&format!("{}\n", xml.trim())));
         let (lasting, running) =
@@ -136,12 +120,16 @@ impl Domain {
                 }
             }
         }
-        let uuid = running.uuid.clone().ok_or("`virsh dumpxml` has printed no UUID")?;
+        let uuid = running
+            .uuid
+            .as_deref()
+            .and_then(DomainRef::by_uuid)
+            .ok_or("`virsh dumpxml` has printed no UUID")?;
         Ok(Some(Self { uuid, lasting: is_defined.then_some(lasting), running: is_active.then_some(running) }))
     }
 
     pub(crate) fn order(&self, words: &[&str]) -> Result<String, Failure> {
-        virsh(&[words, &["--domain", &self.uuid]].concat())
+        virsh(&self.uuid.command(words))
     }
 
     /// Parents come before their children.

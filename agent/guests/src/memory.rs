@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use palisade_client::guests::RUNNING;
+use palisade_libvirt::RUNNING;
 
 /// The host keeps a sixteenth of its memory for itself and for QEMU's own needs, but at most this much.
 const RESERVE_MAX: u64 = 1 << 30;

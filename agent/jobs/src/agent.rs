@@ -18,7 +18,7 @@ pub(crate) fn status_at(host: &str) -> Result<Status, String> {
 
 /// What a host lacks for a plan. Without a plan: for the fault of a drill.
 pub(crate) fn lacks_at(host: &str, plan: Option<&str>) -> Vec<String> {
-    let lacks = send(&routes::lacks(plan).at(host)).map_or_else(|why| vec![why], |answer| answer.losses);
+    let lacks = send(&routes::lacks(plan).at(host)).map_or_else(|why| vec![why], |answer| answer.missing);
     lacks.into_iter().map(|lack| format!("{host}: {lack}")).collect()
 }
 

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::libc::{major, minor};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
@@ -37,7 +38,7 @@ pub(crate) struct Room {
 impl Room {
     /// Checks beforehand that the backup has room.
     pub(crate) fn new(folder: &Path, needed: u64, limit: u64) -> Result<Self, Trouble> {
-        let room = Self { folder: folder.to_owned(), free_at_first: usable(folder), needed, limit };
+        let room = Self { folder: folder.to_owned(), free_at_first: usable(folder)?, needed, limit };
         room.allows(needed, needed >= room.free_at_first)?;
         Ok(room)
     }
@@ -46,17 +47,17 @@ impl Room {
     pub(crate) fn expect(&mut self, bytes: u64) -> Result<(), Trouble> {
         self.needed = self.needed.saturating_add(bytes);
         let compresses = statfs(&self.folder).is_ok_and(|disk| COMPRESSING.contains(&disk.filesystem_type()));
-        if compresses { Ok(()) } else { self.allows(self.needed, bytes >= usable(&self.folder)) }
+        if compresses { Ok(()) } else { self.allows(self.needed, bytes >= usable(&self.folder)?) }
     }
 
     /// Whether it has.
     pub(crate) fn takes(&self, bytes: u64) -> bool {
-        self.needed.saturating_add(bytes) <= self.limit && bytes < usable(&self.folder)
+        self.needed.saturating_add(bytes) <= self.limit && usable(&self.folder).is_ok_and(|free| bytes < free)
     }
 
     /// Checks it again during the restore. Returns about how many bytes it has written.
     pub(crate) fn check(&self) -> Result<u64, Trouble> {
-        let free = usable(&self.folder);
+        let free = usable(&self.folder)?;
         let mut taken = self.free_at_first.saturating_sub(free);
         if taken > self.limit {
             // Other programs write to this disk, too.
@@ -87,7 +88,9 @@ impl Room {
 pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), Trouble> {
     let disks: BTreeMap<u64, &Path> =
         folders.iter().filter_map(|folder| Some((fs::metadata(folder).ok()?.dev(), *folder))).collect();
-    let free = disks.values().fold(0, |free: u64, folder| free.saturating_add(usable(folder)));
+    let free = disks
+        .values()
+        .try_fold(0, |free: u64, folder| usable(folder).map(|more| free.saturating_add(more)))?;
     if bytes < free || disks.is_empty() {
         return Ok(());
     }
@@ -104,13 +107,15 @@ fn no_room(needed: u64, folder: &str, free: u64) -> Trouble {
     Trouble::new(Cause::Full, text)
 }
 
-/// The free bytes of a folder's disk beyond the reserve.
-fn usable(folder: &Path) -> u64 {
+/// The free bytes of a folder's disk beyond the reserve. A restore renames its folder at the end, so the folders above it count too.
+fn usable(folder: &Path) -> Result<u64, Trouble> {
+    let disk = folder.ancestors().map(statvfs).find(|disk| disk.err() != Some(Errno::ENOENT));
+    let disk = disk.unwrap_or(Err(Errno::ENOENT)).map_err(|error| {
+        format!("the free space of {} cannot be read: {}. Check its mount", folder.display(), error.desc())
+    })?;
     #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-    statvfs(folder).map_or(u64::MAX, |disk| {
-        let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
-        bytes(disk.blocks_available()).saturating_sub(RESERVE.min(bytes(disk.blocks()) / 20))
-    })
+    let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
+    Ok(bytes(disk.blocks_available()).saturating_sub(RESERVE.min(bytes(disk.blocks()) / 20)))
 }
 
 /// The bytes that everything in a folder takes on its disk.
@@ -154,4 +159,18 @@ fn add(block: &Path, layers: usize, disks: &mut BTreeSet<PathBuf>) {
         disks.insert(whole.to_owned());
     }
     below.iter().filter(|_| layers > 0).for_each(|block| add(block, layers - 1, disks));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_cannot_be_asked_has_no_room() {
+        let folder = tempfile::tempdir().unwrap();
+        let (circle, gone) = (folder.path().join("circle"), folder.path().join("gone"));
+        std::os::unix::fs::symlink(&circle, &circle).unwrap();
+        assert!(Room::new(&circle, 1, u64::MAX).is_err_and(|why| why.to_string().contains("cannot be read")));
+        assert!(usable(&gone).is_ok_and(|free| free < u64::MAX));
+    }
 }

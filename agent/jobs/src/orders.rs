@@ -9,7 +9,7 @@ use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::plans::Question;
-use palisade_client::{Losses, Outcome, RestorePoint};
+use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint, RunningBackups};
 use palisade_core::config::Verb;
 
 use crate::plan::answer::Answer;
@@ -45,9 +45,6 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut request = Vec::new();
     stream.take(REQUEST_MAX).read_to_end(&mut request)?;
-    let sentences = |losses: Result<Vec<String>, String>| {
-        serde_json::to_vec(&Losses { losses: losses.unwrap_or_else(|why| vec![why]) })
-    };
     let outcome = |done: Result<String, String>| {
         serde_json::to_vec(&done.map_or_else(Outcome::refused, |message| Outcome::Accepted { message }))
     };
@@ -62,12 +59,19 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
         JobsRequest::Answer(order, point, question) => {
             outcome(carry_out(&order, point.as_ref(), Some(question)))
         }
-        JobsRequest::Preview(order) => sentences(preview(&order)),
+        JobsRequest::Preview(order) => {
+            serde_json::to_vec(&Losses { losses: preview(&order).unwrap_or_else(|why| vec![why]) })
+        }
         JobsRequest::Push(request) => serde_json::to_vec(&crate::push::answer(request)),
-        JobsRequest::Saving => sentences(Ok(saving().unwrap_or_default())),
-        JobsRequest::Lacks(name) if name.is_empty() => sentences(Ok(drill::fault::lacks())),
+        JobsRequest::Saving => {
+            serde_json::to_vec(&RunningBackups { jobs: saving().map_err(io::Error::other)? })
+        }
         JobsRequest::Lacks(name) => {
-            sentences(configuration().and_then(|cluster| plan::check::lacks_here(&cluster, &name)))
+            let missing = match name.as_str() {
+                "" => Ok(drill::fault::lacks()),
+                plan => configuration().and_then(|cluster| plan::check::lacks_here(&cluster, plan)),
+            };
+            serde_json::to_vec(&MissingRequirements { missing: missing.unwrap_or_else(|why| vec![why]) })
         }
     };
     io::Write::write_all(&mut &*stream, &answer?)

@@ -16,6 +16,7 @@ use palisade_client::processes::has_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_os::config_file;
 use palisade_os::file::{Access, Survives, replace};
+use palisade_os::staged::StagedFile;
 
 use crate::at;
 
@@ -45,9 +46,9 @@ pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
 
 /// A push that ends `push_by = "agents"` still has to finish, or to go back. Until then, the previous file is there.
 fn admit() -> Result<(), String> {
-    let own = fs::canonicalize(CONFIG).map_err(at(Path::new(CONFIG)))?;
+    let own = Path::new(CONFIG);
     let allows = |path: &Path| config_file::load(path).is_ok_and(|cluster| cluster.agents_push);
-    if !allows(&own) && !allows(&own.with_added_extension("old")) {
+    if !allows(own) && !StagedFile::of(own).previous_version().is_some_and(|previous| allows(&previous)) {
         return Err(format!("its {CONFIG} is not valid, or does not have `push_by = \"agents\"`"));
     }
     let folder = Path::new(FOLDER);

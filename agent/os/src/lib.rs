@@ -5,6 +5,7 @@ pub mod config_file;
 pub mod file;
 pub mod program;
 pub mod secret;
+pub mod staged;
 
 /// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the
 /// limit). Programs that it starts have a memory of their own.

@@ -4,6 +4,7 @@
 //! command line all have a say.
 
 mod control;
+pub mod files;
 mod log;
 mod lsn;
 mod places;
@@ -29,8 +30,6 @@ pub use running::Running;
 pub const OWNER: &str = "postgres";
 /// The role by which the copies follow each other.
 pub const COPY_ROLE: &str = "palisade";
-/// The file beside `postgresql.conf` with the password of that role, as libpq reads it.
-pub const COPY_PASSWORD_FILE: &str = "palisade.pass";
 const CONFIGURATIONS: &str = "/etc/postgresql";
 
 /// A cluster such as `15/main`, whether or not it exists on this host.

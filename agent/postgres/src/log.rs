@@ -24,7 +24,7 @@ impl Cluster {
         // `man pg_ctlcluster` names the first two. With `logging_collector`, PostgreSQL names the third one.
         let collected = fs::read_to_string(data.join("current_logfiles")).unwrap_or_default();
         let logs = [
-            self.config_folder().join("log"),
+            self.config_folder().join(crate::files::LOG_LINK),
             format!("/var/log/postgresql/postgresql-{version}-{name}.log").into(),
         ];
         let collected = collected.lines().filter_map(|line| Some(data.join(line.strip_prefix("stderr ")?)));

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use palisade_agent::health::bmc;
-use palisade_agent::workload::libvirt;
 use palisade_agent::{identity, watchdog};
 use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
+use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_os::staged::StagedFile;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -22,8 +23,8 @@ use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
 use crate::socket::reload;
-use crate::staged::{self, Staged, arrived, back, clear, finish, is_missing_unit, keep, stage, take};
-use crate::this_host::{self, output_of};
+use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
+use crate::this_host::{self, answer_of, unit_property};
 use crate::{database, fence_paths, losses, own_data, parcel, returned};
 
 /// More than a configuration and its secrets ever have.
@@ -46,17 +47,17 @@ enum Step {
         /// The systemd units whose state is printed.
         units: Vec<String>,
     },
-    /// Read the cluster's new configuration and key files from standard input, write each as NAME.new, and check them.
+    /// Read the cluster's new configuration and key files from standard input, store them beside the present ones, and check them.
     Stage,
-    /// Replace each of these files with its new version, NAME.new.
+    /// Replace each of these files with its new version.
     Take { paths: Vec<PathBuf> },
-    /// Replace each of these files with its previous version, NAME.old.
+    /// Replace each of these files with its previous version.
     Back { paths: Vec<PathBuf> },
-    /// Remove the new version of each of these files, NAME.new.
+    /// Remove the new version of each of these files.
     Clear { paths: Vec<PathBuf> },
     /// Keep the previous configuration as cluster.toml.previous.
     Keep,
-    /// Remove the previous version of each of these files, NAME.old.
+    /// Remove the previous version of each of these files.
     Finish { paths: Vec<PathBuf> },
     /// Make the agent reload its configuration, if the agent runs, and print why it is not armed.
     Reload {
@@ -116,19 +117,19 @@ fn take_step(step: &Step) -> Ended {
             let text = text.trim_start_matches('\u{feff}');
             let losses = losses::of(text, arrived);
             let cluster = Cluster::parse(text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
-            print(&json(&Staged { kept, losses, running: running(&cluster) })?);
+            print(&json(&Staged { kept, losses, running: running(&cluster)? })?);
         }
-        Step::Take { paths } => paths.iter().try_for_each(|path| take(path))?,
-        Step::Back { paths } => paths.iter().try_for_each(|path| back(path))?,
-        Step::Clear { paths } => paths.iter().for_each(|path| clear(path)),
+        Step::Take { paths } => with_each(paths, StagedFile::take)?,
+        Step::Back { paths } => with_each(paths, StagedFile::back)?,
+        Step::Clear { paths } => paths.iter().for_each(|path| StagedFile::of(path).clear()),
         Step::Keep => {
-            if keep(Path::new(CONFIG))? {
+            if StagedFile::of(Path::new(CONFIG)).keep_previous().map_err(|error| failed(CONFIG, &error))? {
                 print(
                     "cluster.toml differed from the file on all other hosts and was replaced. The previous file was kept as cluster.toml.previous\n",
                 );
             }
         }
-        Step::Finish { paths } => paths.iter().for_each(|path| finish(path)),
+        Step::Finish { paths } => paths.iter().for_each(|path| StagedFile::of(path).finish()),
         Step::Reload { reason } => {
             if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
                 reload(Path::new(palisade_client::SOCKET), reason.as_deref())?;
@@ -164,7 +165,7 @@ fn take_step(step: &Step) -> Ended {
             let parcel = arrived_parcel()?;
             database::receive(cluster, &unpacked(&parcel)?).map_err(Failure::failed)?;
         }
-        Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?))?),
+        Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?)?)?),
         Step::Returned => {
             let cluster = configuration(Path::new(CONFIG))?;
             let me = identity::host_in(&cluster);
@@ -194,11 +195,18 @@ fn take_step(step: &Step) -> Ended {
         Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))?;
+                release(&this_host::parts_here(&configuration(Path::new(CONFIG))?))
+                    .map_err(Failure::failed)?;
             }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), Failure> {
+    paths
+        .iter()
+        .try_for_each(|path| step(&StagedFile::of(path)).map_err(|error| failed(path.display(), &error)))
 }
 
 /// The files that another host sends.
@@ -235,7 +243,7 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         guid: bmc::guid().map(|guid| guid.0),
         suites: lan.suites,
     });
-    Ok(HostFacts {
+    let mut facts = HostFacts {
         name: this_host::host_name()?,
         machine: identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?,
         addresses: this_host::addresses()?,
@@ -244,14 +252,17 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         configuration: written(Path::new(CONFIG)),
         agent: !palisade_client::is_absent(Path::new(palisade_client::SOCKET)),
         unit: palisade_client::has_unit(),
-        running: units
-            .iter()
-            .filter(|unit| output_of("systemctl", &["is-active", unit]) == "active")
-            .cloned()
-            .collect(),
-        missing: units.iter().filter(|unit| is_missing_unit(unit)).cloned().collect(),
-        own_data: units.iter().filter_map(|unit| Some((unit.clone(), own_data::folder(unit)?))).collect(),
-    })
+        ..HostFacts::default()
+    };
+    for unit in units {
+        let state = unit_property(unit, "ActiveState").map_err(Failure::failed)?;
+        facts.running.extend((state.as_deref() == Some("active")).then(|| unit.clone()));
+        facts.missing.extend(is_missing_unit(unit).map_err(Failure::failed)?.then(|| unit.clone()));
+        facts
+            .own_data
+            .extend(own_data::folder(unit).map_err(Failure::failed)?.map(|folder| (unit.clone(), folder)));
+    }
+    Ok(facts)
 }
 
 /// The text of a configuration, also if the text is not valid: `None` means that there is no file.
@@ -261,14 +272,16 @@ fn written(path: &Path) -> Option<String> {
 }
 
 /// The names of the workloads that run here, unless an agent runs them.
-fn running(cluster: &Cluster) -> Vec<String> {
+fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
     if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    this_host::running(&this_host::parts_here(cluster)).map(|(workload, _)| workload.name.clone()).collect()
+    let cluster = this_host::parts_here(cluster);
+    let running = this_host::running(&cluster).map_err(Failure::failed)?;
+    Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
 }
 
-fn release(cluster: &Cluster) -> Result<(), Failure> {
+fn release(cluster: &Cluster) -> Result<(), String> {
     let quietly = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -277,33 +290,35 @@ fn release(cluster: &Cluster) -> Result<(), Failure> {
     for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
         if let PartKind::Systemd(Systemd { unit }) = &part.kind {
             // A socket or a timer would start it again.
-            let triggers = output_of("systemctl", &["show", "-P", "TriggeredBy", unit]);
+            let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
             let units: Vec<&str> = triggers.split_whitespace().chain([unit.as_str()]).collect();
             // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
             quietly("systemctl", &[&["disable"][..], &units].concat());
-            let there = !is_missing_unit(unit);
+            let there = !is_missing_unit(unit)?;
             if there && !quietly("systemctl", &[&["stop"][..], &units].concat()) {
-                let what = format!("{unit} cannot be stopped. `systemctl status {unit}` shows why");
-                return Err(Failure::failed(what));
+                return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
             }
             continue;
         }
-        if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind {
-            // By its UUID: `virsh` takes a number for the id of another domain.
-            let all = output_of("virsh", &["-q", "list", "--all", "--uuid", "--name"]);
-            if let Some(uuid) = libvirt::uuid_in(&all, domain) {
-                quietly("virsh", &["autostart", "--disable", uuid]);
-            }
+        // If libvirt does not answer, the agent reports the setting.
+        if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
+            && let Ok(all) = answer_of("virsh", &LIST_ALL)
+            && let Some(domain) = DomainRef::in_list(&all, domain)
+        {
+            quietly("virsh", &domain.command(&["autostart", "--disable"]));
         }
-        let Some(running) = part.kind.hand_over().filter(this_host::runs) else { continue };
+        let Some(running) = part.kind.hand_over() else { continue };
+        if !this_host::runs(&running)? {
+            continue;
+        }
         quietly("sh", &["-c", &running.end]);
         let limit = Instant::now() + SHUTDOWN;
-        while this_host::runs(&running) {
+        while this_host::runs(&running)? {
             if Instant::now() > limit {
                 let HandOver { what, end, .. } = running;
-                return Err(Failure::failed(format!(
+                return Err(format!(
                     "{what} is still running after `{end}`. Stop it, then run the same command again"
-                )));
+                ));
             }
             std::thread::park_timeout(Duration::from_millis(500));
         }

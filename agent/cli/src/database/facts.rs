@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use palisade_postgres::{Cluster, is_used};
 use serde::{Deserialize, Serialize};
 
-use crate::this_host::output_of;
+use crate::this_host::answer_of;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DatabaseFacts {
@@ -29,21 +29,25 @@ pub(crate) struct DatabaseFacts {
 }
 
 impl DatabaseFacts {
-    pub(crate) fn of(cluster: &Cluster) -> Self {
-        let version = output_of(&cluster.program_file("postgres").display().to_string(), &["--version"]);
+    pub(crate) fn of(cluster: &Cluster) -> Result<Self, String> {
+        let postgres = cluster.program_file("postgres");
+        let version = postgres
+            .exists()
+            .then(|| answer_of(&postgres.display().to_string(), &["--version"]))
+            .transpose()?;
         let data = cluster.setting("data_directory").map(PathBuf::from);
         let fault = data.clone().err().filter(|_| cluster.exists());
         let data = data.ok();
-        Self {
-            version: version.split_whitespace().nth(2).map(str::to_owned),
-            libc: output_of("getconf", &["GNU_LIBC_VERSION"]),
-            locales: output_of("locale", &["-a"]).lines().map(str::to_owned).collect(),
+        Ok(Self {
+            version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
+            libc: answer_of("getconf", &["GNU_LIBC_VERSION"])?,
+            locales: answer_of("locale", &["-a"])?.lines().map(str::to_owned).collect(),
             port: cluster.setting("port").ok().and_then(|port| port.parse().ok()),
             fault,
             system: data.as_ref().and_then(|data| cluster.control(data).ok()).map(|control| control.system),
             is_used: data.as_deref().is_some_and(is_used),
             runs: cluster.running().is_some(),
             data,
-        }
+        })
     }
 }

@@ -8,16 +8,15 @@ use std::process::Command;
 
 use nix::unistd::User;
 use palisade_os::program::TimeLimit;
+use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
-use super::{ALTERED, Needs, START, at, disable_autostart, run, stop};
+use super::{Needs, at, disable_autostart, run, stop};
 use crate::parcel::{Made, Packed};
 
 /// Folders of a configuration are never nested deeper.
 const DEPTH_MAX: usize = 8;
-/// These files differ between the hosts. `log` is a link to the server's log (`man pg_ctlcluster`).
-const OF_HOST: [&str; 2] = [START, "log"];
 
 /// The configuration for the other hosts, except what differs between them. The settings of `ALTER SYSTEM` come last.
 pub(crate) fn configuration(cluster: &Cluster) -> Result<Vec<Made>, String> {
@@ -29,13 +28,12 @@ pub(crate) fn configuration(cluster: &Cluster) -> Result<Vec<Made>, String> {
         let is_for_group = found.uid() != owner && found.mode() & 0o004 == 0;
         Ok((path, found.mode() & if is_for_group { 0o700 } else { 0o777 }, Zeroizing::new(content)))
     };
-    let shared = files_below(&cluster.config_folder()).into_iter().filter(|path| is_shared(path));
-    shared.chain([cluster.data()?.join(ALTERED)]).filter(|path| path.is_file()).map(read).collect()
+    let shared = files_below(&cluster.config_folder()).into_iter().filter(|path| is_shared(cluster, path));
+    shared.chain([cluster.data()?.join(AUTO_FILE)]).filter(|path| path.is_file()).map(read).collect()
 }
 
-fn is_shared(file: &Path) -> bool {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    !name.starts_with("palisade") && !OF_HOST.contains(&name.as_ref())
+fn is_shared(cluster: &Cluster, file: &Path) -> bool {
+    file.strip_prefix(cluster.config_folder()).is_ok_and(|inside| FileKind::of(inside) == FileKind::Shared)
 }
 
 /// The files and links in a folder, and in its folders.
@@ -82,7 +80,7 @@ pub(crate) fn receive(cluster: &Cluster, files: &[Packed<'_>]) -> Result<(), Str
     let (owner, config) = (owner()?, cluster.config_folder());
     for own in files_below(&config.join("conf.d")) {
         let is_read = own.extension().is_some_and(|ending| ending == "conf");
-        if is_read && is_shared(&own) && !files.iter().any(|file| file.path == own) {
+        if is_read && is_shared(cluster, &own) && !files.iter().any(|file| file.path == own) {
             let name = format!("palisade-unused-{}.txt", own.file_name().unwrap_or_default().display());
             fs::rename(&own, own.with_file_name(name)).map_err(at(&own))?;
         }
@@ -91,7 +89,7 @@ pub(crate) fn receive(cluster: &Cluster, files: &[Packed<'_>]) -> Result<(), Str
         let is_inside =
             file.path.starts_with(&config) && file.path.components().all(|part| part != Component::ParentDir);
         // The copy is made from the port that the settings name, which `ALTER SYSTEM` may have set.
-        if !is_inside && file.path != cluster.data()?.join(ALTERED) {
+        if !is_inside && file.path != cluster.data()?.join(AUTO_FILE) {
             return Err(format!(
                 "{} does not belong to the configuration of PostgreSQL",
                 file.path.display()

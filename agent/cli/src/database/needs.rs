@@ -10,10 +10,11 @@ use std::process::Command;
 
 use nix::sys::statvfs::statvfs;
 use palisade_os::program::TimeLimit;
+use palisade_postgres::files::AUTO_FILE;
 use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
 use serde::{Deserialize, Serialize};
 
-use super::{ALTERED, run};
+use super::run;
 
 /// The setting whose file PostgreSQL rejects if other users can read it.
 pub(super) const KEY: &str = "ssl_key_file";
@@ -136,7 +137,7 @@ impl Needs {
             return Some(format!("{shown} leads to a folder that does not exist. Mount it"));
         }
         let is_own = cluster.data().is_ok_and(|own| own == *data);
-        let entry = first_entry(data, &[LOST_AND_FOUND, ALTERED, "pg_wal"]).filter(|_| !is_own)?;
+        let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_FILE, "pg_wal"]).filter(|_| !is_own)?;
         Some(format!(
             "{cluster} needs {shown} for its data, but the folder contains {}. Move its files away",
             entry.display()

@@ -121,7 +121,7 @@ fn check_settings(cluster: &Cluster, data: &Path) -> Result<Findings, String> {
 
 /// Why the settings of Palisade would not take effect. A file lies beside the place of those settings while PostgreSQL is asked.
 fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
-    let trial = cluster.config_folder().join("conf.d/palisade.check.conf");
+    let trial = cluster.config_folder().join(palisade_postgres::files::TRIAL_FILE);
     let text: String =
         OWN.iter().chain(&[(MARK, "on")]).map(|(name, value)| format!("{name} = '{value}'\n")).collect();
     drop(fs::remove_file(&trial));

@@ -10,13 +10,13 @@ use palisade_agent::run::RUN_DIR;
 use palisade_client::copies::{COPY_FILE, keeper_socket};
 use palisade_os::program::TimeLimit;
 use palisade_postgres::Cluster;
+use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE};
 
 use super::files::files_below;
-use super::{ALTERED, at, reload_units, run, stop};
+use super::{at, reload_units, run, stop};
 
 /// The files in the data directory that the setup or the first start changes.
-const IN_DATA: [&str; 3] = [ALTERED, COPY_FILE, "standby.signal"];
-const SETTINGS_FILE: &str = "conf.d/palisade.conf";
+const IN_DATA: [&str; 3] = [AUTO_FILE, COPY_FILE, "standby.signal"];
 /// The program that keeps the copy stops its standby first.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -3,7 +3,7 @@
 use super::{Host, Hosts};
 use crate::command::print;
 use crate::terminal;
-use crate::this_host::output_of;
+use crate::this_host::answer_of;
 
 /// Where the manual puts the repository's file, and the commands that install the version `$2` from it.
 const REPOSITORIES: [(&str, &str); 2] = [
@@ -33,7 +33,9 @@ pub(super) fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), Strin
         }
         print(&format!("{name}: {why}\n"));
     }
-    if output_of("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]) != "installed" {
+    if answer_of("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]).as_deref()
+        != Ok("installed")
+    {
         return Err(why);
     }
     let question = format!(

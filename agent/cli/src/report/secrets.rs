@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::run::in_force;
 use palisade_core::config::{Cluster, SecretRef, Web, written_secrets};
+use palisade_os::staged::StagedFile;
 use zeroize::Zeroizing;
 
 use super::redaction::Redaction;
@@ -30,8 +31,12 @@ pub(super) fn of_this_host() -> Redaction {
     let (mut redaction, mut named) = (Redaction::default(), Vec::new());
     // Recordings and journals also tell of earlier configurations.
     let earlier = ["previous", "old"].map(|end| Path::new(CONFIG).with_added_extension(end));
-    let files =
-        SETTINGS.map(PathBuf::from).into_iter().chain(earlier).filter_map(|path| Some(settings(&path)?.0));
+    let files = SETTINGS
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(earlier)
+        .chain(StagedFile::of(Path::new(CONFIG)).previous_version())
+        .filter_map(|path| Some(settings(&path)?.0));
     for text in files.chain(in_force().map(String::from)) {
         written_secrets(&text).iter().flatten().for_each(|secret| redaction.add(secret.as_bytes()));
         if let Ok(cluster) = Cluster::parse(&text, CONFIG) {

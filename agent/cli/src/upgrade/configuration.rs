@@ -6,11 +6,10 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::Path;
 
 use palisade_postgres::Cluster;
+use palisade_postgres::files::{AUTO_FILE, FileKind};
 
 use super::{at, remove_file};
 
-/// Of the files whose names begin with `palisade-` or `palisade.`, an operator writes these. Palisade writes the others anew for each cluster.
-const OF_OPERATORS: [&str; 2] = ["palisade-host.conf", "palisade-other-collations"];
 /// Settings whose file may lie in the data directory. `pg_upgrade` copies none of them.
 const FILES: [&str; 7] = [
     "hba_file",
@@ -21,8 +20,6 @@ const FILES: [&str; 7] = [
     "ssl_crl_file",
     "ssl_dh_params_file",
 ];
-/// The file of `ALTER SYSTEM`.
-const ALTERED: &str = "postgresql.auto.conf";
 /// No configuration has more folders inside each other (SAFE-12).
 const DEPTH_MAX: usize = 8;
 
@@ -32,7 +29,7 @@ struct Names(Vec<(String, String)>);
 /// Makes the configuration of `new`, whose empty data is in `data`.
 pub(super) fn copy(old: &Cluster, new: &Cluster, data: &Path) -> Result<(), String> {
     let names = Names::of(old, new, data)?;
-    copy_tree(&old.config_folder(), &new.config_folder(), &names, DEPTH_MAX)?;
+    copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &names, DEPTH_MAX)?;
     copy_data_files(old, new, data, data)?;
     let found =
         new.setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
@@ -49,17 +46,18 @@ pub(super) fn copy(old: &Cluster, new: &Cluster, data: &Path) -> Result<(), Stri
 pub(super) fn copy_data_files(old: &Cluster, new: &Cluster, data: &Path, into: &Path) -> Result<(), String> {
     let (names, before) = (Names::of(old, new, data)?, old.data()?);
     let named = FILES.into_iter().map(|name| old.setting(name)).collect::<Result<Vec<_>, _>>()?;
-    for file in named.iter().map(String::as_str).chain([ALTERED]).map(|file| before.join(file)) {
+    for file in named.iter().map(String::as_str).chain([AUTO_FILE]).map(|file| before.join(file)) {
         let Some(inside) = file.strip_prefix(&before).ok().filter(|_| file.is_file()) else { continue };
         let target = into.join(inside);
         fs::create_dir_all(target.parent().unwrap_or(into)).map_err(at(&target))?;
         remove_file(&target)?;
-        copy_tree(&file, &target, &names, 0)?;
+        copy_tree(&file, &target, inside, &names, 0)?;
     }
     Ok(())
 }
 
-fn copy_tree(from: &Path, to: &Path, names: &Names, depth_left: usize) -> Result<(), String> {
+/// `inside` is the path of `from` within the configuration.
+fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: usize) -> Result<(), String> {
     let found = fs::symlink_metadata(from).map_err(at(from))?;
     // The folder of the configuration may itself be a link.
     if found.is_symlink() && depth_left < DEPTH_MAX {
@@ -74,8 +72,9 @@ fn copy_tree(from: &Path, to: &Path, names: &Names, depth_left: usize) -> Result
             .map_err(at(to))?;
         for entry in fs::read_dir(from).map_err(at(from))? {
             let name = entry.map_err(at(from))?.file_name();
-            if !is_generated(&name.to_string_lossy()) {
-                copy_tree(&from.join(&name), &to.join(&name), names, depth_left)?;
+            let inside = inside.join(&name);
+            if FileKind::of(&inside) != FileKind::Generated {
+                copy_tree(&from.join(&name), &to.join(&name), &inside, names, depth_left)?;
             }
         }
         return File::open(to).and_then(|folder| folder.sync_all()).map_err(at(to));
@@ -89,10 +88,6 @@ fn copy_tree(from: &Path, to: &Path, names: &Names, depth_left: usize) -> Result
     let mode = if found.uid() == 0 && found.mode() & 0o004 == 0 { 0o600 } else { found.mode() & 0o777 };
     let mut file = File::options().write(true).create_new(true).mode(mode).open(to).map_err(at(to))?;
     file.write_all(&pieces.flatten().collect::<Vec<u8>>()).and_then(|()| file.sync_all()).map_err(at(to))
-}
-
-fn is_generated(name: &str) -> bool {
-    (name.starts_with("palisade-") || name.starts_with("palisade.")) && !OF_OPERATORS.contains(&name)
 }
 
 impl Names {
@@ -125,6 +120,18 @@ impl Names {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_files_of_a_host_are_copied_and_those_of_palisade_are_not() {
+        let dir = palisade_agent::testing::TempDir::new();
+        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let files =
+            ["palisade-host.crt", "conf.d/palisade-host.conf", "conf.d/palisade.conf", "palisade-mixed"];
+        fs::create_dir_all(old.join("conf.d")).unwrap();
+        files.iter().for_each(|file| fs::write(old.join(file), "").unwrap());
+        copy_tree(&old, &new, Path::new(""), &Names(Vec::new()), DEPTH_MAX).unwrap();
+        assert_eq!(files.map(|file| new.join(file).exists()), [true, true, false, false]);
+    }
 
     #[test]
     fn the_path_of_another_cluster_stays() {

@@ -65,6 +65,7 @@ impl Kind for Drbd {
             what: format!("DRBD resource {resource}"),
             ask: ["sh", "-c", &role].map(str::to_owned).to_vec(),
             runs: "Primary".to_owned(),
+            file: None,
             end: format!("drbdadm secondary {resource}"),
         })
     }

@@ -97,14 +97,12 @@ impl Kind for Libvirt {
 
     fn hand_over(&self) -> Option<HandOver> {
         let domain = &self.domain;
-        // `virsh` takes a number for the id of a domain, except here.
-        let is_number = domain.bytes().all(|byte| byte.is_ascii_digit());
-        let shown = if is_number { format!("$(virsh domid {domain})") } else { domain.clone() };
         Some(HandOver {
             what: format!("domain {domain}"),
             ask: ["virsh", "-q", "list", "--state-running", "--name"].map(str::to_owned).to_vec(),
             runs: domain.clone(),
-            end: format!("virsh shutdown --domain {shown}"),
+            file: Some(format!("{}/{domain}.xml", palisade_libvirt::RUNNING)),
+            end: palisade_libvirt::shutdown_in_shell(domain),
         })
     }
 }

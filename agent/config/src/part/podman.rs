@@ -55,6 +55,7 @@ impl Kind for Podman {
             what: format!("container {container}"),
             ask: ask.map(str::to_owned).to_vec(),
             runs: format!("{container} running"),
+            file: None,
             end: format!("podman stop {container}"),
         })
     }

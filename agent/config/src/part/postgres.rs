@@ -86,6 +86,7 @@ impl Kind for Postgres {
             what: format!("PostgreSQL cluster {cluster}"),
             ask: ["systemctl", "is-active", &unit].map(str::to_owned).to_vec(),
             runs: "active".to_owned(),
+            file: None,
             end: format!("systemctl disable --now '{unit}'"),
         })
     }

@@ -51,6 +51,7 @@ impl Kind for Systemd {
             what: format!("unit {unit}"),
             ask: ["systemctl", "is-active", unit].map(str::to_owned).to_vec(),
             runs: "active".to_owned(),
+            file: None,
             end: format!("systemctl disable --now '{unit}'"),
         })
     }

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use palisade_drbd::{Disk, State};
 use palisade_proto::copies::{CopyState, SyncSet};
 
-use super::state::{Disk, State};
 use super::{Drbd, TRY_AGAIN};
 use crate::copy_file::CopyFile;
 use crate::files::{at, write_if_changed};

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use palisade_client::copies::open_mark;
 use palisade_core::action::CopyReport;
+use palisade_drbd::{Connection, State};
 
-use super::state::{Connection, State};
 use super::{Drbd, REPORT_AGAIN};
 use crate::files::at;
 use crate::link::Agent;

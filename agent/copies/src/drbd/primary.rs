@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
+use palisade_drbd::{Connection, State};
 
-use super::state::{Connection, State};
 use super::{Drbd, REPORT_AGAIN, TRY_AGAIN};
 use crate::link::Agent;
 

@@ -5,10 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::SystemTime;
 
+use palisade_drbd::State;
 use palisade_os::program::{self, ErrorKind, TimeLimit};
 
 use super::settings;
-use super::state::{self, State};
+use super::state;
 
 /// One resource of DRBD's configuration.
 #[derive(Clone, Debug)]

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use palisade_core::action::CopyReport;
+use palisade_drbd::{Connection, Disk, State};
 use palisade_proto::copies::{CopyState, SyncSet};
 
-use super::state::{Connection, Disk, State};
 use super::{Drbd, TRY_AGAIN};
 use crate::copy_file::CopyFile;
 use crate::link::Agent;

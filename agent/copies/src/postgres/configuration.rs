@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use palisade_postgres::files::FileKind;
+
 use super::libraries::Preloads;
 use super::upkeep::Site;
 pub(super) use follower::Follower;
@@ -23,8 +25,6 @@ pub(super) use ledger::Ledger;
 pub(super) use publisher::Publisher;
 pub(super) use replace::replaced_files;
 
-/// The settings that a host needs for itself. Like every name that begins with `palisade`, this file stays on its host.
-const HOST_FILE: &str = "conf.d/palisade-host.conf";
 /// A standby shows the version that it has dealt with as the name of its session on the primary, after these words.
 const CONFIRMS: &str = "palisade upkeep ";
 
@@ -86,8 +86,5 @@ fn stays_on_host(site: &Site, path: &Path) -> bool {
     let folder = site.cluster.config_folder();
     let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&site.data));
     let names = inside.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));
-    let is_own = |name: &str| {
-        name.starts_with("palisade-") || name.starts_with("palisade.") || name.contains(".palisade-")
-    };
-    path == folder.join("start.conf") || names.iter().any(|name| is_own(&name.to_string_lossy()))
+    FileKind::of(names) != FileKind::Shared
 }

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use palisade_client::copies::CopySettings;
 use palisade_client::format::COPY_MARKS;
 use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::files::{KEEP_FILE, KEPT_FILE, MIXED_FILE};
 use palisade_postgres::is_used;
 
 use super::old_copy::{self, NEW, OldCopy, remove};
@@ -18,14 +19,6 @@ use super::server::{Server, standby_name};
 use super::session::ask_there;
 use super::tablespaces::Tablespaces;
 use crate::files::{at, free_bytes, sync_folder, write_if_changed};
-
-/// While this file lies beside `postgresql.conf`, the data directory is a mix of two copies, which `pg_rewind` cannot repair.
-const MIXED_FILE: &str = "palisade-mixed";
-/// While this file lies there, the old copy has to be kept, in the folder that the file names. Once the copy counts as partial, the agent no
-/// longer knows that.
-const KEEP_FILE: &str = "palisade-keep";
-/// The name of that file once the old copy is in its folder, until the agent can be told.
-const KEPT_FILE: &str = "palisade-kept";
 
 /// The tablespaces of the primary by their numbers, each with its size and its location. That of the data directory is empty.
 type Sizes = BTreeMap<String, (u64, PathBuf)>;

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_os::file::{self, Access, Survives};
+use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE, SLOTS_FILE};
 
 use super::server::Server;
 use super::session::Session;
-use super::settings::SETTINGS_FILE;
-use super::slots;
 use crate::files::{at, write_if_changed};
 
 /// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
@@ -40,7 +39,6 @@ pub(super) const OWN: [&str; 5] = [
 ];
 /// With these values of `synchronous_commit`, a commit does not wait for the standby's disk.
 const WEAK_COMMITS: [&str; 6] = ["off", "false", "no", "0", "local", "remote_write"];
-const AUTO_FILE: &str = "postgresql.auto.conf";
 /// Each line that wins may hide another one.
 const ROUNDS_MAX: usize = 16;
 /// How often the files are read although the server has not reloaded them, so that a line is found before it takes effect.
@@ -205,7 +203,7 @@ fn lines(session: &mut Session) -> Result<Vec<Line>, String> {
 
 /// A line that has the last word about a setting, and must not.
 fn overriding<'a>(lines: &'a [Line], own_file: &str) -> Option<&'a Line> {
-    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(slots::SETTINGS_FILE);
+    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(SLOTS_FILE);
     let names = OWN.into_iter().chain(["synchronous_commit"]).chain(FIXED.map(|(name, _)| name));
     let mut last = names.filter_map(|name| lines.iter().rfind(|line| line.name == name));
     last.find(|line| !is_own(line) && forbids(&line.name, &line.value))

@@ -12,6 +12,7 @@ use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
 use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
 
 use super::probe::ROOM;
@@ -50,7 +51,7 @@ const OF_POSTGRES: [&str; 33] = [
     "pg_twophase",
     WAL,
     "pg_xact",
-    "postgresql.auto.conf",
+    AUTO_FILE,
     "postmaster.opts",
     "postmaster.pid",
     "recovery.conf",
@@ -104,20 +105,23 @@ impl<'a> OldCopy<'a> {
     }
 
     /// A file that `pg_rewind` would delete although it is not PostgreSQL's: that program deletes all that the primary lacks.
-    pub(super) fn foreign_file(&self) -> Option<PathBuf> {
-        let lost = self.places.data.join(LOST_AND_FOUND);
+    /// `of_primary` has the names in the primary's data directory.
+    pub(super) fn foreign_file(&self, of_primary: &[&str]) -> Option<PathBuf> {
+        let is_foreign = |file: &PathBuf| {
+            let name = name(file);
+            name == LOST_AND_FOUND
+                || !(OF_POSTGRES.contains(&name)
+                    || of_primary.contains(&name)
+                    || FileKind::of(Path::new(name)) == FileKind::Generated)
+        };
+        let in_data = entries(&self.places.data).into_iter().filter(is_foreign);
         let in_wal =
             self.wal_apart().into_iter().flat_map(|wal| entries(&wal)).filter(|file| !is_of_wal(name(file)));
         let in_locations = self.places.tablespaces.values().flat_map(|location| {
             let own = self.cluster.tablespace_folders(location);
             entries(location).into_iter().filter(move |file| !own.contains(file))
         });
-        lost.exists()
-            .then_some(lost)
-            .into_iter()
-            .chain(in_wal)
-            .chain(in_locations)
-            .find(|file| name(file) != NEW)
+        in_data.chain(in_wal).chain(in_locations).find(|file| name(file) != NEW)
     }
 
     /// Deletes the old copy, with whatever has the name of a file in the `new` one.
@@ -317,7 +321,7 @@ mod tests {
         write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
         symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
         let old = OldCopy::find(&cluster, &data).unwrap();
-        assert!(old.foreign_file().is_some());
+        assert!(old.foreign_file(&[]).is_some());
         old.remove(&new).unwrap();
         // A crash before the last step leaves no control file.
         assert!(move_in(&new, &data, || Err("crash".to_owned())).is_err() && !data.join(GLOBAL).exists());
@@ -332,6 +336,20 @@ mod tests {
             (OF_OTHERS.map(read), read("data/dump.sql")),
             (["other"; 4].map(str::to_owned), "other".to_owned())
         );
+    }
+
+    #[test]
+    fn a_file_that_the_primary_lacks_prevents_a_rewind() {
+        let (data, cluster) = (tempfile::tempdir().unwrap(), "15/test".parse().unwrap());
+        write(
+            data.path(),
+            "",
+            &["PG_VERSION", "base/1/2", "log/today", COPY_FILE, ".palisade-new-7-0", "palisade-new/base"],
+        );
+        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().foreign_file(&["log"]);
+        assert_eq!(foreign(), None);
+        write(data.path(), "", &["dump.sql"]);
+        assert_eq!(foreign(), Some(data.path().join("dump.sql")));
     }
 
     #[test]

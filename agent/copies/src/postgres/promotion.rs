@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_client::copies::CopySettings;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::State;
+use palisade_postgres::files::GIVES_WAY_FILE;
 use palisade_proto::HostId;
 
 use super::guard::Found;
@@ -22,10 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A promotion fails after so many starts of the server, so that another host takes over from damaged data. The first one may still meet
 /// processes of a server that was killed, or WAL that needs a higher `max_connections`.
 const STARTS_MAX: u32 = 2;
-/// While this file lies beside `postgresql.conf`, the next promotion leaves a slow crash recovery to another host, too. The agent kills the
-/// keeper after a failed start, and gives the workload away after three failures: the crash, and two such promotions. If this host is asked
-/// once more, no other host can take over.
-const GIVES_WAY_FILE: &str = "palisade-gives-way";
 
 impl Postgres {
     /// Returns when the server accepts writes, and waits for these hosts.

@@ -13,7 +13,7 @@ use palisade_proto::copies::{CopyState, SyncSet};
 use super::full_copy::{self, copy_all, make_aside};
 use super::old_copy::OldCopy;
 use super::server::{Server, standby_name};
-use super::session::{has_checkpoint_there, start_there};
+use super::session::{ask_there, has_checkpoint_there, start_there};
 use crate::copy_file::CopyFile;
 use crate::files::at;
 
@@ -31,6 +31,8 @@ pub(super) enum Old {
 
 /// The longest `checkpoint_timeout` of PostgreSQL.
 const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
+/// The names in the data directory, separated by slashes. The role of the copies may run the function for `pg_rewind`.
+const NAMES_IN_DATA: &str = "select string_agg(name, '/') from pg_ls_dir('.', true, false) name";
 
 /// A copy was made anew.
 pub(super) struct Done {
@@ -86,7 +88,10 @@ pub(super) fn reinitialise(
     let start = start_there(server, settings, &address)?;
     let rewound = match old {
         Old::Rewind if control.exists() && !full_copy::is_needed(server) => {
-            match OldCopy::find(&server.cluster, &server.data)?.foreign_file() {
+            let of_primary = ask_there(server, settings, &address, NAMES_IN_DATA)?;
+            match OldCopy::find(&server.cluster, &server.data)?
+                .foreign_file(&of_primary.split('/').collect::<Vec<_>>())
+            {
                 Some(file) => Err(format!("pg_rewind would delete {}", file.display())),
                 None => {
                     await_checkpoint(server, settings, &address)?;

@@ -5,14 +5,16 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use palisade_client::copies::{ARCHIVE_SCRIPT, CopySettings, PGBACKREST_FILE, RESTORING_FILE};
+use palisade_client::copies::CopySettings;
+use palisade_postgres::files::{
+    ARCHIVE_SCRIPT, COPY_PASSWORD_FILE, PGBACKREST_FILE, RESTORING_FILE, SETTINGS_FILE,
+};
 use palisade_proto::HostId;
 
 use super::retention::USUAL_MIB;
 use super::server::{ROLE, Server, standby_name};
 use crate::files::{at, write_if_changed};
 
-pub(super) const SETTINGS_FILE: &str = "conf.d/palisade.conf";
 pub(super) const HBA_BEGIN: &str =
     "# Palisade: logins of the other copies. The agent writes the lines up to \"Palisade: end\".";
 pub(super) const HBA_END: &str = "# Palisade: end";
@@ -177,7 +179,7 @@ impl Server {
     }
 
     fn password_file(&self) -> PathBuf {
-        self.config.join(palisade_postgres::COPY_PASSWORD_FILE)
+        self.config.join(COPY_PASSWORD_FILE)
     }
 
     /// Writes the file that [`Server::login`] names.

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use nix::sys::signal::{Signal, kill};
+use palisade_postgres::files::SLOTS_FILE;
 use palisade_postgres::{Lsn, Running};
 use serde::Deserialize;
 
@@ -21,8 +22,6 @@ pub(super) use own::OwnSlots;
 
 /// The first version of PostgreSQL with failover slots.
 const FAILOVER_SLOTS: u32 = 17;
-/// The settings that failover slots need. The file exists only while there are such slots.
-pub(super) const SETTINGS_FILE: &str = "conf.d/palisade-slots.conf";
 /// PostgreSQL's name for the process that copies failover slots.
 const WORKER: &str = "slotsync worker";
 
@@ -109,7 +108,7 @@ pub(super) fn is_streaming(here: &mut Connection) -> bool {
 
 /// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
 pub(super) fn stream_without_slot(site: &Site, here: &mut Connection, shared: &Shared) {
-    if site.cluster.config_folder().join(SETTINGS_FILE).exists() && !is_streaming(here) {
+    if site.cluster.config_folder().join(SLOTS_FILE).exists() && !is_streaming(here) {
         // The next round tries again.
         drop(configure(site, "", shared));
     }
@@ -121,7 +120,7 @@ pub(super) fn end_copying(site: &Site) {
     if site.cluster.version < FAILOVER_SLOTS {
         return;
     }
-    if fs::remove_file(site.cluster.config_folder().join(SETTINGS_FILE)).is_ok() {
+    if fs::remove_file(site.cluster.config_folder().join(SLOTS_FILE)).is_ok() {
         site.reload();
     }
     for pid in Running::processes(&site.data) {
@@ -138,7 +137,7 @@ pub(super) fn forget_own(site: &Site) {
     if site.running().is_some() {
         return;
     }
-    drop(fs::remove_file(site.cluster.config_folder().join(SETTINGS_FILE)));
+    drop(fs::remove_file(site.cluster.config_folder().join(SLOTS_FILE)));
     for entry in fs::read_dir(site.data.join("pg_replslot")).into_iter().flatten().flatten() {
         let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
         // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
@@ -150,7 +149,7 @@ pub(super) fn forget_own(site: &Site) {
 
 /// Gives the server these settings, or none.
 fn configure(site: &Site, settings: &str, shared: &Shared) -> Result<(), String> {
-    let path = site.cluster.config_folder().join(SETTINGS_FILE);
+    let path = site.cluster.config_folder().join(SLOTS_FILE);
     let text =
         format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
     let wanted = (!settings.is_empty()).then_some(text);

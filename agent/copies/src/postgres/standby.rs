@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use palisade_client::copies::CopySettings;
 use palisade_core::action::CopyReport;
 use palisade_postgres::Lsn;
+use palisade_postgres::files::OTHER_COLLATIONS_FILE;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
 
@@ -26,8 +27,6 @@ const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A state that lasts so long gets PostgreSQL's last error beside it.
 const LASTS: Duration = Duration::from_secs(3);
-/// A person writes this file beside `postgresql.conf` to accept a copy whose indexes may be wrong.
-const OTHER_COLLATIONS: &str = "palisade-other-collations";
 
 /// Why a standby can never follow the primary, if there is a reason. An error if the primary has not answered.
 type Answer = Result<Option<&'static str>, String>;
@@ -341,7 +340,7 @@ impl Postgres {
 
     /// After an upgrade of the operating system, a copy can sort text in another way than its indexes.
     pub(super) fn other_collation(&self, session: &mut Session) -> Result<Option<String>, String> {
-        let accepted = self.server.config.join(OTHER_COLLATIONS);
+        let accepted = self.server.config.join(OTHER_COLLATIONS_FILE);
         Ok(session.other_collation()?.filter(|_| !accepted.exists()).map(|other| {
             format!(
                 "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \

@@ -1,7 +1,7 @@
 //! Requests on this host's socket that another host has to answer. They are passed on once: a host never passes on a request of another host.
 
 use hyper::StatusCode;
-use palisade_client::{Losses, Outcome};
+use palisade_client::Outcome;
 use serde_json::Value;
 
 use super::Caller;
@@ -22,13 +22,6 @@ pub(super) async fn pass(
             Err(Refusal(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {why}")))
         }
     }
-}
-
-/// Has `host` tell what an order would take away. If it cannot be asked, the order itself tells why.
-pub(super) async fn losses(host: &str, path: String, by: Caller, body: &[u8], shared: &Shared) -> Reply {
-    let told = shared.peers.ask(host, &PeerRequest { path, by, body: body.to_vec() }).await;
-    let told = told.ok().and_then(|(_, body)| serde_json::from_slice::<Losses>(&body).ok());
-    json(StatusCode::OK, &told.unwrap_or(Losses { losses: Vec::new() }))
 }
 
 /// Has `host` carry out an order.

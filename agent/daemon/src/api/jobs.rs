@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use palisade_client::Losses;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::order::Wanted;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
+use palisade_client::{Losses, MissingRequirements, RunningBackups};
 use palisade_core::config::order::Names;
 use palisade_core::record::{self, Refusal, Subject};
 use serde::de::DeserializeOwned;
@@ -60,13 +60,26 @@ pub(super) async fn preview(wanted: Wanted) -> Losses {
 }
 
 /// What this host lacks for a plan.
-pub(super) async fn lacks(plan: &str) -> Losses {
-    ask(&JobsRequest::Lacks(plan.to_owned())).await.unwrap_or_else(|why| Losses { losses: vec![why] })
+pub(super) async fn lacks(plan: &str) -> MissingRequirements {
+    ask(&JobsRequest::Lacks(plan.to_owned()))
+        .await
+        .unwrap_or_else(|why| MissingRequirements { missing: vec![why] })
 }
 
 /// The backups that this host is making. Without `palisade-jobs`, it makes none.
-pub(super) async fn saving() -> Losses {
-    ask(&JobsRequest::Saving).await.unwrap_or(Losses { losses: Vec::new() })
+pub(super) async fn saving() -> Result<RunningBackups, String> {
+    running_backups(answer(&JobsRequest::Saving).await)
+}
+
+fn running_backups(answer: io::Result<RunningBackups>) -> Result<RunningBackups, String> {
+    match answer {
+        Err(error) if is_stopped(&error) => Ok(RunningBackups::default()),
+        answer => answer.map_err(|error| {
+            format!(
+                "palisade-jobs did not say which backups run ({error}). See `journalctl -u palisade-jobs`"
+            )
+        }),
+    }
 }
 
 /// A step of `palisade push`. The agent's unit cannot change the configuration, and `palisade-jobs` decides whether another host may.
@@ -98,18 +111,36 @@ async fn send(request: &JobsRequest) -> io::Result<UnixStream> {
 }
 
 async fn ask<T: DeserializeOwned>(request: &JobsRequest) -> Result<T, String> {
-    let answer =
-        timeout(TIMEOUT, exchange(request)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    answer.and_then(|answer| Ok(serde_json::from_slice(&answer)?)).map_err(|error| {
-        if [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&error.kind()) {
+    answer(request).await.map_err(|error| {
+        if is_stopped(&error) {
             return "palisade-jobs is not running. Run `systemctl start palisade-jobs`".to_owned();
         }
         format!("palisade-jobs did not answer ({error}), and may still carry the order out. See `journalctl -u palisade-jobs`")
     })
 }
 
+async fn answer<T: DeserializeOwned>(request: &JobsRequest) -> io::Result<T> {
+    Ok(serde_json::from_slice(&timeout(TIMEOUT, exchange(request)).await??)?)
+}
+
+fn is_stopped(error: &io::Error) -> bool {
+    [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&error.kind())
+}
+
 async fn exchange(request: &JobsRequest) -> io::Result<Vec<u8>> {
     let mut answer = Vec::new();
     send(request).await?.take(ANSWER_MAX).read_to_end(&mut answer).await?;
     Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scheduler_that_is_silent_may_be_making_a_backup() {
+        let after = |kind: io::ErrorKind| running_backups(Err(kind.into())).map(|answer| answer.jobs);
+        assert_eq!(after(io::ErrorKind::ConnectionRefused), Ok(Vec::new()));
+        assert!(after(io::ErrorKind::TimedOut).is_err() && after(io::ErrorKind::UnexpectedEof).is_err());
+    }
 }

@@ -93,7 +93,7 @@ pub(super) async fn carry_out(
         let request = ApiRequest::ExecutingHost { wanted: wanted.clone(), reply };
         if let Some(host) = ask(shared, request, answer).await? {
             return match asks_losses {
-                true => Ok(forward::losses(&host, path, by, &bytes, shared).await),
+                true => forward::pass(&host, path, by, bytes.to_vec(), shared).await,
                 false => forward::order(&host, path, by, &bytes, shared).await,
             };
         }

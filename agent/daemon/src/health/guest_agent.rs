@@ -3,10 +3,11 @@
 //! A system that hangs keeps the agent's channel open, and does not answer. A closed channel means a boot, a shutdown or a stopped service,
 //! and a silent libvirt says nothing about the guest. Neither counts as a failure, because a failure restarts the guest.
 
-use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
-use crate::workload::libvirt::{is_ambiguous, uuid_in};
+use palisade_libvirt::{DomainRef, LIST_ALL, SYSTEM};
 
-const VIRSH: [&str; 4] = ["/usr/bin/virsh", "-q", "-c", "qemu:///system"];
+use super::libvirt::virsh;
+use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
+
 /// libvirt first waits up to 5 s for the guest agent to synchronise, whatever the time-out of the command is.
 const LIBVIRT_NEEDS: Duration = Duration::from_secs(6);
 /// libvirt's messages if the channel is open and the agent is silent (`qemuAgentSend`, `qemuDomainAgentAvailable`).
@@ -14,28 +15,20 @@ const SILENT: [&str; 2] = ["Guest agent not available for now", "Guest agent did
 
 impl Look for probe::GuestAgent {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
-        let Some(mut domain) = context.guest.clone() else {
+        let Some(name) = context.guest.clone() else {
             return Sample::Untaken("`guest_agent` can only be the `check` of a workload".to_owned());
         };
-        let virsh =
-            |words: &[&str]| VIRSH.iter().chain(words).map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        if is_ambiguous(&domain) {
-            let all = context.ended(&virsh(&["list", "--uuid", "--name"]), timeout).await.ok();
-            let Some(uuid) = all.and_then(|(all, _)| uuid_in(&all.output, &domain).map(str::to_owned)) else {
-                return Sample::Untaken("libvirt does not list the guest".to_owned());
-            };
-            domain = uuid;
+        let mut domain = DomainRef::by_plain_name(&name);
+        if domain.is_none() {
+            let all = context.ended(&virsh(SYSTEM, &LIST_ALL), timeout).await.ok();
+            domain = all.and_then(|(all, _)| DomainRef::in_list(&all.output, &name));
         }
+        let Some(domain) = domain else {
+            return Sample::Untaken("libvirt does not list the guest".to_owned());
+        };
         let seconds = timeout.as_secs().max(1).to_string();
-        let ping = virsh(&[
-            "qemu-agent-command",
-            "--domain",
-            &domain,
-            "--timeout",
-            &seconds,
-            "--cmd",
-            r#"{"execute":"guest-ping"}"#,
-        ]);
+        let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
+        let ping = virsh(SYSTEM, &domain.command(&ping));
         match context.ended(&ping, timeout + LIBVIRT_NEEDS).await {
             Ok((ended, _)) if ended.status.success() => Sample::Nothing,
             Ok((ended, _)) if SILENT.iter().any(|words| ended.output.contains(words)) => {
@@ -43,7 +36,7 @@ impl Look for probe::GuestAgent {
             }
             Ok((ended, _)) => Sample::Untaken(format!(
                 "{}. The guest needs the package qemu-guest-agent, and the channel org.qemu.guest_agent.0",
-                ended.output.trim().trim_start_matches("error: ").replace('\n', "; ")
+                palisade_libvirt::errors(&ended.output)
             )),
             Err(_) => Sample::Untaken("libvirt does not answer".to_owned()),
         }

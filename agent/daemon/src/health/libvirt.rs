@@ -4,7 +4,15 @@ use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
 
 impl Look for probe::Libvirt {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
-        let words = ["/usr/bin/virsh", "-q", "-c", &self.uri, "list", "--name"];
-        context.program(&words.map(str::to_owned), timeout).await
+        context.program(&virsh(&self.uri, &["list", "--name"]), timeout).await
     }
+}
+
+/// The command line of a probe that asks libvirt.
+pub(super) fn virsh(uri: &str, words: &[&str]) -> Vec<String> {
+    [&["/usr/bin/virsh"][..], &palisade_libvirt::connect(uri), words]
+        .concat()
+        .into_iter()
+        .map(str::to_owned)
+        .collect()
 }

@@ -11,24 +11,22 @@ use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::guests::{RUNNING, Start, Step, waits_in_migration};
+use palisade_client::guests::{Start, Step, waits_in_migration};
 use palisade_core::config::part;
 use palisade_core::guest::Condition;
+use palisade_libvirt::{DomainRef, Pause, RUNNING, SYSTEM, State};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::driver::{Connect, Drive, Driver, Host, Limits, MigrateError, Of, Progress, StartError};
 use super::helper_program::HelperProgram;
 use super::process::{RunError, Unkillable};
-use super::{Autostart, Observed, Options, STATUS_TIMEOUT};
+use super::{Autostart, Observed, STATUS_TIMEOUT};
 use journey::Journey;
-use states::{Pause, State};
 use virsh::{Virsh, then_list, with_hint};
 
 pub(super) use keeper::Keeper;
 pub(super) use states::States;
-pub(crate) use virsh::is_ambiguous;
-pub use virsh::uuid_in;
 
 mod journey;
 mod keeper;
@@ -165,7 +163,7 @@ impl Drive for Domain {
     async fn status(&self) -> Observed {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
-        let waits = self.virsh.uri == Options::LIBVIRT_URI && waits_in_migration(self.name());
+        let waits = self.virsh.uri == SYSTEM && waits_in_migration(self.name());
         let state = if waits { Ok(State::Paused(Pause::Passing)) } else { self.state().await };
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;
@@ -202,7 +200,7 @@ impl Drive for Domain {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
                 let name = self.name();
-                let domain = if is_ambiguous(name) { &uuid } else { name };
+                let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
                 let what = format!(
                     "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
                 );
@@ -236,7 +234,7 @@ impl Domain {
     /// Whether this host's libvirt is known to have no process for the domain.
     fn has_no_process(&self) -> bool {
         let folder = Path::new(RUNNING);
-        self.virsh.uri == Options::LIBVIRT_URI
+        self.virsh.uri == SYSTEM
             && folder.is_dir()
             && matches!(folder.join(format!("{}.pid", self.name())).try_exists(), Ok(false))
     }
@@ -279,7 +277,10 @@ impl Domain {
             return Err(self.unanswered(process));
         }
         let (commands, xml) = match start {
-            Start::Defined(uuid) => (format!("start --domain {uuid}"), ""),
+            Start::Defined(uuid) => {
+                let domain = DomainRef::by_uuid(uuid).ok_or_else(|| format!("{uuid} is not a valid UUID"))?;
+                (domain.command(&["start"]).join(" "), "")
+            }
             // `virsh` goes on after a command that fails. Unlike `start`, `create` can then not use an earlier definition.
             Start::Define(xml) => ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str()),
             Start::Create(xml) => ("create /dev/stdin".to_owned(), xml.as_str()),

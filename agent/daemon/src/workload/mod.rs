@@ -17,7 +17,7 @@ mod copies;
 mod driver;
 mod executor;
 mod helper_program;
-pub mod libvirt;
+mod libvirt;
 pub mod ocf;
 mod parts;
 mod podman;
@@ -169,14 +169,11 @@ pub struct Options {
 }
 
 impl Options {
-    /// The libvirt of this host.
-    const LIBVIRT_URI: &str = "qemu:///system";
-
     /// The options of an installed agent, on a host without a quorum.
     pub fn new(run_dir: PathBuf) -> Self {
         let quorum = SendDeadline::new(0, || 0);
         let addresses = address::Shared::default();
-        Self { run_dir, libvirt_uri: Self::LIBVIRT_URI.to_owned(), quorum, addresses }
+        Self { run_dir, libvirt_uri: palisade_libvirt::SYSTEM.to_owned(), quorum, addresses }
     }
 }
 

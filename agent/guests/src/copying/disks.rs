@@ -2,7 +2,8 @@
 
 use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom};
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -59,13 +60,13 @@ fn running(name: &str) -> Result<(Domain, Definition), String> {
         .ok_or_else(|| format!("{name} does not run"))
 }
 
-/// A number in an answer of `virsh` such as `Capacity: 1024` or `cur=1024`.
+/// A number in an answer of `virsh` such as `cur=1024`.
 fn number(answer: &str, name: &str) -> Option<u64> {
     answer.lines().find_map(|line| line.trim().strip_prefix(name)?.trim().parse().ok())
 }
 
 fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
-    number(&domain.order(&["domblkinfo", "--device", disk])?, "Capacity:")
+    palisade_libvirt::capacity(&domain.order(&["domblkinfo", "--device", disk])?)
         .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
 }
 
@@ -106,7 +107,7 @@ pub(super) fn read(name: &str) -> Result<GuestFacts, String> {
         variables_bytes: libvirt::variables_of(&guest)
             .and_then(|path| fs::metadata(path).ok())
             .map_or(0, |file| file.len()),
-        uuid: domain.uuid,
+        uuid: domain.uuid.to_string(),
         xml: guest.xml,
     })
 }
@@ -188,7 +189,14 @@ pub(super) fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
         .enumerate()
         .find(|(_, volume)| volume.disk == disk)
         .ok_or("the layout has no such disk")?;
-    let (device, has_it) = (volume.device(), guest.disks.iter().any(|one| one.target == disk));
+    let device = volume.device();
+    let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
+    let own = number_of(&device).map_err(at(&device))?;
+    let is_unused = layout.unused.as_deref() == Some(disk);
+    let attached = attached_as(disk, is_unused, &guest, domain.lasting.as_ref(), |path| {
+        number_of(path).is_ok_and(|other| other == own)
+    })?;
+    let (has_it, disk) = (attached.is_some(), attached.unwrap_or(disk));
     let (path, seen) = (device.display().to_string(), if has_it { capacity(&domain, disk)? } else { 0 });
     if seen < volume.bytes {
         host::adm(layout, &["primary"], Some(number))?;
@@ -222,10 +230,75 @@ pub(super) fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
     }
 }
 
+/// The name under which a running guest has a volume. The name changes with the disk's bus, so only `is_volume` tells which disk that is.
+/// `None`: the volume has never had data of the guest, and may be zeroed and attached as `disk`.
+fn attached_as<'a>(
+    disk: &str,
+    is_unused: bool,
+    running: &'a Definition,
+    lasting: Option<&Definition>,
+    is_volume: impl Fn(&Path) -> bool,
+) -> Result<Option<&'a str>, String> {
+    let is_on_volume =
+        |one: &&Disk| matches!(&one.source, Source::File(path) | Source::Device(path) if is_volume(path));
+    if let Some(attached) = running.disks.iter().find(is_on_volume) {
+        return Ok(Some(&attached.target));
+    }
+    if !is_unused || lasting.is_some_and(|next| next.disks.iter().any(|one| is_on_volume(&one))) {
+        return Err(format!(
+            "the volume of disk {disk} may have data, and is not attached. Attach it with `virsh attach-disk`, or restart the guest"
+        ));
+    }
+    match running
+        .disks
+        .iter()
+        .chain(lasting.iter().flat_map(|next| &next.disks))
+        .any(|one| one.target == disk)
+    {
+        true => Err(format!(
+            "the guest has got another disk named {disk}. Give that disk another name with `virsh edit`"
+        )),
+        false => Ok(None),
+    }
+}
+
 pub(super) fn start(name: &str) -> Result<(), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     if domain.running.is_none() {
         domain.order(&["start"])?;
     }
     running(name).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_volume_that_the_guest_has_never_had_is_zeroed() {
+        let guest = |disks: &[(&str, &str)]| {
+            let disk = |(target, device): &(&str, &str)| {
+                format!("<disk><source dev='{device}'/><target dev='{target}'/></disk>")
+            };
+            let disks: String = disks.iter().map(disk).collect();
+            Definition::parse(&format!(
+                "<domain><name>vm</name><memory>1024</memory><devices>{disks}</devices></domain>"
+            ))
+            .unwrap()
+        };
+        let (volume, on_other_bus, other) =
+            ([("vdb", "/dev/drbd7")], [("sda", "/dev/drbd7")], [("vdb", "/dev/sdx")]);
+        for (is_unused, running, lasting, expected) in [
+            (true, &[][..], &[][..], Ok(None)),
+            (false, &volume, &volume, Ok(Some("vdb"))),
+            (true, &on_other_bus, &on_other_bus, Ok(Some("sda"))),
+            (true, &[], &on_other_bus, Err(())),
+            (false, &[], &[], Err(())),
+            (true, &other, &other, Err(())),
+        ] {
+            let (guest, next) = (guest(running), guest(lasting));
+            let found = attached_as("vdb", is_unused, &guest, Some(&next), |path| path == "/dev/drbd7");
+            assert_eq!(found.map_err(drop), expected, "{running:?} {lasting:?}");
+        }
+    }
 }

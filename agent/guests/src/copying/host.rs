@@ -5,6 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use palisade_drbd::{Connection, Disk, Error, State, Volumes};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,6 @@ use crate::needs::Host;
 use crate::{at, libvirt, tool};
 
 const RESOURCES: &str = "/etc/drbd.d";
-const PROC: &str = "/proc/drbd";
 const MODULES: &str = "/etc/modules-load.d/palisade-drbd.conf";
 /// A logical volume has this tag until DRBD's data is written on it. Before that, it may hold such data of an earlier volume.
 const NEW: &str = "palisade-new";
@@ -75,13 +75,10 @@ pub(super) fn read(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         program::find(program)
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
     }
-    if !Path::new(PROC).exists() {
+    if Volumes::read().is_err_and(|error| error == Error::NotLoaded) {
         tool("modprobe", &["drbd"]).map_err(|why| format!("the running kernel has no module for DRBD ({why}). After an upgrade of the kernel, reboot first"))?;
     }
-    let running = fs::read_to_string(PROC).map_err(at(Path::new(PROC)))?;
-    if !running.starts_with("version: 8.4.") {
-        return Err("Palisade supports DRBD 8.4, which is part of Linux. Remove the package of the other module, such as drbd-dkms".to_owned());
-    }
+    let running = Volumes::read()?;
     if tool("systemctl", &["is-enabled", "drbd.service"]).is_ok_and(|state| state.trim() == "enabled") {
         return Err("drbd.service would bring the resource up at boot, which only Palisade may do. Run `systemctl disable drbd.service`".to_owned());
     }
@@ -101,7 +98,6 @@ pub(super) fn read(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             "DRBD already has a resource or a file named {name}, which Palisade has not made. Rename it in {RESOURCES}"
         ));
     }
-    let active = running.lines().filter_map(|line| line.trim().split_once(": cs:")?.0.parse().ok());
     let sockets =
         ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let bound = sockets
@@ -117,7 +113,7 @@ pub(super) fn read(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             Some(Group { name: name.to_owned(), free: free.parse().ok()?, extent: extent.parse().ok()? })
         })?,
         volumes: logical_volumes()?,
-        minors: after("minor").filter_map(|minor| minor.parse().ok()).chain(active).collect(),
+        minors: after("minor").filter_map(|minor| minor.parse().ok()).chain(running.minors()).collect(),
         ports: words.iter().filter_map(|word| word.rsplit_once(':')?.1.parse().ok()).chain(bound).collect(),
     })
 }
@@ -146,10 +142,13 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
     said.map_err(|why| why.replace(&layout.secret, "(secret)"))
 }
 
-/// The line of `/proc/drbd` about a volume. It is empty if the volume does not exist.
-pub(super) fn state_of(volume: &Volume) -> String {
-    let (text, head) = (fs::read_to_string(PROC).unwrap_or_default(), format!("{}: cs:", volume.minor));
-    text.lines().find(|line| line.trim_start().starts_with(&head)).unwrap_or_default().to_owned()
+/// `None`: the volume is not configured.
+fn state_of(volume: &Volume) -> Result<Option<State>, String> {
+    Ok(Volumes::read()?.together(&[volume.minor]))
+}
+
+fn has_device(volume: &Volume) -> Result<bool, String> {
+    Ok(Volumes::read()?.minors().any(|minor| minor == volume.minor))
 }
 
 pub(super) fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
@@ -170,7 +169,7 @@ pub(super) fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
                         tool("lvextend", &[&size, &path])?;
                     }
                 }
-                None if !is_detached(volume) => {
+                None if !is_detached(volume)? => {
                     return Err(format!("/dev/drbd{} is in use for another disk", volume.minor));
                 }
                 None => {
@@ -195,37 +194,43 @@ pub(super) fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
     attach(layout)
 }
 
-fn is_detached(volume: &Volume) -> bool {
-    let state = state_of(volume);
-    !state.contains(" ds:") || state.contains(" ds:Diskless/")
+fn is_detached(volume: &Volume) -> Result<bool, String> {
+    Ok(state_of(volume)?.is_none_or(|state| state.is_diskless))
 }
 
 fn attach(layout: &Layout) -> Result<(), String> {
-    let is_up = layout.volumes.first().is_some_and(|state| !state_of(state).is_empty());
-    if !is_up {
+    if layout.volumes.first().map(has_device).transpose()? != Some(true) {
         return adm(layout, &["up"], None).map(drop);
     }
-    for (number, volume) in layout.volumes.iter().enumerate().filter(|(_, volume)| is_detached(volume)) {
-        if state_of(volume).is_empty() {
+    for (number, volume) in layout.volumes.iter().enumerate() {
+        if !has_device(volume)? {
             adm(layout, &["new-minor"], Some(number))?;
         }
-        adm(layout, &["attach"], Some(number))?;
+        if is_detached(volume)? {
+            adm(layout, &["attach"], Some(number))?;
+        }
     }
     // The command comes here only before the workload exists, or while both copies are complete.
-    if layout.volumes.iter().any(|volume| state_of(volume).contains("cs:StandAlone")) {
+    if state_of_all(layout)?.is_some_and(|state| state.connection == Connection::StandAlone) {
         adm(layout, &["connect"], None)?;
     }
     Ok(())
 }
 
 pub(super) fn connect(layout: &Layout) -> Result<bool, String> {
+    let is_new = |state: State| {
+        state.is_settled && (state.disk, state.peer_disk) == (Disk::Inconsistent, Disk::Inconsistent)
+    };
     for (number, volume) in layout.volumes.iter().enumerate() {
-        let state = state_of(volume);
-        if state.contains("cs:Connected") && state.contains("ds:Inconsistent/Inconsistent") {
+        if state_of(volume)?.is_some_and(is_new) {
             adm(layout, &["new-current-uuid", "--clear-bitmap"], Some(number))?;
         }
     }
-    Ok(layout.volumes.iter().all(|volume| state_of(volume).contains("ds:UpToDate/UpToDate")))
+    Ok(state_of_all(layout)?.is_some_and(|state| state.is_complete()))
+}
+
+fn state_of_all(layout: &Layout) -> Result<Option<State>, String> {
+    Ok(Volumes::read()?.together(&layout.volumes.iter().map(|volume| volume.minor).collect::<Vec<_>>()))
 }
 
 pub(super) fn configure(layout: &Layout) -> Result<(), String> {

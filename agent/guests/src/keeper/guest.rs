@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::{FromKeeper, RUNNING, Start, Step, waits_in_migration};
+use palisade_client::guests::{FromKeeper, Start, Step, waits_in_migration};
 use palisade_core::guest::GuestReading;
+use palisade_libvirt::RUNNING;
 
 use super::{Keeper, cluster, locked, tell};
 use crate::custody::{Custody, Saved};

@@ -15,11 +15,12 @@ use std::time::SystemTime;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
-use palisade_client::copies::{COPY_FILE, RESTORING_FILE};
+use palisade_client::copies::COPY_FILE;
 use palisade_core::config::part::Postgres;
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
+use palisade_postgres::files::RESTORING_FILE;
 use serde::{Deserialize, Serialize};
 
 use crate::at;

@@ -14,6 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::jobs::Cause;
+use palisade_libvirt::{DomainRef, Pause, SYSTEM, State, connect};
 use serde_json::Value;
 
 use super::BackupHere;
@@ -25,34 +26,25 @@ const ANSWER: Duration = Duration::from_secs(45);
 /// AppArmor rules of its manual allow.
 const SOCKET: &str = "/var/tmp/virtnbdbackup.";
 
-/// What `virsh domstate` says, as far as a backup has to know it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum GuestState {
-    Running,
-    /// Only `--reason` tells this.
-    PausedByIoError,
-    Other,
-}
-
-impl GuestState {
-    fn parse(answer: &str) -> Self {
-        match answer.trim() {
-            "paused (I/O error)" => Self::PausedByIoError,
-            state if state.split(' ').next() == Some("running") => Self::Running,
-            _ => Self::Other,
-        }
-    }
-}
-
-pub(super) fn virsh(words: &[&str]) -> Command {
+fn virsh(words: &[&str]) -> Command {
     let mut command = Command::new("virsh");
-    command.args(["--quiet", "--connect", "qemu:///system"]).args(words).env("LC_ALL", "C");
+    command.args(connect(SYSTEM)).args(words).env("LC_ALL", "C");
     command
+}
+
+fn domain(name: &str) -> Result<DomainRef, String> {
+    DomainRef::find(name, |words| answer(&mut virsh(words)))?
+        .ok_or_else(|| format!("libvirt has no guest named {name}"))
+}
+
+/// A command of `virsh` about the guest with this name.
+pub(super) fn virsh_for(name: &str, words: &[&str]) -> Result<Command, String> {
+    Ok(virsh(&domain(name)?.command(words)))
 }
 
 /// Asks libvirt about a guest, also when the run has to end.
 fn ask(name: &str, words: &[&str]) -> Result<String, String> {
-    answer(virsh(words).args(["--domain", name]))
+    answer(&mut virsh_for(name, words)?)
 }
 
 fn answer(virsh: &mut Command) -> Result<String, String> {
@@ -114,7 +106,7 @@ fn end_backup(name: &str) -> Result<(), String> {
     ask(name, &["domjobabort"]).map(drop).or_else(|why| if has_one() { Err(why) } else { Ok(()) })?;
     // QEMU pauses a guest whose write has found the scratch file full.
     if ask(name, &["domstate", "--reason"])
-        .is_ok_and(|state| GuestState::parse(&state) == GuestState::PausedByIoError)
+        .is_ok_and(|state| State::with_reason(&state) == Some(State::Paused(Pause::StorageFailed)))
     {
         ask(name, &["resume"])?;
     }

@@ -1,14 +1,14 @@
 //! The job `scrub-NAME`: looks for corruption in the live data. A corrupt standby of PostgreSQL is kept aside and made anew, if the primary has
 //! passed the same check. A primary is never touched: an operator moves the workload first.
 
-use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_client::copies::CORRUPT_FILE;
 use palisade_client::jobs::Cause;
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{ScrubBy, Verb};
+use palisade_drbd::Volumes;
+use palisade_postgres::files::CORRUPT_FILE;
 
 use super::database::{Database, write_as_postgres};
 use super::{BackupHere, size};
@@ -119,23 +119,20 @@ fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
 fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
     let drbdadm = |verb: &str| run.ask(Command::new("drbdadm").args([verb, resource]));
     drbdadm("verify").map_err(|why| format!("{why}. Both hosts must be connected, and the resource needs a setting such as `net {{ verify-alg crc32c; }}`"))?;
-    let minors = drbdadm("sh-minor")?;
+    let minors: Vec<u32> =
+        drbdadm("sh-minor")?.lines().filter_map(|minor| minor.trim().parse().ok()).collect();
     loop {
-        let text = fs::read_to_string("/proc/drbd").map_err(|error| format!("/proc/drbd: {error}"))?;
-        let volumes: Vec<(Connection, u64)> = minors
-            .lines()
-            .map(|minor| volume(&text, minor.trim()).unwrap_or((Connection::Lost, 0)))
-            .collect();
-        if volumes.iter().any(|(connection, _)| *connection == Connection::Verifying) {
+        let state = Volumes::read().map_err(String::from)?.together(&minors);
+        if state.is_some_and(|state| state.is_verifying) {
             run.pause(POLL_INTERVAL)?;
             continue;
         }
-        if volumes.iter().any(|(connection, _)| *connection == Connection::Lost) {
+        let Some(state) = state.filter(|state| state.is_settled) else {
             return Err("the hosts lost their connection before DRBD had compared their disks"
                 .to_owned()
                 .into());
-        }
-        return match volumes.iter().map(|(_, kib)| kib).sum::<u64>() {
+        };
+        return match state.behind {
             0 => Ok(()),
             kib => Err(Stopped::failed(
                 Cause::Corrupt,
@@ -146,25 +143,4 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
             )),
         };
     }
-}
-
-/// The connection of a volume after `drbdadm verify`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Connection {
-    Verifying,
-    Connected,
-    /// Any other state, in which the comparison has ended early.
-    Lost,
-}
-
-/// The state of a volume's connection, and the KiB in which its disks differ.
-fn volume(text: &str, minor: &str) -> Option<(Connection, u64)> {
-    let (_, rest) = text.split_once(&format!("\n{minor:>2}: cs:"))?;
-    let differs = rest.split_once(" oos:")?.1.split_whitespace().next()?.parse().ok()?;
-    let connection = match rest.split(' ').next()? {
-        "VerifyS" | "VerifyT" => Connection::Verifying,
-        "Connected" => Connection::Connected,
-        _ => Connection::Lost,
-    };
-    Some((connection, differs))
 }

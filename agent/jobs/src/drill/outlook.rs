@@ -6,9 +6,10 @@ use std::path::Path;
 use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::forecast::{Going, predict};
 use palisade_client::jobs::ms;
+use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
 use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
-use palisade_client::{SOCKET, Status, routes, seconds};
+use palisade_client::{RunningBackups, SOCKET, Status, seconds};
 use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
 use palisade_core::record::AlarmCode;
 
@@ -39,12 +40,21 @@ impl Outlook {
 
 /// The backups that are being made on the hosts of a fault.
 pub(super) fn backups(fault: &Fault, status: &Status) -> Vec<String> {
-    let on = |host: &str| {
+    let on = |host: &str| backups_on(host, routes::saving().at(host).send(Path::new(SOCKET)));
+    let is_hit =
+        |host: &&str| fault.kind != DrillKind::Link && status.view.iter().any(|member| member == host);
+    fault.hosts(status).into_iter().filter(is_hit).flat_map(on).collect()
+}
+
+fn backups_on(host: &str, answer: Result<RunningBackups, AgentError>) -> Vec<String> {
+    match answer {
+        Ok(RunningBackups { jobs }) => {
+            jobs.iter().map(|job| format!("the job {job} is running on {host}")).collect()
+        }
         // An agent of an earlier release does not tell.
-        let jobs = agent::send(&routes::saving().at(host)).map(|answer| answer.losses).unwrap_or_default();
-        jobs.iter().map(|job| format!("the job {job} is running on {host}")).collect::<Vec<_>>()
-    };
-    fault.hosts(status).into_iter().filter(|_| fault.kind != DrillKind::Link).flat_map(on).collect()
+        Err(error) if error.is_unknown_route() => Vec::new(),
+        Err(error) => vec![format!("a backup may be running on {host}: {error}")],
+    }
 }
 
 /// The facts of the cluster.
@@ -410,5 +420,13 @@ mod tests {
         let facts = Facts { cluster: &cluster, status: &status, members: &[], is_within_hours: false };
         let found = facts.outlook(&Fault { kind: DrillKind::Host, about: "b".into() }, Some(&harmless()));
         assert_eq!(found.objections, ["[drills] allows drills only from 22:00 to 06:00 on sat"]);
+    }
+
+    #[test]
+    fn a_host_that_cannot_be_asked_may_be_making_a_backup() {
+        let after =
+            |status| backups_on("b", Err(AgentError::Refused { status, why: "no answer".to_owned() }));
+        assert_eq!(after(502), ["a backup may be running on b: no answer"]);
+        assert_eq!(after(404), [""; 0]);
     }
 }

@@ -14,7 +14,8 @@ use palisade_client::drills::{Counted, Drill, WritesStage};
 use palisade_client::jobs::ms;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
-use palisade_postgres::{COPY_PASSWORD_FILE, COPY_ROLE, Cluster as Database};
+use palisade_postgres::files::COPY_PASSWORD_FILE;
+use palisade_postgres::{COPY_ROLE, Cluster as Database};
 
 use super::attempts::STEADY_MS;
 use super::{change, read};

@@ -118,7 +118,7 @@ impl Updating<'_> {
         let forecast = predict(Path::new(SOCKET), Going::Host(self.host), Departure::Leave);
         found.extend(Reboot::of(self.host, forecast).against.into_iter().map(Obstacle::Fault));
         // A move or a reboot would end a backup.
-        let saving = agent::send(&routes::saving().at(self.host))?.losses;
+        let saving = agent::send(&routes::saving().at(self.host))?.jobs;
         found.extend(
             saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {}", self.host))),
         );

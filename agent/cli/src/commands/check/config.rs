@@ -76,7 +76,11 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
         return Vec::new();
     }
     let cluster = parts_here(cluster);
-    let runs = running(&cluster).map(|(workload, HandOver { what, end, .. })| {
+    let running = match running(&cluster) {
+        Ok(running) => running,
+        Err(why) => return vec![why],
+    };
+    let runs = running.into_iter().map(|(workload, HandOver { what, end, .. })| {
         format!(
             "{what} is running on this host, and the agent will kill it when the agent starts for the first time. Before you start the agents, run `{end}` on every host. The agents then start workload `{}` on one host",
             workload.name

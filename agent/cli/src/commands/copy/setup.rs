@@ -95,8 +95,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     let copies = Copies { hosts: &hosts, here: &here, others, database: plan.database.to_string() };
 
     let others = copies.others.iter().map(|host| Ok((*host, copies.look(host)?)));
-    let seen =
-        Seen { own: DatabaseFacts::of(&plan.database), others: others.collect::<Result<_, Failure>>()? };
+    let seen = Seen {
+        own: DatabaseFacts::of(&plan.database).map_err(Failure::failed)?,
+        others: others.collect::<Result<_, Failure>>()?,
+    };
     let origin = checks::check(&copies, &plan, &seen)?;
     let speed = copies.others.first().map(|host| bytes_per_second(&hosts, host)).transpose()?.unwrap_or(1);
     print(&in_words(&plan, &copies, &origin, speed));

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{getegid, geteuid};
 use serde::Deserialize;
 
-use super::{File, Group, HOST_FILE, Kind, own_lines, stays_on_host};
+use palisade_postgres::files::{AUTO_FILE, HOST_FILE, SETTINGS_FILE};
+
+use super::{File, Group, Kind, own_lines, stays_on_host};
 use crate::files::at;
 use crate::postgres::guard;
 use crate::postgres::libraries::Preloads;
-use crate::postgres::settings::SETTINGS_FILE;
 use crate::postgres::upkeep::{Connection, Site};
 
 /// The largest file that travels. A list of revoked certificates can have some MiB.
@@ -22,8 +23,6 @@ pub(super) const FILE_BYTES_MAX: u64 = 8 << 20;
 const UNNAMED_BYTES_MAX: u64 = 256 << 10;
 /// So many entries are read below a folder. All files are read twice a second.
 const ENTRIES_MAX: usize = 256;
-/// The file of `ALTER SYSTEM`, in the data directory.
-const ALTERED: &str = "postgresql.auto.conf";
 /// The settings that name certificates and keys, with their defaults.
 const TLS_FILES: [(&str, &str); 5] = [
     ("ssl_cert_file", "server.crt"),
@@ -56,7 +55,7 @@ pub(super) fn overridden(site: &Site, lines: &[Line]) -> Option<String> {
     let host_file = site.cluster.config_folder().join(HOST_FILE);
     let last = |own: &Line| lines.iter().rfind(|line| line.name == own.name);
     let own = lines.iter().filter(|line| line.sourcefile == host_file);
-    let winner = own.filter_map(last).find(|last| last.sourcefile == site.data.join(ALTERED))?;
+    let winner = own.filter_map(last).find(|last| last.sourcefile == site.data.join(AUTO_FILE))?;
     Some(format!(
         "`ALTER SYSTEM` overrides `{0}` in {1}. Run `alter system reset {0}` on the primary, and set it in postgresql.conf",
         winner.name,
@@ -97,11 +96,11 @@ pub(super) fn settings(site: &Site, lines: &[Line], access: &[(PathBuf, Kind)]) 
     let guarded: Vec<&Line> = lines.iter().enumerate().filter(wins).map(|(_, line)| line).collect();
     let named: BTreeSet<&Path> = shared.iter().map(|line| line.sourcefile.as_path()).collect();
     add(&mut group, site, &main, Kind::Main, &guarded)?;
-    let altered = site.data.join(ALTERED);
+    let altered = site.data.join(AUTO_FILE);
     if altered.exists() {
         add(&mut group, site, &altered, Kind::Altered, &guarded)?;
     }
-    group.files.entry(ALTERED.into()).or_insert(File {
+    group.files.entry(AUTO_FILE.into()).or_insert(File {
         kind: Kind::Altered,
         content: Vec::new(),
         mode: 0o600,

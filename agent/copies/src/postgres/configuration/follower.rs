@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_postgres::files::HOST_FILE;
 
 use super::ledger::Ledger;
 use super::pass::Pass;
-use super::{CONFIRMS, HOST_FILE, Offer, collect, own_lines, sealed, stays_on_host};
+use super::{CONFIRMS, Offer, collect, own_lines, sealed, stays_on_host};
 use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
 
 /// Files that have not changed are examined again so often, because a certificate expires and a package is removed.

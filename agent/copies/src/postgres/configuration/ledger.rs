@@ -4,15 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use palisade_client::format::COPY_MARKS;
+use palisade_postgres::files::LEDGER_FILE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::sealed::hex;
 use crate::files::write_if_changed;
 use crate::postgres::upkeep::Site;
-
-/// Beside `postgresql.conf`.
-const NAME: &str = "palisade-shared.json";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -26,14 +24,14 @@ pub(in crate::postgres) struct Ledger {
 impl Ledger {
     /// Without a readable file, nothing counts as shared.
     pub(in crate::postgres) fn read(site: &Site) -> Result<Self, String> {
-        let read = COPY_MARKS.read_if_intact(&site.cluster.config_folder().join(NAME));
+        let read = COPY_MARKS.read_if_intact(&site.cluster.config_folder().join(LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
     pub(in crate::postgres) fn write(&self, site: &Site) -> Result<(), String> {
         let text =
             serde_json::to_string_pretty(&COPY_MARKS.numbered(self)).map_err(|error| error.to_string())?;
-        write_if_changed(&site.cluster.config_folder().join(NAME), &(text + "\n"), 0o600)
+        write_if_changed(&site.cluster.config_folder().join(LEDGER_FILE), &(text + "\n"), 0o600)
     }
 }
 

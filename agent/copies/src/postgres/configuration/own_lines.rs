@@ -3,7 +3,9 @@
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 
-use super::{HOST_FILE, Kind};
+use palisade_postgres::files::HOST_FILE;
+
+use super::Kind;
 use crate::files::at;
 use crate::postgres::guard;
 use crate::postgres::settings::{HBA_BEGIN, HBA_END};

@@ -8,10 +8,11 @@ use std::process::Command;
 
 use nix::unistd::geteuid;
 use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::files::HOST_FILE;
 
 use super::ledger::{Ledger, digest_of};
 use super::replace::Changes;
-use super::{File, Group, HOST_FILE, Kind, own_lines, trial};
+use super::{File, Group, Kind, own_lines, trial};
 use crate::postgres::upkeep::{Connection, Findings, Site};
 
 pub(super) struct Pass<'a> {

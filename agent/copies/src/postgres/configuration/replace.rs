@@ -7,14 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_os::file::{self, Access, Survives};
+use palisade_postgres::files::{HOST_FILE, REPLACED_FOLDER};
 
-use super::HOST_FILE;
 use super::collect::entries;
 use crate::files::at;
 use crate::postgres::upkeep::Site;
 
-/// The folder for such files, beside `postgresql.conf`.
-const ASIDE: &str = "palisade-replaced";
 /// A tool may put its own file back again and again. Beyond so many files, only the last version of each is added.
 const ASIDE_MAX: usize = 50;
 /// So many of them are named to the operator.
@@ -99,7 +97,7 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {
-    let folder = site.cluster.config_folder().join(ASIDE);
+    let folder = site.cluster.config_folder().join(REPLACED_FOLDER);
     fs::create_dir_all(&folder).map_err(at(&folder))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -122,14 +120,14 @@ fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {
 /// Tells of the files that are kept aside, until an operator removes them.
 pub(in crate::postgres) fn replaced_files(site: &Site) -> Option<String> {
     let folder = site.cluster.config_folder();
-    let names: Vec<String> = entries(&folder.join(ASIDE))
+    let names: Vec<String> = entries(&folder.join(REPLACED_FOLDER))
         .filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
         .take(NAMED_MAX)
         .collect();
     (!names.is_empty()).then(|| {
         format!(
             "files of this host differed from those of the primary, and are kept in {} ({}). Make changes on the primary, put this host's own settings into {HOST_FILE}, and then remove the folder",
-            folder.join(ASIDE).display(),
+            folder.join(REPLACED_FOLDER).display(),
             names.join(", ")
         )
     })

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
 use palisade_core::config::part;
+use palisade_drbd::{Error, Volumes};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
@@ -118,7 +119,12 @@ impl Connect for part::Drbd {
 impl Resource {
     fn is_primary(&self) -> Option<bool> {
         let minors = std::fs::read_to_string(minors_file(&self.copied.socket)).unwrap_or_default();
-        is_primary(&std::fs::read_to_string("/proc/drbd").ok()?, &minors)
+        match Volumes::read() {
+            Ok(volumes) => is_primary(&volumes, &minors),
+            // No resource was ever brought up with another module.
+            Err(Error::Unsupported(_)) => Some(false),
+            Err(Error::NotLoaded) => None,
+        }
     }
 }
 
@@ -169,17 +175,13 @@ impl Drive for Resource {
     }
 }
 
-/// Whether one of the devices with these numbers is primary, by the text of `/proc/drbd`. `None`: the text does not tell.
-fn is_primary(text: &str, minors: &str) -> Option<bool> {
-    if !text.contains(" ro:Primary/") {
+/// Whether one of the devices with these numbers is primary. `None`: the kernel's answer does not tell.
+fn is_primary(volumes: &Volumes, minors: &str) -> Option<bool> {
+    if !volumes.has_primary() {
         return Some(false);
     }
-    let role = |minor: &str| {
-        let line =
-            text.lines().find(|line| line.split_once(':').is_some_and(|(of, _)| of.trim() == minor))?;
-        line.split_once(" ro:").map(|(_, roles)| roles.starts_with("Primary/"))
-    };
-    minors.lines().map(role).collect::<Option<Vec<_>>>()?.into_iter().max()
+    let minors: Vec<u32> = minors.lines().map(|minor| minor.parse().ok()).collect::<Option<_>>()?;
+    Some(volumes.together(&minors)?.is_primary)
 }
 
 #[cfg(test)]
@@ -200,8 +202,11 @@ mod tests {
             ("1\n0\n", None),
             ("", None),
         ] {
-            assert_eq!(is_primary(text, minors), is, "{minors:?}");
+            assert_eq!(is_primary(&Volumes::parse(text).unwrap(), minors), is, "{minors:?}");
         }
-        assert_eq!(is_primary(&text.replace("ro:Primary/", "ro:Secondary/"), ""), Some(false));
+        assert_eq!(
+            is_primary(&Volumes::parse(&text.replace("ro:Primary/", "ro:Secondary/")).unwrap(), ""),
+            Some(false)
+        );
     }
 }

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 
 use palisade_core::guest::Condition;
+use palisade_libvirt::{Pause, State, has_migrated, log_ends_with_migration};
 
-use super::super::{Options, STATUS_TIMEOUT};
-use super::states::{Pause, State};
+use super::super::STATUS_TIMEOUT;
 use super::virsh::Virsh;
 
-/// libvirt notes here when each process of a domain begins and ends (`qemuLogOperation` and `qemuProcessStop` in its source).
+/// libvirt notes here when each process of a domain begins and ends.
 const LOGS: &str = "/var/log/libvirt/qemu";
 /// The end of a process is among the last lines.
 const LOG_END: u64 = 4096;
@@ -38,9 +38,9 @@ impl Journey {
         let is_by_migration = match (self.had_process, has_process) {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
-            (Some(false), true) => says_migration(virsh).await == Some(true),
+            (Some(false), true) => says_migration(virsh).await,
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
-            (Some(true), false) => has_logged_migration(virsh) || says_migration(virsh).await == Some(true),
+            (Some(true), false) => has_logged_migration(virsh) || says_migration(virsh).await,
             (None, false) => has_logged_migration(virsh),
         };
         *self = Self { had_process: Some(has_process), is_by_migration };
@@ -52,10 +52,8 @@ impl Journey {
     }
 }
 
-/// The reasons are those of `tools/virsh-domain-monitor.c`.
-async fn says_migration(virsh: &Virsh) -> Option<bool> {
-    let state = virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await.ok()?;
-    Some(["(migrated)", "(post-copy)"].iter().any(|reason| state.contains(reason)))
+async fn says_migration(virsh: &Virsh) -> bool {
+    virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await.is_ok_and(|answer| has_migrated(&answer))
 }
 
 fn has_logged_migration(virsh: &Virsh) -> bool {
@@ -65,33 +63,6 @@ fn has_logged_migration(virsh: &Virsh) -> bool {
         let mut end = Vec::new();
         file.take(LOG_END).read_to_end(&mut end).map(|_| end)
     };
-    virsh.uri == Options::LIBVIRT_URI
-        && end().is_ok_and(|end| ends_with_migration(&String::from_utf8_lossy(&end)))
-}
-
-fn ends_with_migration(log: &str) -> bool {
-    let last = log
-        .lines()
-        .rfind(|line| line.contains(": shutting down, reason=") || line.contains(": starting up "));
-    last.is_some_and(|line| line.ends_with("reason=migrated"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_end_of_the_last_process_counts() {
-        let (start, migrated) = (
-            "2026-12-30 06:00:00.000+0000: starting up libvirt version: 9.0.0\n",
-            "2026-12-30 06:01:00.000+0000: shutting down, reason=migrated\n",
-        );
-        let (crashed, signal) = (
-            migrated.replace("migrated", "crashed"),
-            "qemu-system-x86_64: terminating on signal 15 from pid 7\n",
-        );
-        let logs =
-            [[start, migrated, signal], [migrated, start, ""], [migrated, start, &crashed], ["", "", ""]];
-        assert_eq!(logs.map(|log| ends_with_migration(&log.concat())), [true, false, false, false]);
-    }
+    virsh.uri == palisade_libvirt::SYSTEM
+        && end().is_ok_and(|end| log_ends_with_migration(&String::from_utf8_lossy(&end)))
 }

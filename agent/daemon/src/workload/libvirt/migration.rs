@@ -4,12 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use palisade_client::guests::Step;
+use palisade_libvirt::{State, was_never_handed_over};
 use tokio::time::{Instant, sleep};
 
 use super::super::driver::{MigrateError, Progress};
 use super::Domain;
-use super::states::State;
-use super::virsh::was_never_handed_over;
 use super::{SAVE, STATUS_TIMEOUT};
 
 /// How often the progress is read.

@@ -4,58 +4,10 @@
 
 use std::time::{Duration, Instant};
 
+use palisade_libvirt::{DomainRef, State};
 use tokio::sync::Mutex;
 
-use super::virsh::{Virsh, uuid_in};
-
-/// A domain's state, as `virsh` names it (`tools/virsh-domain-monitor.c`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    /// A process is there that may write.
-    Active,
-    /// Its system has suspended itself to memory.
-    Asleep,
-    Paused(Pause),
-    /// It has no process, or libvirt does not know it.
-    Off,
-    /// The same, after its system has shut down.
-    ShutDown,
-    /// There, executing nothing.
-    Crashed,
-    /// A state that this release does not know.
-    Other,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pause {
-    ByHand,
-    StorageFailed,
-    /// Its watchdog has expired, or its kernel has reported a panic.
-    Hangs,
-    /// libvirt migrates, saves or starts it.
-    Passing,
-}
-
-impl State {
-    fn of(state: &str, reason: &str) -> Self {
-        match (state, reason) {
-            ("running" | "idle" | "in shutdown", _) => Self::Active,
-            ("paused", "user" | "from snapshot") => Self::Paused(Pause::ByHand),
-            ("paused", "I/O error") => Self::Paused(Pause::StorageFailed),
-            ("paused", "watchdog" | "crashed") => Self::Paused(Pause::Hangs),
-            ("paused", _) => Self::Paused(Pause::Passing),
-            ("shut off", "shutdown") => Self::ShutDown,
-            ("shut off", _) => Self::Off,
-            ("crashed", _) => Self::Crashed,
-            ("pmsuspended", _) => Self::Asleep,
-            (_, _) => Self::Other,
-        }
-    }
-
-    pub(super) fn is_off(self) -> bool {
-        matches!(self, Self::Off | Self::ShutDown)
-    }
-}
+use super::virsh::Virsh;
 
 /// The last answer to a question, and when the question was begun.
 struct Shared<T>(Mutex<Option<(Instant, Result<T, String>)>>);
@@ -102,16 +54,15 @@ impl States {
     ) -> Result<State, String> {
         let listed = self
             .states
-            .read(virsh.run(&["list", "--all"], timeout), timeout, |list| state_in(list, &virsh.name))
+            .read(virsh.run(&["list", "--all"], timeout), timeout, |list| State::in_table(list, &virsh.name))
             .await?;
         let Some(listed) = listed else { return Ok(State::Off) };
         if !(matches!(listed, State::Paused(_)) || (listed == State::Off && asks_why_off)) {
             return Ok(listed);
         }
         // The domain may be gone since.
-        let told = virsh.order("domstate", &["--reason"], timeout).await.unwrap_or_default();
-        let told = told.lines().find_map(|line| line.trim().strip_suffix(')')?.split_once(" ("));
-        Ok(told.map_or(listed, |(state, reason)| State::of(state, reason)))
+        let answer = virsh.order("domstate", &["--reason"], timeout).await;
+        Ok(answer.ok().and_then(|answer| State::with_reason(&answer)).unwrap_or(listed))
     }
 
     /// The UUID of the domain, if libvirt starts it at boot.
@@ -119,31 +70,8 @@ impl States {
         &self,
         virsh: &Virsh,
         timeout: Duration,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<DomainRef>, String> {
         let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
-        self.autostarted.read(ask, timeout, |list| uuid_in(list, &virsh.name).map(str::to_owned)).await
-    }
-}
-
-/// The state of a domain in the table of `virsh list`, whose columns are apart by at least two spaces. Other names may have single spaces.
-fn state_in(list: &str, name: &str) -> Option<State> {
-    list.lines().find_map(|line| {
-        let (rest, state) = line.trim().rsplit_once("  ")?;
-        (rest.split_once(' ')?.1.trim() == name).then(|| State::of(state, ""))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_domain_is_found_by_its_whole_name() {
-        let list = "a warning\n 1    db old     running\n 12   7          paused\n -    db         shut off\n 3    new        dreaming\n";
-        let states = ["db", "7", "new", "1", "old"].map(|name| state_in(list, name));
-        assert_eq!(
-            states,
-            [Some(State::Off), Some(State::Paused(Pause::Passing)), Some(State::Other), None, None]
-        );
+        self.autostarted.read(ask, timeout, |list| DomainRef::in_list(list, &virsh.name)).await
     }
 }

@@ -1,12 +1,10 @@
-//! Domains on a real libvirt daemon with its test hypervisor, in a mount namespace of the test's own; and what virsh's words
-//! are taken for.
+//! Domains on a real libvirt daemon with its test hypervisor, in a mount namespace of the test's own.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use super::super::driver::{Driver, Host, ProcessPlace};
 use super::super::{Options, PartKind, Spec, TaskError};
-use super::virsh::was_never_handed_over;
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -271,14 +269,6 @@ fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
         let error = nowhere.start().await.unwrap_err();
         assert!(error.why.contains("failed to connect"), "{error}");
     });
-}
-
-#[test]
-fn only_a_guest_that_was_never_paused_was_never_handed_over() {
-    for (state, never) in [("booted", true), ("unpaused", true), ("migration canceled", false)] {
-        assert_eq!(was_never_handed_over(&format!("running ({state})")), never, "{state}");
-    }
-    assert!(!was_never_handed_over("paused (migrating)"));
 }
 
 /// `virsh shutdown 1` shuts down the domain with the id 1, whatever its name is.

@@ -1,11 +1,11 @@
-//! One domain, as `virsh` is asked about it. `virsh` has no option that says whether a domain is given by its name, its id or its UUID.
+//! Runs `virsh` for one domain, without blocking the agent's thread.
 
 use std::time::{Duration, Instant};
 
+use palisade_libvirt::{DomainRef, LIST_ALL, connect, errors};
+
 use super::super::process::{Ended, Output, Program, RunError, run};
 
-/// The length of a UUID with its hyphens.
-const UUID_LEN: usize = 36;
 /// Separates two outputs of one `virsh`. No name of a domain has a slash.
 const LIST_FOLLOWS: &str = "/running/";
 
@@ -23,20 +23,12 @@ impl Virsh {
         timeout: Duration,
     ) -> Result<String, String> {
         let began = Instant::now();
-        let domain = self.designation(timeout).await?;
-        let left = timeout.saturating_sub(began.elapsed());
-        // Without `--domain`, a name that begins with hyphens could be an option.
-        self.run(&[&[command, "--domain", &domain], more].concat(), left).await
-    }
-
-    /// `virsh` takes a domain's name for the id or the UUID of another domain, if there is one.
-    async fn designation(&self, timeout: Duration) -> Result<String, String> {
-        if !is_ambiguous(&self.name) {
-            return Ok(self.name.clone());
-        }
-        let all = self.run(&["list", "--all", "--uuid", "--name"], timeout).await?;
-        let none = || format!("virsh: failed to get domain '{}'", self.name);
-        uuid_in(&all, &self.name).map(str::to_owned).ok_or_else(none)
+        let domain = match DomainRef::by_plain_name(&self.name) {
+            Some(plain) => plain,
+            None => DomainRef::in_list(&self.run(&LIST_ALL, timeout).await?, &self.name)
+                .ok_or_else(|| format!("libvirt has no domain named {}", self.name))?,
+        };
+        self.run(&domain.command(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed())).await
     }
 
     pub(super) async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, String> {
@@ -46,7 +38,7 @@ impl Virsh {
     }
 
     pub(super) fn argv(&self, arguments: &[&str]) -> Vec<String> {
-        let all = ["virsh", "-q", "-c", &self.uri].into_iter().chain(arguments.iter().copied());
+        let all = ["virsh"].into_iter().chain(connect(&self.uri)).chain(arguments.iter().copied());
         all.map(str::to_owned).collect()
     }
 
@@ -55,18 +47,18 @@ impl Virsh {
         if ended.status.success() {
             return Ok(ended.output);
         }
-        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), in_one_line(&ended.output)))
+        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), errors(&ended.output)))
     }
 
     /// Whether this domain runs after the commands of [`then_list`]. Their exit status is only that of the list.
     pub(super) fn runs_after(&self, command: &str, ended: Result<Ended, RunError>) -> Result<bool, String> {
         let output = self.answer(command, ended)?;
-        let (errors, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
+        let (printed, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
         let runs = running.lines().any(|line| line == self.name);
-        if runs || !errors.contains("error: ") {
+        if runs || !printed.contains("error: ") {
             return Ok(runs);
         }
-        Err(format!("virsh {command} {}: {}", self.name, in_one_line(errors)))
+        Err(format!("virsh {command} {}: {}", self.name, errors(printed)))
     }
 }
 
@@ -75,30 +67,9 @@ pub(super) fn then_list(commands: &str) -> String {
     format!("{commands}; echo {LIST_FOLLOWS}; list --name --state-running")
 }
 
-fn in_one_line(errors: &str) -> String {
-    let lines = errors.lines().map(|line| line.trim().trim_start_matches("error: "));
-    lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
-}
-
 pub(super) fn with_hint(error: &RunError) -> String {
     let missing =
         matches!(error, RunError::Spawn { source, .. } if source.kind() == std::io::ErrorKind::NotFound);
     let hint = if missing { ". Install libvirt's client (Debian: libvirt-clients)" } else { "" };
     format!("{error}{hint}")
-}
-
-/// Whether `virsh` would look for another domain first: one with this id, or with this UUID.
-pub(crate) fn is_ambiguous(name: &str) -> bool {
-    name.bytes().all(|byte| byte.is_ascii_digit()) || name.len() == UUID_LEN
-}
-
-/// The UUID of a domain in the answer of `virsh list --uuid --name`.
-pub fn uuid_in<'a>(list: &'a str, name: &str) -> Option<&'a str> {
-    let mut lines = list.lines().filter_map(|line| line.trim().split_once(' '));
-    lines.find(|(_, found)| found.trim() == name).map(|(uuid, _)| uuid)
-}
-
-/// By `virsh domstate --reason`. libvirt pauses the guest before the other host may run it, and resumes it with this reason.
-pub(super) fn was_never_handed_over(state: &str) -> bool {
-    state.starts_with("running (") && state != "running (migration canceled)"
 }

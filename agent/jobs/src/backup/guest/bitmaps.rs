@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::description::{self, Disk};
-use super::virsh;
+use super::virsh_for;
 use crate::job::Stopped;
 use crate::run::Run;
 
@@ -61,7 +61,7 @@ struct Bitmap {
 
 impl<'a> Guest<'a> {
     pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
-        let ask = |words: &[&str]| run.ask(virsh(words).args(["--domain", name]));
+        let ask = |words: &[&str]| run.ask(&mut virsh_for(name, words)?);
         let (disks, read_only) = description::disks(&ask(&["dumpxml"])?)?;
         let nodes = monitor(name, "query-named-block-nodes", &json!({ "flat": true }), run)?;
         let mut guest = Self {
@@ -161,14 +161,10 @@ impl<'a> Guest<'a> {
     /// The bitmaps of an earlier chain stay in an image when libvirt has long forgotten their checkpoints, and would prevent a new chain.
     pub(crate) fn remove_checkpoints(&self, run: &Run<'_>) -> Result<(), Stopped> {
         for name in self.checkpoints.iter().filter(|name| name.starts_with(CHECKPOINT)) {
-            run.ask(&mut virsh(&[
-                "checkpoint-delete",
-                "--metadata",
-                "--domain",
+            run.ask(&mut virsh_for(
                 self.name,
-                "--checkpointname",
-                name,
-            ]))?;
+                &["checkpoint-delete", "--metadata", "--checkpointname", name],
+            )?)?;
         }
         self.remove_bitmaps(CHECKPOINT, run)
     }
@@ -186,7 +182,7 @@ impl<'a> Guest<'a> {
 
 fn monitor(name: &str, command: &str, arguments: &Value, run: &Run<'_>) -> Result<Value, Stopped> {
     let command = json!({ "execute": command, "arguments": arguments }).to_string();
-    let answer = run.ask(&mut virsh(&["qemu-monitor-command", "--domain", name, "--cmd", &command]))?;
+    let answer = run.ask(&mut virsh_for(name, &["qemu-monitor-command", "--cmd", &command])?)?;
     let mut answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     let returned = answer.get_mut("return").map(Value::take);
     returned.ok_or_else(|| format!("QEMU has answered {answer} to {command}").into())

@@ -10,7 +10,7 @@ use std::process::Command;
 use palisade_os::program::Running;
 
 use super::description::{self, Disk, Source, escaped};
-use super::{ANSWER, ask, has_agent, socket, thaw, virsh};
+use super::{ANSWER, ask, has_agent, socket, thaw, virsh, virsh_for};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{leftovers, program};
@@ -29,16 +29,16 @@ pub(crate) struct Export<'a> {
 
 impl<'a> Export<'a> {
     pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
-        let xml = run.ask(&mut virsh(&["dumpxml", "--domain", name]))?;
+        let xml = run.ask(&mut virsh_for(name, &["dumpxml"])?)?;
         let (disks, _) = description::disks_by(&xml, path_of)?;
         if disks.is_empty() {
             return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
         }
         let mut sizes = BTreeMap::new();
         for Disk { target, .. } in &disks {
-            let answer = run.ask(&mut virsh(&["domblkinfo", "--domain", name, "--device", target]))?;
-            let size = answer.lines().find_map(|line| line.strip_prefix("Capacity:")?.trim().parse().ok());
-            let size = size.ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
+            let answer = run.ask(&mut virsh_for(name, &["domblkinfo", "--device", target])?)?;
+            let size = palisade_libvirt::capacity(&answer)
+                .ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
             sizes.insert(target.clone(), size);
         }
         Ok(Self { name, xml, disks, sizes })
@@ -65,12 +65,12 @@ impl<'a> Export<'a> {
             );
         }
         job += "</disks></domainbackup>";
+        let mut begin = virsh_for(self.name, &["backup-begin", "--backupxml", "/dev/stdin"])?;
         if let Some(why) = has_agent(self.name).then(|| ask(self.name, &["domfsfreeze"]).err()).flatten() {
             eprintln!(
                 "the backup is like a disk after a power failure, because the freeze has failed: {why}"
             );
         }
-        let mut begin = virsh(&["backup-begin", "--domain", self.name, "--backupxml", "/dev/stdin"]);
         let begun = run.within(ANSWER, &mut begin, job.as_bytes());
         thaw(self.name)?;
         begun?.0.succeeded()?;

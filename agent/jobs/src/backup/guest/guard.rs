@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
+use palisade_libvirt::{SYSTEM, connect};
 
-use super::{backup_job, description, end_backup, has_agent, is_frozen, release, socket, thaw};
+use super::{backup_job, description, domain, end_backup, has_agent, is_frozen, release, socket, thaw};
 use crate::backup::size;
 use crate::job::Stopped;
 use crate::leftovers::{self, Leftover};
@@ -40,11 +41,12 @@ const ASK: Duration = Duration::from_secs(1);
 const FROZEN_MAX: Duration = Duration::from_secs(5);
 
 /// Waits for a line from the job. The pipe closes without one if the job is killed. systemd allows 10 s after its SIGTERM.
+/// Its arguments are the options for the connection, those for the guest, and the socket of the backup job.
 const LAST_RESORT: &str = r#"trap '' TERM INT HUP
 read -r line && exit
-guest() { timeout --signal KILL 8 virsh --quiet --connect qemu:///system "$1" --domain "$0"; }
-guest domfsthaw &
-guest backup-dumpxml | grep -qF "socket='$1'" && guest domjobabort
+guest() { timeout --signal KILL 8 virsh $0 "$1" $2; }
+guest domfsthaw "$1" &
+guest backup-dumpxml "$1" | grep -qF "socket='$2'" && guest domjobabort "$1"
 wait"#;
 
 /// What the threads of a guard and the backup tell each other.
@@ -172,7 +174,8 @@ impl<'a> Guard<'a> {
 /// Unlike the other programs of a run, this one does not die with the job.
 fn last_resort(name: &str) -> Result<Child, String> {
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", LAST_RESORT, name]).arg(socket()).process_group(0);
+    let (connection, guest) = (connect(SYSTEM).join(" "), domain(name)?.command(&[]).join(" "));
+    shell.args(["-c", LAST_RESORT, &connection, &guest]).arg(socket()).process_group(0);
     shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     shell.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))
 }

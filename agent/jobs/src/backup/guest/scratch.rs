@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use palisade_client::jobs::ms;
 use palisade_client::span;
+use palisade_libvirt::{DomainRef, SYSTEM, State};
 use palisade_os::program::Running;
 
 use super::description::{self, Disk};
-use super::{GuestState, virsh};
+use super::virsh;
 use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
@@ -81,21 +82,24 @@ pub(crate) fn try_out(
     let variables = [
         ("PALISADE_GUEST", name.as_ref()),
         ("PALISADE_CONSOLE", console.as_os_str()),
-        ("LIBVIRT_DEFAULT_URI", "qemu:///system".as_ref()),
+        ("LIBVIRT_DEFAULT_URI", SYSTEM.as_ref()),
     ];
     check.ask(&sandbox, &variables, run)?;
-    let ask = |question: &str| {
-        let answer = run.ask(&mut sandbox.command(&virsh(&[question, "--domain", &name]))?);
+    let in_sandbox = |words: &[&str]| run.ask(&mut sandbox.command(&virsh(words))?);
+    let domain = DomainRef::find(&name, in_sandbox)?
+        .ok_or_else(|| "the restored virtual machine has stopped".to_owned())?;
+    let ask = |words: &[&str]| {
+        let answer = in_sandbox(&domain.command(words));
         answer.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))
     };
     let begun = Instant::now();
     loop {
-        let state = ask("domstate")?;
-        if GuestState::parse(&state) != GuestState::Running {
+        let state = ask(&["domstate", "--reason"])?;
+        if State::with_reason(&state) != Some(State::Active) {
             return Err(format!("the restored virtual machine is {}", state.trim()).into());
         }
         let Some(timeout) = check.boot_timeout() else { return Ok(()) };
-        if has_written(&ask("domblkstat")?) || description::has_agent(&ask("dumpxml")?) {
+        if has_written(&ask(&["domblkstat"])?) || description::has_agent(&ask(&["dumpxml"])?) {
             return Ok(());
         }
         if begun.elapsed() > timeout {

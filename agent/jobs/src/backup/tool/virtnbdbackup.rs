@@ -28,7 +28,7 @@ use palisade_core::config::Repository;
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
 use crate::backup::guest::restore::RUNS;
-use crate::backup::guest::{self, description, scratch, virsh};
+use crate::backup::guest::{self, description, scratch, virsh_for};
 use crate::backup::{BackupHere, prove};
 use crate::job::Stopped;
 use crate::run::Run;
@@ -131,7 +131,7 @@ impl Tool for VirtNbdBackup<'_> {
     }
 
     fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        let disks = description::disks(&run.ask(&mut virsh(&["dumpxml", "--domain", self.domain]))?)?.0;
+        let disks = description::disks(&run.ask(&mut virsh_for(self.domain, &["dumpxml"])?)?)?.0;
         Ok(disks.into_iter().map(|disk| disk.file.canonicalize().unwrap_or(disk.file)).collect())
     }
 

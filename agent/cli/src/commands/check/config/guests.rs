@@ -9,7 +9,7 @@ use std::time::Duration;
 use palisade_agent::identity;
 use palisade_core::config::{Cluster, Workload};
 
-use crate::this_host::output_of;
+use crate::this_host::answer_of;
 
 /// The settings of libvirt's QEMU driver.
 const SETTINGS: &str = "/etc/libvirt/qemu.conf";
@@ -54,10 +54,9 @@ fn unreachable(host: &str) -> Option<String> {
     // Without a terminal, ssh asks for no password.
     let place = format!("qemu+ssh://{host}/system?no_tty=1");
     // libvirt sends the memory of a guest to the name that the other host has given itself.
-    let name = output_of("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
-    if name.is_empty() {
+    let Ok(name) = answer_of("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]) else {
         return Some(format!("{instead}: `virsh -c qemu+ssh://{host}/system hostname` fails on this host"));
-    }
+    };
     let Ok(mut addresses) = (name.as_str(), PORT).to_socket_addrs() else {
         return Some(format!(
             "{instead}: this host cannot resolve `{name}`, the name that libvirt on host `{host}` gives. Add the name to /etc/hosts"

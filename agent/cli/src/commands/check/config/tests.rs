@@ -6,7 +6,6 @@ use palisade_agent::testing::TempDir;
 
 use super::*;
 use crate::commands::keygen;
-use crate::this_host::output_of;
 
 const HOSTS: &str = r#"
 [[host]]
@@ -49,12 +48,6 @@ fn a_sound_configuration_is_summed_up() {
     let capacity = text.lines().find(|line| line.starts_with("capacity ")).unwrap();
     let words: Vec<&str> = capacity.split("  ").filter(|word| !word.is_empty()).map(str::trim).collect();
     assert_eq!(words, ["capacity", "l3", "capacity", "60 s", "190 s", "report"]);
-}
-
-/// `virsh` translates the state of a domain.
-#[test]
-fn programs_answer_in_english() {
-    assert_eq!(output_of("sh", &["-c", "echo $LC_ALL"]), "C");
 }
 
 #[test]

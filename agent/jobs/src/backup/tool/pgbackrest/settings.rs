@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::copies::{ARCHIVE_SCRIPT, PGBACKREST_FILE};
 use palisade_core::config::Repository;
+use palisade_postgres::files::{ARCHIVE_SCRIPT, PGBACKREST_FILE};
 
 use super::PgBackRest;
 use crate::backup::database::{SOCKETS, quoted, write_as_postgres};

@@ -148,7 +148,9 @@ impl VirtNbdBackup<'_> {
         run: &Run<'_>,
     ) -> Result<(), Stopped> {
         let mut command = Command::new("virtnbdbackup");
-        command.args(["--noprogress", "--uri", "qemu:///system"]).arg(format!("--domain={}", self.domain));
+        command
+            .args(["--noprogress", "--uri", palisade_libvirt::SYSTEM])
+            .arg(format!("--domain={}", self.domain));
         command.arg("--output").arg(folder).arg("--socketfile").arg(guest::socket());
         command
             .args((!guest.read_only.is_empty()).then(|| format!("--exclude={}", guest.read_only.join(","))));

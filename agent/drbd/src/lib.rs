@@ -1,0 +1,274 @@
+//! The state of DRBD, as the kernel shows it in `/proc/drbd`. Reading this file costs less than a program, and always gives the present state.
+
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+const PROC: &str = "/proc/drbd";
+/// DRBD 9 is another module, which is not part of Linux and shows its state elsewhere.
+const VERSION: &str = "8.4.";
+
+/// The state of a disk, the worst one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Disk {
+    /// It is not attached, or it has failed.
+    Absent,
+    /// It has been synchronised only in part.
+    Inconsistent,
+    /// It is known to lack writes.
+    Outdated,
+    /// Its host is not connected.
+    Unknown,
+    /// It may lack writes.
+    Consistent,
+    /// It has every write.
+    UpToDate,
+}
+
+/// The state of the connection to the other host, the worst one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Connection {
+    /// DRBD does not try to reach the other host.
+    StandAlone,
+    /// DRBD tries to reach the other host.
+    Connecting,
+    /// The hosts reach each other.
+    Connected,
+}
+
+/// All volumes of one resource together: the worst state counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct State {
+    /// The connection to the other host.
+    pub connection: Connection,
+    /// This host may write.
+    pub is_primary: bool,
+    /// The other host may write.
+    pub peer_is_primary: bool,
+    /// This host's disk.
+    pub disk: Disk,
+    /// The other host's disk.
+    pub peer_disk: Disk,
+    /// Reads and writes wait, because the other host is lost and `fence-peer` has not succeeded.
+    pub is_frozen: bool,
+    /// A request waits for the other host.
+    pub is_unanswered: bool,
+    /// A request waits for this host's disk.
+    pub awaits_disk: bool,
+    /// The disks are being compared.
+    pub is_verifying: bool,
+    /// The hosts are connected, and neither compare nor synchronise their disks.
+    pub is_settled: bool,
+    /// No disk is attached, or being attached.
+    pub is_diskless: bool,
+    /// KiB that were sent and written since the start of the resource.
+    pub progress: u64,
+    /// KiB that the other host lacks.
+    pub behind: u64,
+}
+
+impl State {
+    /// Each write is on both disks before it is acknowledged.
+    pub fn is_complete(&self) -> bool {
+        self.disk == Disk::UpToDate && self.peer_has_all()
+    }
+
+    /// Each write is on the other host's disk before it is acknowledged.
+    pub fn peer_has_all(self) -> bool {
+        self.connection == Connection::Connected && self.peer_disk == Disk::UpToDate
+    }
+
+    /// Both copies are complete, and each has the role that it had before.
+    pub fn is_as_complete_as(self, before: Self) -> bool {
+        self.is_complete()
+            && before.is_complete()
+            && (self.is_primary, self.peer_is_primary) == (before.is_primary, before.peer_is_primary)
+    }
+
+    /// Reads and writes would fail without the connection.
+    pub fn depends_on_peer(self) -> bool {
+        self.disk <= Disk::Inconsistent && self.peer_has_all()
+    }
+}
+
+/// Why the state of DRBD is unknown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// The kernel has no such file, or it cannot be read.
+    NotLoaded,
+    /// The module has this version.
+    Unsupported(String),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotLoaded => f.write_str(
+                "the kernel module of DRBD is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel",
+            ),
+            Self::Unsupported(version) => write!(
+                f,
+                "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module (version: {version}). Remove the package of that module, such as drbd-dkms, or use shared storage"
+            ),
+        }
+    }
+}
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.to_string()
+    }
+}
+
+/// Whether Palisade supports the module of this version.
+///
+/// # Errors
+/// It does not.
+pub fn check_version(version: &str) -> Result<(), Error> {
+    if version.starts_with(VERSION) { Ok(()) } else { Err(Error::Unsupported(version.trim().to_owned())) }
+}
+
+/// All volumes of this host at one moment, by the numbers of their devices. A device that is not configured has no state.
+#[derive(Debug)]
+pub struct Volumes(BTreeMap<u32, Option<State>>);
+
+impl Volumes {
+    /// The present state.
+    ///
+    /// # Errors
+    /// The supported module is not loaded.
+    pub fn read() -> Result<Self, Error> {
+        Self::parse(&std::fs::read_to_string(PROC).map_err(|_| Error::NotLoaded)?)
+    }
+
+    /// The state in a text that the kernel has given.
+    ///
+    /// # Errors
+    /// The text is of another module.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        check_version(text.lines().next().unwrap_or_default().trim_start_matches("version: "))?;
+        let numbered = |(first, second): (&str, &str)| {
+            Some((first.split_once(": cs:")?.0.trim().parse().ok()?, volume(first, second)))
+        };
+        Ok(Self(text.lines().zip(text.lines().skip(1).chain([""])).filter_map(numbered).collect()))
+    }
+
+    /// The numbers of the devices that exist.
+    pub fn minors(&self) -> impl Iterator<Item = u32> {
+        self.0.keys().copied()
+    }
+
+    /// Whether any volume is primary.
+    #[must_use]
+    pub fn has_primary(&self) -> bool {
+        self.0.values().flatten().any(|volume| volume.is_primary)
+    }
+
+    /// The state of these volumes together. `None`: one of them is not configured.
+    #[must_use]
+    pub fn together(&self, minors: &[u32]) -> Option<State> {
+        let mut all: Option<State> = None;
+        for minor in minors {
+            let volume = (*self.0.get(minor)?)?;
+            all = Some(all.map_or(volume, |all| State {
+                connection: all.connection.min(volume.connection),
+                is_primary: all.is_primary || volume.is_primary,
+                peer_is_primary: all.peer_is_primary || volume.peer_is_primary,
+                disk: all.disk.min(volume.disk),
+                peer_disk: all.peer_disk.min(volume.peer_disk),
+                is_frozen: all.is_frozen || volume.is_frozen,
+                is_unanswered: all.is_unanswered || volume.is_unanswered,
+                awaits_disk: all.awaits_disk || volume.awaits_disk,
+                is_verifying: all.is_verifying || volume.is_verifying,
+                is_settled: all.is_settled && volume.is_settled,
+                is_diskless: all.is_diskless || volume.is_diskless,
+                progress: all.progress + volume.progress,
+                behind: all.behind + volume.behind,
+            }));
+        }
+        all
+    }
+}
+
+/// Reads two lines, such as ` 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----` with its counters.
+fn volume(state: &str, counters: &str) -> Option<State> {
+    let field = |line: &'_ str, name: &str| {
+        line.split_whitespace().find_map(|word| word.strip_prefix(name)).map(str::to_owned)
+    };
+    let pair = |name: &str| {
+        let both = field(state, name)?;
+        both.split_once('/').map(|(own, peer)| (own.to_owned(), peer.to_owned()))
+    };
+    let count = |name: &str| field(counters, name).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
+    // An unconfigured minor has no roles.
+    let ((role, peer_role), (disk, peer_disk)) = (pair("ro:")?, pair("ds:")?);
+    Some(State {
+        connection: match field(state, "cs:")?.as_str() {
+            "StandAlone" => Connection::StandAlone,
+            "Disconnecting" | "Unconnected" | "Timeout" | "BrokenPipe" | "NetworkFailure"
+            | "ProtocolError" | "TearDown" | "WFConnection" | "WFReportParams" => Connection::Connecting,
+            _ => Connection::Connected,
+        },
+        is_primary: role == "Primary",
+        peer_is_primary: peer_role == "Primary",
+        disk: disk_state(&disk),
+        peer_disk: disk_state(&peer_disk),
+        is_frozen: state.split_whitespace().next_back().is_some_and(|flags| flags.starts_with('s')),
+        is_unanswered: count("pe:") > 0,
+        awaits_disk: count("lo:") > 0,
+        is_verifying: field(state, "cs:")?.starts_with("Verify"),
+        is_settled: field(state, "cs:")? == "Connected",
+        is_diskless: disk == "Diskless",
+        progress: count("ns:") + count("dw:"),
+        behind: count("oos:"),
+    })
+}
+
+fn disk_state(name: &str) -> Disk {
+    match name {
+        "UpToDate" => Disk::UpToDate,
+        "Consistent" => Disk::Consistent,
+        "DUnknown" => Disk::Unknown,
+        "Outdated" => Disk::Outdated,
+        "Inconsistent" => Disk::Inconsistent,
+        _ => Disk::Absent,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: &str = "version: 8.4.11 (api:1/proto:86-101)\nsrcversion: 38031647EEF756E2E7AF5CF \n";
+
+    #[test]
+    fn the_worst_volume_counts() {
+        let text = format!(
+            "{HEAD} 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n    ns:4452 nr:0 dw:356 dr:4452 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
+             \x201: cs:SyncSource ro:Primary/Secondary ds:UpToDate/Inconsistent C r-----\n    ns:288 nr:0 dw:10 dr:0 al:0 bm:0 lo:0 pe:1 ua:0 ap:0 ep:1 wo:f oos:3808\n\
+             \t[===================>] sync'ed:100.0% (3808/4096)K\n\tfinish: 0:00:09 speed: 288 (288) want: 640 K/sec\n\
+             \x202: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0 dw:0 dr:0 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
+             \x2010: cs:Unconfigured\n"
+        );
+        let volumes = Volumes::parse(&text).unwrap();
+        assert_eq!((volumes.minors().collect::<Vec<_>>(), volumes.has_primary()), (vec![0, 1, 2, 10], true));
+        let of = |minors: &[u32]| volumes.together(minors);
+        let first = of(&[0]).unwrap();
+        assert!(first.is_complete() && first.is_primary && !first.is_frozen && !first.is_unanswered);
+        let both = of(&[0, 1]).unwrap();
+        assert!(!both.is_complete() && both.is_unanswered);
+        assert_eq!((both.peer_disk, both.progress, both.behind), (Disk::Inconsistent, 5106, 3808));
+        let lost = of(&[0, 2]).unwrap();
+        assert_eq!((lost.connection, lost.peer_disk), (Connection::Connecting, Disk::Unknown));
+        assert!(lost.is_frozen && !lost.is_complete());
+        for minors in [&[10][..], &[0, 10], &[7], &[]] {
+            assert_eq!(of(minors), None, "{minors:?}");
+        }
+        assert!(first.is_settled && !both.is_settled && !lost.is_settled);
+        assert!(matches!(
+            Volumes::parse("version: 9.1.7 (api:2/proto:110-121)\n"),
+            Err(Error::Unsupported(_))
+        ));
+    }
+}

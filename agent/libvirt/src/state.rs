@@ -1,0 +1,156 @@
+//! The states of a guest and their reasons, as `virsh` names them (libvirt's `tools/virsh-domain-monitor.c`).
+
+/// The state of a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It has a process that may write.
+    Active,
+    /// Its system has suspended itself to memory.
+    Asleep,
+    /// It has a process whose processors stand still.
+    Paused(Pause),
+    /// It has no process, or libvirt does not know it.
+    Off,
+    /// It has no process, because its system has shut down.
+    ShutDown,
+    /// It has crashed, and executes nothing.
+    Crashed,
+    /// A state that this release does not know.
+    Other,
+}
+
+/// Why a guest is paused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pause {
+    /// A person or a program has paused it.
+    ByHand,
+    /// A disk has failed, or is full.
+    StorageFailed,
+    /// Its watchdog has expired, or its kernel has reported a panic.
+    Hangs,
+    /// libvirt migrates, saves or starts it.
+    Passing,
+}
+
+impl State {
+    /// By the answer of `domstate --reason`. `None`: the answer has no state.
+    #[must_use]
+    pub fn with_reason(answer: &str) -> Option<Self> {
+        state_and_reason(answer).map(|(state, reason)| Self::of(state, reason))
+    }
+
+    /// By the table of `list --all`, which has no reasons. `None`: the guest is not listed.
+    #[must_use]
+    pub fn in_table(table: &str, name: &str) -> Option<Self> {
+        // The columns are apart by at least two spaces. A name may have single spaces.
+        table.lines().find_map(|line| {
+            let (rest, state) = line.trim().rsplit_once("  ")?;
+            (rest.split_once(' ')?.1.trim() == name).then(|| Self::of(state, ""))
+        })
+    }
+
+    /// Whether the guest has no process.
+    #[must_use]
+    pub fn is_off(self) -> bool {
+        matches!(self, Self::Off | Self::ShutDown)
+    }
+
+    fn of(state: &str, reason: &str) -> Self {
+        match (state, reason) {
+            ("running" | "idle" | "in shutdown", _) => Self::Active,
+            ("paused", "user" | "from snapshot") => Self::Paused(Pause::ByHand),
+            ("paused", "I/O error") => Self::Paused(Pause::StorageFailed),
+            ("paused", "watchdog" | "crashed") => Self::Paused(Pause::Hangs),
+            ("paused", _) => Self::Paused(Pause::Passing),
+            ("shut off", "shutdown") => Self::ShutDown,
+            ("shut off", _) => Self::Off,
+            ("crashed", _) => Self::Crashed,
+            ("pmsuspended", _) => Self::Asleep,
+            (_, _) => Self::Other,
+        }
+    }
+}
+
+/// Whether a migration has brought the guest or has taken it away, by the answer of `domstate --reason`.
+#[must_use]
+pub fn has_migrated(answer: &str) -> bool {
+    state_and_reason(answer).is_some_and(|(_, reason)| ["migrated", "post-copy"].contains(&reason))
+}
+
+/// Whether a failed migration has ended before the other host could run the guest, by the answer of `domstate --reason`. libvirt pauses the
+/// guest before the other host may run it, and resumes it with the reason `migration canceled`.
+#[must_use]
+pub fn was_never_handed_over(answer: &str) -> bool {
+    state_and_reason(answer)
+        .is_some_and(|(state, reason)| state == "running" && reason != "migration canceled")
+}
+
+/// Whether the last process in a guest's log has ended by a migration (`qemuLogOperation` and `qemuProcessStop` in libvirt's source).
+#[must_use]
+pub fn log_ends_with_migration(log: &str) -> bool {
+    let last = log
+        .lines()
+        .rfind(|line| line.contains(": shutting down, reason=") || line.contains(": starting up "));
+    last.is_some_and(|line| line.ends_with("reason=migrated"))
+}
+
+fn state_and_reason(answer: &str) -> Option<(&str, &str)> {
+    answer.lines().find_map(|line| line.trim().strip_suffix(')')?.split_once(" ("))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_has_its_meaning() {
+        // The state, whether the guest has migrated, and whether it was never handed over.
+        for (answer, expected) in [
+            ("running (booted)\n", (Some(State::Active), false, true)),
+            ("a warning\nrunning (unpaused)\n", (Some(State::Active), false, true)),
+            ("running (migrated)", (Some(State::Active), true, true)),
+            ("running (migration canceled)\n", (Some(State::Active), false, false)),
+            ("paused (migrating)", (Some(State::Paused(Pause::Passing)), false, false)),
+            ("paused (post-copy)", (Some(State::Paused(Pause::Passing)), true, false)),
+            ("paused (user)", (Some(State::Paused(Pause::ByHand)), false, false)),
+            ("paused (I/O error)\n", (Some(State::Paused(Pause::StorageFailed)), false, false)),
+            ("paused (watchdog)", (Some(State::Paused(Pause::Hangs)), false, false)),
+            ("shut off (shutdown)", (Some(State::ShutDown), false, false)),
+            ("shut off (migrated)", (Some(State::Off), true, false)),
+            ("pmsuspended (unknown)", (Some(State::Asleep), false, false)),
+            ("dreaming (unknown)", (Some(State::Other), false, false)),
+            ("", (None, false, false)),
+        ] {
+            assert_eq!(
+                (State::with_reason(answer), has_migrated(answer), was_never_handed_over(answer)),
+                expected,
+                "{answer}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_guest_is_found_by_its_whole_name() {
+        let table = "a warning\n 1    db old     running\n 12   7          paused\n -    db         shut off\n 3    new        dreaming\n";
+        let states = ["db", "7", "new", "1", "old"].map(|name| State::in_table(table, name));
+        assert_eq!(
+            states,
+            [Some(State::Off), Some(State::Paused(Pause::Passing)), Some(State::Other), None, None]
+        );
+    }
+
+    #[test]
+    fn only_the_end_of_the_last_process_counts() {
+        let (start, migrated) = (
+            "2026-12-30 06:00:00.000+0000: starting up libvirt version: 9.0.0\n",
+            "2026-12-30 06:01:00.000+0000: shutting down, reason=migrated\n",
+        );
+        let (crashed, signal) = (
+            migrated.replace("migrated", "crashed"),
+            "qemu-system-x86_64: terminating on signal 15 from pid 7\n",
+        );
+        let logs =
+            [[start, migrated, signal], [migrated, start, ""], [migrated, start, &crashed], ["", "", ""]];
+        assert_eq!(logs.map(|log| log_ends_with_migration(&log.concat())), [true, false, false, false]);
+    }
+}

@@ -1,0 +1,134 @@
+//! The files in the configuration folder of a cluster, and whose they are. The setup, the keeper and a major upgrade all decide by this.
+
+use std::path::Path;
+
+/// In the data directory: the file that `ALTER SYSTEM` writes.
+pub const AUTO_FILE: &str = "postgresql.auto.conf";
+/// Says whether Debian starts the cluster at boot.
+pub const START_FILE: &str = "start.conf";
+/// A link to the server's log (`man pg_ctlcluster`).
+pub const LOG_LINK: &str = "log";
+/// The settings that an administrator writes for one host.
+pub const HOST_FILE: &str = "conf.d/palisade-host.conf";
+/// An administrator writes this file to accept a copy whose indexes may be wrong.
+pub const OTHER_COLLATIONS_FILE: &str = "palisade-other-collations";
+
+/// Declares the files that Palisade writes, so that none can be missing from the list.
+macro_rules! generated {
+    ($($(#[$doc:meta])* $constant:ident = $path:literal;)*) => {
+        $($(#[$doc])* pub const $constant: &str = $path;)*
+        const GENERATED: &[&str] = &[$($constant),*];
+    };
+}
+
+generated! {
+    /// Palisade's own settings.
+    SETTINGS_FILE = "conf.d/palisade.conf";
+    /// The settings that failover slots need. The file exists only while there are such slots.
+    SLOTS_FILE = "conf.d/palisade-slots.conf";
+    /// The setup writes this file for a moment, to see whether PostgreSQL reads `conf.d`.
+    TRIAL_FILE = "conf.d/palisade.check.conf";
+    /// The password of the role by which the copies follow each other, as libpq reads it.
+    COPY_PASSWORD_FILE = "palisade.pass";
+    /// The files and slots that this copy has shared with the others.
+    LEDGER_FILE = "palisade-shared.json";
+    /// The folder for a standby's files that those of the primary have replaced.
+    REPLACED_FOLDER = "palisade-replaced";
+    /// While this file exists, the data directory is a mix of two copies, which `pg_rewind` cannot repair.
+    MIXED_FILE = "palisade-mixed";
+    /// While this file exists, the old copy has to be kept, in the folder that the file names. Once the copy counts as partial, the agent no
+    /// longer knows that.
+    KEEP_FILE = "palisade-keep";
+    /// The name of [`KEEP_FILE`] once the old copy is in its folder, until the agent can be told.
+    KEPT_FILE = "palisade-kept";
+    /// While this file exists, the next promotion leaves a slow crash recovery to another host, too. The agent kills the keeper after a failed
+    /// start, and gives the workload away after three failures: the crash, and two such promotions. If this host is asked once more, no other
+    /// host can take over.
+    GIVES_WAY_FILE = "palisade-gives-way";
+    /// The script that archives a file of the log. `palisade-jobs` writes it when it has seen whose the repository is.
+    ARCHIVE_SCRIPT = "palisade-pgbackrest.sh";
+    /// Until [`ARCHIVE_SCRIPT`] exists, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
+    PGBACKREST_FILE = "palisade-pgbackrest.conf";
+    /// While this file exists, PostgreSQL archives nothing: its data was just restored, and may be taken back.
+    RESTORING_FILE = "palisade-restoring";
+    /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.
+    CORRUPT_FILE = "palisade-corrupt";
+}
+
+/// Whose a file or a folder is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    /// An administrator has written it for all hosts. It follows the primary.
+    Shared,
+    /// An administrator or Debian has written it for this host. It never follows the primary, but a major upgrade takes it along.
+    OfHost,
+    /// Palisade writes it anew on each host, and for each major version.
+    Generated,
+}
+
+impl FileKind {
+    /// `path` is relative to the folder of the configuration.
+    #[must_use]
+    pub fn of(path: &Path) -> Self {
+        let has_name = |is_meant: fn(&str) -> bool| path.iter().any(|name| is_meant(&name.to_string_lossy()));
+        // Temporary files have such names.
+        if GENERATED.iter().any(|generated| path.starts_with(generated))
+            || has_name(|name| name.contains(".palisade-"))
+        {
+            Self::Generated
+        } else if [START_FILE, LOG_LINK].map(Path::new).contains(&path)
+            || has_name(|name| name.starts_with("palisade-") || name.starts_with("palisade."))
+        {
+            Self::OfHost
+        } else {
+            Self::Shared
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_that_palisade_writes_is_generated() {
+        for (expected, paths) in [
+            (
+                FileKind::Shared,
+                &[
+                    "postgresql.conf",
+                    "conf.d/shop.conf",
+                    "conf.d/start.conf",
+                    "ca/log",
+                    "palisades.crt",
+                    "my-palisade.conf",
+                ][..],
+            ),
+            (
+                FileKind::OfHost,
+                &[
+                    START_FILE,
+                    LOG_LINK,
+                    HOST_FILE,
+                    OTHER_COLLATIONS_FILE,
+                    "palisade-host.crt",
+                    "palisade-host/key",
+                    "palisade-ca.crt",
+                    "palisade-keeper.conf",
+                ],
+            ),
+            (
+                FileKind::Generated,
+                &[
+                    SETTINGS_FILE,
+                    KEEP_FILE,
+                    "palisade-replaced/pg_hba.conf",
+                    "conf.d/palisade-host.conf.palisade-old",
+                    "conf.d/.palisade-new-7-0",
+                ],
+            ),
+        ] {
+            paths.iter().for_each(|path| assert_eq!(FileKind::of(Path::new(path)), expected, "{path}"));
+        }
+    }
+}
