@@ -339,7 +339,7 @@ async fn forward<T: Talk>(
     }
 }
 
-/// The same between two connections.
+/// Has what comes out of `outbox` kept while there is no connection.
 async fn pass_over<T: Talk>(outbox: &mut mpsc::Receiver<T::Out>, talk: &RefCell<T>) {
     while let Some(out) = outbox.recv().await {
         talk.borrow_mut().keep(out);

@@ -105,7 +105,7 @@ fn believing(
     Ok(builder.with_root_certificates(roots))
 }
 
-/// The same for a CA that is not in its file yet. `None`: this is not a certificate in PEM form.
+/// Trusts a CA that is not in its file yet. `None`: this is not a certificate in PEM form.
 pub fn of_ca(pem: &[u8]) -> Option<Arc<ClientConfig>> {
     let cas = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
     let cas: Vec<_> = cas.into_iter().map(CertificateDer::into_owned).collect();

@@ -52,7 +52,7 @@ impl Backups {
         })
     }
 
-    /// The same. If each host saves itself, once for each host.
+    /// The backup with this name. If each host saves itself, there is one for each host.
     pub(crate) fn of_each_host(&self, name: &str) -> Result<Vec<BackupHere>, Failure> {
         let backup = self.named(name)?;
         let of_host = |host: &Host| BackupHere::new(&self.cluster, &backup.settings, &host.name);

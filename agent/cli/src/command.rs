@@ -62,7 +62,7 @@ impl Failure {
         ))
     }
 
-    /// The same with the way out, if `is_one` says that it is one.
+    /// Adds a way out to the message, if `is_one` is true.
     pub(crate) fn with(mut self, is_one: bool, way_out: &str) -> Self {
         if is_one {
             self.message = format!("{}. {way_out}", self.message);

@@ -15,7 +15,7 @@ use crate::{socket, terminal};
 
 /// Between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The same during a live migration, whose progress the agent reads no more often. Each reading takes the processor from libvirt.
+/// Between two readings during a live migration. The agent reads its progress no more often, and each reading takes the processor from libvirt.
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A command that is silent for longer seems to hang.
 const SILENT: Duration = Duration::from_secs(10);

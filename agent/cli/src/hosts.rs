@@ -79,7 +79,7 @@ impl Hosts {
         Self::reach_but(all, Purpose::Any, |_| false)
     }
 
-    /// The same without the hosts that cannot be reached and are out of the cluster: proven dead, left or in maintenance. Such a host runs
+    /// Connects to all hosts, except those that cannot be reached and are out of the cluster: proven dead, left or in maintenance. Such a host runs
     /// nothing before it has joined again, and for that it needs the configuration of the members.
     pub(crate) fn reach_living(all: Vec<Host>) -> Result<Self, Failure> {
         Self::reach_living_for(all, Purpose::Any)
@@ -91,7 +91,7 @@ impl Hosts {
         Self::reach_but(all, purpose, |host| is_out(&host.name) == Some(true))
     }
 
-    /// The same without the hosts that cannot be reached and `may_lack`.
+    /// Connects to all hosts, except those that cannot be reached and `may_lack`.
     pub(crate) fn reach_but(
         all: Vec<Host>,
         purpose: Purpose,
@@ -212,7 +212,7 @@ impl Hosts {
         answer(host.at.as_deref().unwrap_or(&host.name), output)
     }
 
-    /// The same on several hosts at once, in their order.
+    /// Runs a command on several hosts at once. The results are in the order of the hosts.
     pub(crate) fn each<'a>(
         &self,
         hosts: impl IntoIterator<Item = &'a Host>,
@@ -231,7 +231,7 @@ impl Hosts {
         })
     }
 
-    /// The same on all hosts, each of which must succeed.
+    /// Runs a command on all hosts, each of which must succeed.
     pub(crate) fn everywhere(&self, words: &[&str], input: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
         let (mut answers, mut faults) = (Vec::new(), Vec::new());
         for (host, done) in self.each(&self.all, words, input) {

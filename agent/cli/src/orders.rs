@@ -43,13 +43,13 @@ pub(crate) fn give(verb: Verb, name: &str, reason: &str, yes: bool) -> Ended {
     send_accepted(Path::new(SOCKET), verb, &OrderBody::new(name, reason), yes)
 }
 
-/// The same for a time.
+/// Gives an order that lasts for a time.
 pub(crate) fn give_for(verb: Verb, name: &str, length: &str, reason: &str, yes: bool) -> Ended {
     let body = OrderBody { length_ms: milliseconds(length)?, ..OrderBody::new(name, reason) };
     send_accepted(Path::new(SOCKET), verb, &body, yes)
 }
 
-/// The same with the host that a workload moves to.
+/// Gives an order that names the host to which a workload moves.
 pub(crate) fn give_to(verb: Verb, name: &str, to: &str, reason: &str) -> Ended {
     send(Path::new(SOCKET), verb, &OrderBody { to: to.to_owned(), ..OrderBody::new(name, reason) })
 }
@@ -134,7 +134,7 @@ fn look(socket: &Path, verb: Verb, options: &TypedOrder) -> Result<Status, Failu
     Ok(status)
 }
 
-/// The same with a status that is known.
+/// Shows the operator the effects of an order, by a status that was read already.
 pub(crate) fn warn(status: &Status, verb: Verb, host: &str, yes: bool) -> Result<(), Failure> {
     known(status, host)?;
     if !yes {

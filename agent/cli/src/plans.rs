@@ -27,7 +27,7 @@ pub(crate) struct Following {
     no_wait: bool,
 }
 
-// The same.
+// Flattened into the options of commands, whose help a comment with three slashes would replace.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Choice {
     /// For a plan `restore-BACKUP`: restore the data of this time, such as "2026-12-24 15:30" or "10 min ago", or `newest`. A time without

@@ -28,7 +28,7 @@ pub(crate) fn status(socket: &Path) -> Result<Status, Failure> {
     send(socket, &routes::status())
 }
 
-/// The same as the agent of another host sees it. This host's agent asks it.
+/// The state of the cluster, as the agent of another host sees it. This host's agent asks it.
 pub(crate) fn status_at(socket: &Path, host: &str) -> Result<Status, Failure> {
     send(socket, &routes::status().at(host))
 }

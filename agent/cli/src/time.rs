@@ -27,7 +27,7 @@ pub(crate) fn length(text: &str) -> Option<u64> {
     }
 }
 
-/// The same as an argument that must not be zero.
+/// A length of time in ms, from an argument that must not be zero.
 pub(crate) fn milliseconds(text: &str) -> Result<u64, Failure> {
     length(text).filter(|ms| *ms > 0).ok_or_else(|| {
         Failure::usage(format!(

@@ -120,7 +120,7 @@ pub struct Drill {
     pub led_by: String,
     /// The life of the fault's host when the drill began.
     pub incarnation: Option<String>,
-    /// The same for each host of a site that is cut off.
+    /// The life of each host of a site that is cut off, when the drill began.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lives: BTreeMap<String, String>,
     /// Those of them that are ready for the cut.

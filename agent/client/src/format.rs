@@ -114,7 +114,7 @@ impl Format {
         }
     }
 
-    /// The same for a file. A file that cannot be read passes, because its reader or writer reports that.
+    /// Checks only the version of a file. A file that cannot be read passes, because its reader or writer reports that.
     ///
     /// # Errors
     /// It is newer. The error names the file.
@@ -134,7 +134,7 @@ impl Format {
         }
     }
 
-    /// The same for a file that is written anew if it is damaged.
+    /// Reads a file that is written anew if it is damaged.
     ///
     /// # Errors
     /// It is newer.

@@ -70,10 +70,10 @@ pub enum JobsRequest {
     News,
     /// An operator's order, which the agent has authorised. The answer is an [`Outcome`](crate::Outcome).
     Order(JobsOrder),
-    /// The same with the data that a plan restores. It is a request of its own, because release 0.3 would ignore another field of an order,
+    /// An order with the data that a plan restores. It is a request of its own, because release 0.3 would ignore another field of an order,
     /// and restore the newest data.
     OrderAt(JobsOrder, RestorePoint),
-    /// The same for an answer that names its question, which an earlier release would ignore too.
+    /// An operator's answer that names its question. An earlier release would ignore that field of an order too.
     Answer(JobsOrder, Option<RestorePoint>, crate::plans::Question),
     /// An operator asks what the order would do. The answer is [`Losses`](crate::Losses).
     Preview(JobsOrder),

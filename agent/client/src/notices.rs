@@ -81,7 +81,7 @@ pub struct Notice {
 /// One problem of an incident.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// The same for as long as the problem lasts, whichever host tells it.
+    /// It does not change for as long as the problem lasts, whichever host reports it.
     pub key: String,
     /// Its kind.
     pub event: NotifyEvent,

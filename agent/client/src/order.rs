@@ -103,7 +103,7 @@ impl Wanted {
         Ok(Self { reason, ..self })
     }
 
-    /// The same as the local API takes it.
+    /// The order as the local API takes it.
     #[must_use]
     pub fn body(&self) -> OrderBody {
         let Self { name, to, length_ms, at, question, reason, verb: _ } = self.clone();

@@ -50,7 +50,7 @@ pub fn status() -> Request<Status> {
     Request::new(STATUS.to_owned(), None, read_status)
 }
 
-/// The same with the agent's own JSON, which also has the fields of a later release.
+/// The state of the cluster with the agent's own JSON, which also has the fields of a later release.
 pub fn status_with_json() -> Request<(Status, String)> {
     Request::new(STATUS.to_owned(), None, |answer, host| {
         Ok((read_status(answer, host)?, String::from_utf8_lossy(&answer.body).into_owned()))
@@ -189,7 +189,7 @@ impl<T> Request<T> {
         Self { path, host: None, body, reader }
     }
 
-    /// The same request for the agent of this host. The local agent passes it on.
+    /// Addresses the request to the agent of this host. The local agent passes it on.
     pub fn at(self, host: &str) -> Self {
         Self { host: Some(host.to_owned()), ..self }
     }

@@ -186,7 +186,7 @@ kinds! { $
     Scsi,
     /// The network of the host, cut by nftables on another host, or on every other host of the cluster.
     Nft,
-    /// The same, cut by the routes of another host.
+    /// The network of the host, cut by the routes of another host.
     Route,
     /// Its LUNs, taken away at the iSCSI target that serves them.
     Lun,

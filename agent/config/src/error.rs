@@ -56,7 +56,7 @@ impl ConfigError {
         &self.0.contradictions
     }
 
-    /// The same without the line's text.
+    /// The error without the text of its line.
     pub(super) fn without_excerpt(mut self) -> Self {
         if let Some(place) = &mut self.0.place {
             place.excerpt = None;
@@ -64,7 +64,7 @@ impl ConfigError {
         self
     }
 
-    /// The same with the line's text up to a byte of the whole text.
+    /// The error with the text of its line, up to a byte of the whole text.
     pub(super) fn with_excerpt_until(mut self, text: &str, end: usize) -> Self {
         let start = text.get(..end).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
         if let (Some(place), Some(part)) = (&mut self.0.place, text.get(start..end)) {

@@ -39,7 +39,7 @@ fn login(text: &str) -> Option<(usize, usize)> {
     (user.contains(':') || !text.get(..start)?.ends_with("ssh://")).then_some((start, end))
 }
 
-/// The same text without the user name and password of a URL, and without what follows `PASSWORD=` or `--password`.
+/// The text without the user name and password of a URL, and without what follows `PASSWORD=` or `--password`.
 pub(crate) fn without_secrets(text: &str) -> String {
     let parts = login(text).and_then(|(start, end)| Some((text.get(..start)?, text.get(end..)?)));
     let shown = parts.map_or_else(|| text.to_owned(), |(before, after)| format!("{before}...{after}"));

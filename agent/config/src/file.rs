@@ -94,7 +94,7 @@ impl Cluster {
         Self::parse_with(text, name, &[])
     }
 
-    /// The same with some of its times replaced, before they are checked against one another.
+    /// Reads and checks a configuration with some of its times replaced, before they are checked against one another.
     pub(crate) fn parse_with(text: &str, name: &str, overrides: &[Override]) -> Result<Self, ConfigError> {
         let doubts = RefCell::default();
         let source = Source { text, name, beside: &[], doubts: &doubts };

@@ -42,7 +42,7 @@ pub(crate) use read::{Has, RawProbe, SETTINGS, TABLE};
 pub(crate) trait Kind: Sized {
     /// As `kind` says it.
     const NAME: &'static str;
-    /// The same, where one file holds several.
+    /// All values of `kind`, if one file holds several kinds.
     const NAMES: &'static [&'static str] = &[Self::NAME];
     /// Its own settings, beyond those that every probe has.
     const SETTINGS: &'static [Setting] = &[];

@@ -33,7 +33,7 @@ impl Setting {
         Self { meaning, ..self }
     }
 
-    /// The same setting for a kind that can do without it.
+    /// This setting for a kind that can do without it.
     pub(crate) const fn optional(self, default: &'static str) -> Self {
         Self { default: Some(default), ..self }
     }

@@ -62,7 +62,7 @@ impl Written {
         parts.map_or_else(|| self.text.to_string(), |(before, after)| format!("{before}\"enforce\"{after}"))
     }
 
-    /// The same file with other times in its place; the text stays.
+    /// This configuration with other times. Its text stays.
     ///
     /// # Errors
     /// The times contradict one another (SAFE-10).

@@ -140,7 +140,7 @@ impl Drbd {
         self.resource.objection()
     }
 
-    /// The same, as it was a short time ago, because a takeover must not wait for it.
+    /// Why this resource would lose writes, as it was read a short time ago, because a takeover must not wait for a reading.
     fn known_objection(&mut self) -> Result<(), String> {
         let now = Instant::now();
         if let Some((at, result)) = &self.checked

@@ -17,7 +17,7 @@ use crate::pause;
 
 /// How often the data is looked at. The clients of a primary may wait until a change is seen.
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
-/// The same while a promotion goes on.
+/// How often the data is looked at while a promotion goes on.
 const LOOK_SOON: Duration = Duration::from_millis(10);
 /// The time between two attempts to carry out an order that fails.
 const ATTEMPT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) trait Store {
     /// Whether the data accepts writes on this host, or is about to.
     fn is_primary(&self) -> bool;
 
-    /// The same, or why it cannot be told.
+    /// Whether the data accepts writes on this host, or why that cannot be told.
     fn accepts_writes(&self) -> Result<bool, String> {
         Ok(self.is_primary())
     }
@@ -174,7 +174,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
             promotion = None;
             agent.tell(&CopyMessage::Done(number, promoted));
         }
-        // The same failure comes back at each look.
+        // A failure comes back at each look.
         let why = done.err().unwrap_or_default();
         if why != said && !why.is_empty() {
             eprintln!("{prefix}{why}");

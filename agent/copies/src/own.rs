@@ -154,7 +154,7 @@ impl Own {
         environment.insert("PALISADE_PRIMARY", there.name.clone());
         environment.insert("PALISADE_PRIMARY_ADDRESS", there.address.to_string());
         environment.insert("PALISADE_REPLACE", if self.may_replace { "yes" } else { "" }.to_owned());
-        // The same name at each attempt, so that a copy that fails often does not fill the disk.
+        // Each attempt uses one name, so that a copy that fails often does not fill the disk.
         let old = if self.keeps_old { format!("old-{}", file.register.term) } else { String::new() };
         environment.insert("PALISADE_KEEP_AS", old);
         let does = format!("copies from {}", there.name);

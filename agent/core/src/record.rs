@@ -36,7 +36,7 @@ pub trait Record: Any + fmt::Debug {
     /// One sentence for the log, for readers of the journal, and for the `text` of telemetry.
     fn sentence(&self) -> String;
 
-    /// The same for a reader on another host. A sentence whose subject is the host that wrote the record begins with `writer`.
+    /// The sentence for a reader on another host. A sentence whose subject is the host that wrote the record begins with `writer`.
     fn sentence_of(&self, _writer: &str) -> String {
         self.sentence()
     }

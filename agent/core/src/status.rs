@@ -205,7 +205,7 @@ pub struct HostStatus {
     /// For how long it has been drained; absent if it is not, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drained_for_ms: Option<u64>,
-    /// The same for a maintenance.
+    /// For how long it has been in maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance_for_ms: Option<u64>,
     /// Of a lost host: why no fence confirms that it is off, and the way out. Only the coordinator knows.

@@ -86,7 +86,7 @@ impl Support {
         *held = (*held).max(expires);
     }
 
-    /// The same for the witness.
+    /// Counts a grant of the witness, by the same rule as that of a host.
     pub(crate) fn witness_granted(&mut self, seq: Seq) {
         let Some(expires) = Self::expiry(&self.witness_asks, seq, self.lease) else { return };
         self.witness_until = self.witness_until.max(Some(expires));

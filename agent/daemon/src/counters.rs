@@ -68,7 +68,7 @@ pub(crate) enum Dropped {
     OldLife,
     /// An older packet than the last one of the same life.
     Replayed,
-    /// The same packet again, on another link: tells that the link works.
+    /// A packet that has come before, on another link: tells that the link works.
     Duplicate,
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct Disk {
     pub(crate) is_cached: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
     pub(crate) mirror: Option<PathBuf>,
-    /// The same for a file or a device, with whether it has all data.
+    /// The file or device to which a block job copies the disk, with whether it has all data.
     pub(crate) copied_to: Option<(PathBuf, bool)>,
     /// Why a copy of its blocks cannot take its place.
     pub(crate) is_special: Option<&'static str>,
@@ -78,7 +78,7 @@ pub(crate) enum Need {
     Processor(String),
     /// A device that is passed through: what it is, and its path in sysfs.
     Device(String, PathBuf),
-    /// The same by the ids of its vendor and its product.
+    /// A USB device that is passed through, by the ids of its vendor and its product.
     Usb(u64, u64),
 }
 

@@ -11,7 +11,7 @@ pub(crate) fn status() -> Result<Status, String> {
     send(&routes::status())
 }
 
-/// The same as the agent of the named host sees it.
+/// The state of the cluster, as the agent of the named host sees it.
 pub(crate) fn status_at(host: &str) -> Result<Status, String> {
     send(&routes::status().at(host))
 }

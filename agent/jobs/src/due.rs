@@ -51,7 +51,7 @@ pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Optio
     regular.max(again)
 }
 
-/// The same for a job with times of day whose last run began so long ago.
+/// For how long a job with times of day has been due, whose last run began so long ago.
 pub(crate) fn at_times(
     times: &Times,
     passed: Duration,

@@ -41,7 +41,7 @@ impl Layout {
         mounts::all().map(Self)
     }
 
-    /// The same, after the automounter has mounted its file systems at and below these paths.
+    /// The layout after the automounter has mounted its file systems at and below these paths.
     pub(crate) fn woken(paths: &[PathBuf]) -> Result<Self, String> {
         let mounts = mounts::all()?;
         let asleep = mounts.iter().filter(|mount| mount.kind == "autofs");
@@ -174,7 +174,7 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
     resolved
 }
 
-/// The same, but a link at its end stays a link.
+/// An absolute path without links, `.` and `..`, but a link at its end stays a link.
 pub(crate) fn resolved_way(path: &Path) -> PathBuf {
     path.parent().zip(path.file_name()).map_or_else(|| resolved(path), |(way, name)| resolved(way).join(name))
 }

@@ -36,7 +36,7 @@ pub(crate) enum Needs {
     Nothing,
     /// A quorum, and the answer of every member about its version.
     Quorum,
-    /// The same, and every member has the change on its disk before this returns.
+    /// A quorum, and every member has the change on its disk before this returns.
     EveryDisk,
 }
 

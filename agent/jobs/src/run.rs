@@ -20,7 +20,7 @@ use crate::program::{self, Ended, Limit};
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A repository that needs longer for a question counts as unreachable. Some tools would try for ever.
 const QUESTION: Duration = Duration::from_secs(90);
-/// The same for a question whose answer is only nice to have.
+/// The time limit of a question whose answer is only nice to have.
 const QUICK_QUESTION: Duration = Duration::from_secs(15);
 /// So many of the last lines of a program are kept for a record, with so many bytes each.
 const LINES_MAX: usize = 4;
@@ -65,7 +65,7 @@ impl<'a> Run<'a> {
         Self::unlocked("question")
     }
 
-    /// The same for a repository that must not hold the work up if it is away.
+    /// For questions to a repository that must not hold the work up if it is away.
     pub(crate) fn for_quick_questions() -> Self {
         Self { patience: QUICK_QUESTION, ..Self::for_questions() }
     }
@@ -101,7 +101,7 @@ impl<'a> Run<'a> {
         self.watched(command, line, &mut || Ok(()))
     }
 
-    /// The same, with `look` called twice a second.
+    /// Runs a program to its end, and calls `look` twice a second.
     pub(crate) fn watched(
         &self,
         command: &mut Command,
@@ -111,7 +111,7 @@ impl<'a> Run<'a> {
         self.with_input(command, Stdio::null(), line, look)
     }
 
-    /// The same with a standard input.
+    /// Runs a program to its end, with a standard input.
     pub(crate) fn with_input(
         &self,
         command: &mut Command,
@@ -206,7 +206,7 @@ impl<'a> Run<'a> {
         self.tell(Progress { step: step.to_owned(), ..Progress::default() }, false);
     }
 
-    /// The same in a step that hangs if its bytes stay the same for long.
+    /// Tells operators how far a step is. The step hangs if its bytes stay the same for long.
     pub(crate) fn count(&self, step: &str, done_bytes: u64, total_bytes: u64) {
         self.tell(Progress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None }, true);
     }
@@ -245,7 +245,7 @@ impl<'a> Run<'a> {
         if failures.is_empty() { Ok(notes) } else { Err([failures, notes].concat().join(". ")) }
     }
 
-    /// The same at the begin of a run that goes on in any case. What cannot be removed is among the returned sentences.
+    /// Removes what an interrupted run has left, before a run that goes on in any case. What cannot be removed is among the returned sentences.
     ///
     /// # Errors
     /// The list of the leftovers cannot be read or written.

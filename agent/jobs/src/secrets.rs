@@ -42,7 +42,7 @@ impl SecretFiles {
         }
     }
 
-    /// The same, if only root may read it.
+    /// The file of a secret, if only root may read it.
     fn file(self, secret: &SecretRef) -> Result<PathBuf, String> {
         let path = self.path(secret).ok_or_else(|| {
             format!(

@@ -18,7 +18,7 @@ impl Trouble {
         Self { cause, text }
     }
 
-    /// The same cause in other words.
+    /// This cause in other words.
     pub(crate) fn reworded(self, words: impl FnOnce(&str) -> String) -> Self {
         Self { cause: self.cause, text: words(&self.text) }
     }

@@ -12,7 +12,7 @@ use crate::{Line, Marks};
 
 /// The newest records, which are read for a question without a name: some months of a quiet cluster.
 pub const NEWEST_RECORDS: usize = 20_000;
-/// The same for a question about a name, for which older records can be searched.
+/// The newest records that are read for a question about a name, for which older records can be searched.
 pub const NEWEST_FOR_NAME: usize = 2_000;
 /// The most incidents in the list of all incidents, the newest.
 pub const INCIDENTS_MAX: usize = 20;

@@ -47,7 +47,7 @@ pub fn journal(bytes: &mut Bytes<'_>) -> Vec<u8> {
     out
 }
 
-/// The same for others who fuzz what is made of a journal.
+/// The lines of a journal, for other targets that fuzz what is made of one.
 pub(crate) fn lines(bytes: &[u8]) -> Vec<u8> {
     journal(&mut Bytes::new(bytes))
 }

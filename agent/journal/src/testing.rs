@@ -200,7 +200,7 @@ pub fn three() -> Journal {
     Journal::of("a").views(0, &["a", "b", "c"]).stands(0, true, &["a", "b"], "2 of 3")
 }
 
-/// The same, and `b` falls silent.
+/// `a` among three, and `b` falls silent.
 pub fn silent_b() -> Journal {
     lost_b(three())
 }

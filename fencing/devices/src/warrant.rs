@@ -77,7 +77,7 @@ impl Warrant {
         if self.holds() { Ok(()) } else { Err(Failure::Cancelled) }
     }
 
-    /// The same at the beginning of a command: one that orders nothing needs no warrant.
+    /// Checks the warrant at the beginning of a command. A command that orders nothing needs none.
     pub(crate) fn check_for(&self, command: Command) -> Result<(), Failure> {
         match command {
             Command::Off | Command::On => self.check(),

@@ -18,7 +18,7 @@ pub const FIRST_READING: Duration = Duration::ms(500);
 pub const READ_PAUSE: Duration = Duration::ms(5);
 /// The longest pause between readings.
 pub const READ_PAUSE_MAX: Duration = Duration::ms(1000);
-/// The same while a host is being powered off, since its workloads wait for the next reading.
+/// The longest pause while a host is being powered off, since its workloads wait for the next reading.
 pub const OFF_PAUSE_MAX: Duration = Duration::ms(100);
 /// A power device that reports `off` wrongly does so for less than this time (PROTOCOL, "Assumptions").
 pub const FLICKER: Duration = Duration::ms(400);

@@ -7,7 +7,7 @@ use palisade_proto::wire::{
 };
 use palisade_proto::{HostId, Incarnation};
 
-/// The same bytes as a heartbeat, an ask and an answer. What decodes encodes again into no more bytes, and means the same.
+/// Reads the bytes as a heartbeat, an ask and an answer. What decodes encodes again into no more bytes, and means the same.
 pub(crate) fn target(bytes: &[u8]) {
     let mut header = Bytes::new(bytes);
     let host = HostId::new(header.byte() % 32);

@@ -21,7 +21,7 @@ const FILES_MAX: usize = 30;
 const BYTES_MAX: u64 = 4096;
 /// How often each input is damaged.
 const DAMAGED: u64 = 30;
-/// The same for those of which one takes as long as ten others.
+/// How often an input is damaged that takes as long as ten others.
 const DAMAGED_SLOW: u64 = 3;
 const SLOW: [&str; 2] = ["engine_heartbeat", "ipmi_dialogue"];
 

@@ -52,7 +52,7 @@ impl Bmc {
         Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()), "")
     }
 
-    /// The same with a fake chassis, for a guest that is not wired to it. It reports what [`Bmc::set_powered`] or an order has set last.
+    /// Starts a BMC with a fake chassis, for a guest that is not wired to it. It reports what [`Bmc::set_powered`] or an order has set last.
     ///
     /// # Errors
     /// As [`Bmc::start`].
@@ -64,7 +64,7 @@ impl Bmc {
         bmc.set_powered(false).map(|()| bmc)
     }
 
-    /// The same at an address of its own and IPMI's own port, as a host's BMC has them. One of a rack.
+    /// Starts a BMC at an address of its own and IPMI's own port, as a host's BMC has them. One of a rack.
     ///
     /// # Errors
     /// As [`Bmc::start`].

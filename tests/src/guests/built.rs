@@ -28,7 +28,7 @@ pub fn tests(rack: &Rack, target: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// The same, laid at `program`.
+/// Lays the test program of this target at `program`.
 ///
 /// # Errors
 /// As [`tests`].

@@ -47,7 +47,7 @@ impl Keys {
         })
     }
 
-    /// The same, with a key for each operator; `dir` is where they are made.
+    /// Adds a key for each operator; `dir` is where they are made.
     ///
     /// # Errors
     /// `ssh-keygen` (package openssh-client) makes none.

@@ -14,7 +14,7 @@ use super::trouble::{Context, Result};
 const SMALL: &str = "size=4m,mode=755";
 /// Size of an ext4 disk; the file is sparse.
 const OWN_BYTES: u64 = 1 << 30;
-/// The same for measurements with much data.
+/// Size of a disk for measurements with much data.
 const LARGE_BYTES: u64 = 16 << 30;
 /// The file that fills a small disk.
 const BALLAST: &str = "ballast";

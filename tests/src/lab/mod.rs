@@ -342,7 +342,7 @@ impl Lab {
         })
     }
 
-    /// The same, but `there` is asked at every change of a journal or a workload's log, and each 25 ms.
+    /// Waits until `there` says so. It is asked at every change of a journal or a workload's log, and each 25 ms.
     ///
     /// # Errors
     /// The time is over; the error says what was missing last.

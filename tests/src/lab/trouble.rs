@@ -29,7 +29,7 @@ pub trait Context<T> {
     /// Puts `what` before the cause.
     ///
     /// # Errors
-    /// The same failure, in words.
+    /// The failure, with `what` before its cause.
     fn during(self, what: impl Display) -> Result<T>;
 }
 

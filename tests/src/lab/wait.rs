@@ -43,7 +43,7 @@ pub fn until_quick(deadline: Instant, there: impl FnMut() -> bool) -> bool {
     until(deadline, QUICK_TICK_MS.into(), there)
 }
 
-/// The same for a question that is costly, or would disturb what it asks about.
+/// Waits by a question that is costly, or would disturb what it asks about.
 pub fn until_slow(deadline: Instant, there: impl FnMut() -> bool) -> bool {
     until(deadline, SLOW_TICK_MS.into(), there)
 }

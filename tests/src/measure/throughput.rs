@@ -37,7 +37,7 @@ pub fn run(turns: usize) -> Result<()> {
     Ok(())
 }
 
-/// The same hosts without their agents.
+/// The hosts without their agents.
 fn by_hand() -> Result<Lab> {
     let mut hardware = Hardware::read(&folder().join("hardware.toml"))?;
     hardware.workload.clear();

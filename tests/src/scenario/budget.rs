@@ -32,7 +32,7 @@ pub struct Usage {
     pub rss_kib: u64,
     /// Processor time, in percent of one core.
     pub cpu_percent: f64,
-    /// The same of the programs that it has run meanwhile.
+    /// Processor time of the programs that it has run meanwhile, in percent of one core.
     pub children_percent: f64,
     /// Turns of an agent's run loop a second.
     pub turns: Option<f64>,

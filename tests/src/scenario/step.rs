@@ -191,7 +191,7 @@ pub enum Condition {
     RunsOn(String, Vec<String>),
     /// The workload runs nowhere.
     RunsNowhere(String),
-    /// The same process that ran at the last mark runs, and no other has since.
+    /// The process that ran at the last mark still runs, and no other has since.
     Untouched(String),
     /// Off was read from the host's BMC, says a survivor's journal.
     Fenced(String),
@@ -227,7 +227,7 @@ pub enum Condition {
     Why(String, String, String),
     /// The first line of `palisade why VICTIM` on a host begins so; `...` stands for any words between.
     WhyBegins(String, String, String),
-    /// The same of whichever of two was fenced, or else has no quorum, asked on the other one.
+    /// The first line of `palisade why` about whichever of two was fenced, or else has no quorum, asked on the other one.
     WhyTheLoser(Vec<String>, String),
     /// `palisade ARGS` on a host exits with this code and its words contain these.
     Cli(String, Vec<String>, i32, String),

@@ -33,7 +33,7 @@ impl Ca {
         ));
     }
 
-    /// The same by the commands of mosquitto's own manual: of version 1, without extensions.
+    /// Signs a certificate by the commands of mosquitto's own manual: of version 1, without extensions.
     pub fn sign_old(&self, name: &str) {
         self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
         self.openssl(&format!(

@@ -20,7 +20,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    // The same process goes on, so systemd keeps its watchdog, its file descriptors and its process id.
+    // The process goes on, so systemd keeps its watchdog, its file descriptors and its process id.
     let config =
         std::path::absolute(&options.config.config).unwrap_or_else(|_| options.config.config.clone());
     let program = beside(std::env::current_exe().ok().as_deref());

@@ -68,7 +68,7 @@ pub(crate) fn push(
     push_with(hosts, cluster, text, &[], reason, &|reports| terminal::accept(&reports.losses, yes))
 }
 
-/// The same with files that this host does not have yet.
+/// Pushes a configuration together with files that this host does not have yet.
 pub(crate) fn push_with(
     hosts: &Hosts,
     cluster: &Cluster,

@@ -30,7 +30,7 @@ pub(crate) struct Needs {
     pub(super) tablespaces: Vec<Folder>,
     /// The files that PostgreSQL reads, each with its setting. They are not copied.
     pub(super) files: Vec<(String, PathBuf)>,
-    /// The same for folders in which it writes.
+    /// The folders in which PostgreSQL writes, each with its setting.
     pub(super) folders: Vec<(String, PathBuf)>,
     /// Whether the host that is asked has the data.
     pub(crate) is_origin: bool,

@@ -11,7 +11,7 @@ use palisade_core::config::{names_secret, written_secrets};
 const REMOVED: &[u8] = b"[removed]";
 /// A shorter secret cannot be told from other text.
 const SECRET_MIN: usize = 4;
-/// The same for a part of a line, whose meaning is not known.
+/// A shorter part of a line, whose meaning is not known, cannot be told from other text.
 const PART_MIN: usize = 8;
 /// A token of the page is six groups of four letters, with hyphens between them. The hosts keep only its hash.
 const TOKEN: &[u8] = b"xxxx-xxxx-xxxx-xxxx-xxxx-xxxx";

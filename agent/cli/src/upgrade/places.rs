@@ -100,7 +100,7 @@ impl Places {
     }
 }
 
-/// The same path with the new version in it. A path without the version gets a folder beside it, on which a disk can be mounted.
+/// The path with the new version in it. A path without the version gets a folder beside it, on which a disk can be mounted.
 fn successor(path: &Path, old: &Cluster, new: &Cluster) -> PathBuf {
     let (from, to) = (old.version.to_string(), new.version.to_string());
     let parts: Vec<&std::ffi::OsStr> = path.iter().collect();

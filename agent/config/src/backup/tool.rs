@@ -16,7 +16,7 @@ use crate::workload::Workload;
 
 /// The most paths of one backup: each is an argument of a program.
 const PATHS_MAX: usize = 64;
-/// The same for the patterns of `exclude`.
+/// The most patterns of `exclude`: each is an argument of a program.
 const EXCLUDE_MAX: usize = 256;
 
 /// The program that saves the data, with what it saves.

@@ -64,7 +64,7 @@ impl Request {
         if let Self::Site { site, .. } = self { Some(site) } else { None }
     }
 
-    /// The same for its record: which order it is, the host or the workload that it is about, and the rest.
+    /// The request for its record: which order it is, the host or the workload that it is about, and the rest.
     #[must_use]
     pub fn told(&self) -> (Verb, Option<HostId>, Option<WorkloadId>, Given) {
         let given = |reason: &str, by: &str| {

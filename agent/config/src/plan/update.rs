@@ -13,7 +13,7 @@ pub enum UpdateStep {
     Check,
     /// Move its workloads away.
     Drain,
-    /// The same as [`Self::Check`], while the hosts that were updated before run these workloads.
+    /// Repeat [`Self::Check`], while the hosts that were updated before run these workloads.
     Recheck,
     /// Install the updates.
     Install,

@@ -109,7 +109,7 @@ impl At<'_> {
         read.map_err(|error| self.toml_error(&error))
     }
 
-    /// The same of one that must be written.
+    /// One of the kind's own settings, which must be written.
     pub(crate) fn needed<T: DeserializeOwned>(&self, setting: &str) -> Result<T, ConfigError> {
         self.own(setting)?.ok_or_else(|| {
             let kind = &self.common().kind;

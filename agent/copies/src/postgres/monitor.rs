@@ -24,7 +24,7 @@ use crate::pause;
 
 /// The pause between two readings.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while the server does not answer or makes a checkpoint, because a command may wait for the end of that.
+/// The pause while the server does not answer or makes a checkpoint, because a command may wait for the end of that.
 const POLL_SOON: Duration = Duration::from_millis(250);
 /// A server that has not read its files after so long has rejected them, or hangs.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);

@@ -18,7 +18,7 @@ impl Engine {
         self.is_away_with(site, &[])
     }
 
-    /// The same after these hosts are drained too.
+    /// Whether all hosts of a site would be drained after these hosts are drained too.
     pub(super) fn is_away_with(&self, site: &Site, hosts: &[HostId]) -> bool {
         hosts.iter().fold(self.admin.admin_state().drained, |drained, host| drained | bit(*host)) & site.hosts
             == site.hosts

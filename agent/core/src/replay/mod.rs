@@ -1,4 +1,4 @@
-//! The same inputs, fed to the same engine again: whether they lead to the same decisions, and what other settings would have
+//! Recorded inputs, fed to the engine again: whether they lead to the same decisions, and what other settings would have
 //! made of them.
 //!
 //! Decides what counts as the same. Never: reads a recording; the shell takes its steps out of the file.

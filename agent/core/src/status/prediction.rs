@@ -98,7 +98,7 @@ pub struct PredictedQuorum {
     pub votes: Votes,
     /// How many more hosts could fall silent. Below zero, so many votes are missing.
     pub margin: i64,
-    /// The same while the hosts are still there.
+    /// How many more hosts could fall silent while these hosts are still there.
     pub margin_before: i64,
 }
 
@@ -191,7 +191,7 @@ pub struct PredictedWorkload {
     pub starts_on: Option<String>,
     /// For people: why no host does, or why that host should not.
     pub trouble: Option<String>,
-    /// The same for programs.
+    /// For programs: what becomes of the workload.
     pub fate: Fate,
 }
 

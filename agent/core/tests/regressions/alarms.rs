@@ -30,7 +30,7 @@ impl Bench {
         self.live_with_watchdogs(ms, speakers, power, Duration::ms(0));
     }
 
-    /// The same, while the watchdogs of the speakers reset them within `bound`.
+    /// Host b runs workload 0, and the watchdogs of the speakers reset them within `bound`.
     fn live_with_watchdogs(
         &mut self,
         ms: u64,

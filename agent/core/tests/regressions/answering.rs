@@ -29,7 +29,7 @@ fn lives(bench: &mut Bench, ms: u64) {
     bench.live(ms, &[life(1, 1), life(2, 1)]);
 }
 
-/// The same, while no other host takes the workload.
+/// Time passes, and no other host takes the workload.
 fn lives_alone(bench: &mut Bench, ms: u64) {
     for _ in 0..ms / 250 {
         bench.wait(250);

@@ -23,7 +23,7 @@ fn pass(bench: &mut Bench, ms: u64, locked: &[Incarnation], power: Option<Readin
     }
 }
 
-/// The same while each device reads `on`, and the witness consents.
+/// Time passes while each device reads `on`, and the witness consents.
 fn pass_with_consent(bench: &mut Bench, ms: u64, locked: &[Incarnation]) {
     for _ in 0..ms / 100 {
         pass(bench, 100, locked, Some(Reading::On));

@@ -503,7 +503,7 @@ fn a_host_that_cannot_stop_what_it_gives_away_fences_itself() {
     assert!(bench.reboots());
 }
 
-/// The same for what a failed start has left: its driver says so as long as it tries.
+/// A failed start may leave a process that no kill ends. Its driver says so as long as it tries.
 #[test]
 fn a_host_that_cannot_end_a_failed_start_fences_itself() {
     let mut bench = runs("");

@@ -64,7 +64,7 @@ fn lost_with(cluster: Arc<Cluster>) -> Bench {
 }
 
 impl Bench {
-    /// The same as `live`, while c says that it runs everything.
+    /// Runs for a while in which c says that it runs everything.
     fn live_busy(&mut self, ms: u64, b: Incarnation, c: Incarnation) {
         for _ in 0..ms / 50 {
             self.live(50, &[b, c]);
@@ -483,7 +483,7 @@ fn a_later_cut_of_the_same_life_counts_anew() {
     assert_eq!(counted, [(c, true)]);
 }
 
-/// The same cluster, in which c is cut from `lun` by its reservation keys, which each life registers itself.
+/// A cluster in which c is cut from `lun` by its reservation keys, which each life registers itself.
 fn reserved() -> Arc<Cluster> {
     let agent = "kind = \"agent\"\nfences = \"c\"\nagent = \"fence_san\"\noptions = { plug = 3 }\nproof = \"storage_revoked\"\n";
     let mut text = text(3, "", &[0, 1, 2]).replace("hosts = [\"a\", \"b\"]", "hosts = [\"c\", \"a\"]").replacen(

@@ -20,7 +20,7 @@ fn live(bench: &mut Bench, ms: u64, b_runs: bool) {
     });
 }
 
-/// The same, while b says so much more.
+/// Runs for a while in which b says so much more.
 fn live_beside(bench: &mut Bench, ms: u64, b_says: impl Fn(&mut Heartbeat)) {
     let (b, c) = (life(1, 1), life(2, 1));
     for _ in 0..ms / 50 {

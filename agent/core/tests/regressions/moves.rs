@@ -40,7 +40,7 @@ fn runs(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
     runs_beside(cluster, claims, |_| ())
 }
 
-/// The same, while b and c say so much more.
+/// a runs these workloads, and coordinates b and c, which say so much more.
 fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&mut Heartbeat)) -> Bench {
     let mut saved = Saved::new(0);
     (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));

@@ -43,7 +43,7 @@ fn safe_1_a_reload_gives_no_part_that_runs_on_another_host_to_another_workload()
     assert_eq!(bench.engine.handle_cluster(new, Time(bench.now)), Ok(()));
 }
 
-/// The same for an agent that is restarted, by hand or by an upgrade, after its configuration file was changed.
+/// An agent is restarted, by hand or by an upgrade, after its configuration file was changed.
 #[test]
 fn safe_1_a_restart_does_not_change_what_a_running_workload_is() {
     let mut bench = Bench::new(3, "", &[life(1, 1), life(2, 1)]);

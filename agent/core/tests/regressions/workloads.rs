@@ -70,7 +70,7 @@ fn a_claim_that_cannot_start_here_is_given_back() {
     }
 }
 
-/// The same for a start whose intent the disk never takes.
+/// A claim is also withdrawn for a start whose intent the disk never takes.
 #[test]
 fn a_start_that_waits_for_a_dead_disk_is_given_back() {
     let (b, c) = (life(1, 1), life(2, 1));
@@ -144,7 +144,7 @@ fn a_workload_starts_once_those_before_it_run() {
     assert!(bench.told().runs(W));
     assert_eq!(bench.acts[1..], [(late, WorkloadAction::Start)]);
 
-    // The same while b starts it.
+    // Nor is it claimed while b starts it.
     let mut bench = Bench::new(3, LATE, &[b, c]);
     let lives = |bench: &mut Bench, runs: bool| {
         for _ in 0..100 {

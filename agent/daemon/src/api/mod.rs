@@ -84,7 +84,7 @@ pub(crate) enum ApiRequest {
         /// Where the answer goes: the name of that host, or nothing if this host decides about the order.
         reply: oneshot::Sender<Option<String>>,
     },
-    /// The same remotely, or something that is not taken.
+    /// An order that has come through the broker, or something there that is not taken.
     RemoteOrder(RemoteOrder),
     /// What happens if hosts go.
     Prediction {

@@ -56,7 +56,7 @@ pub(super) async fn order(
     carry_out(verb, body?, asks_losses, by, at, shared).await
 }
 
-/// The same for a caller that may give the order.
+/// Carries out the order of a caller that may give it.
 pub(super) async fn carry_out(
     verb: Verb,
     body: OrderBody,

@@ -39,7 +39,7 @@ use crate::workload::address;
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stories read from the disk at once: one that hangs must not take the threads that reloads and the look-up of a broker need.
 const STORIES: usize = 1;
-/// The same for the short reads and writes of each [`Disk`].
+/// So many short reads and writes of each [`Disk`] run at once, so that one that hangs takes no more threads.
 const SHORT_USES: usize = 1;
 
 /// The routes that monitoring may read over TCP.
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     state_disk: Arc<Semaphore>,
     /// Absent for monitoring.
     pub(super) notes: Option<Arc<Mutex<Notes>>>,
-    /// The same.
+    /// Absent for monitoring.
     devices: Option<mpsc::WeakSender<crate::fences::Work>>,
 }
 

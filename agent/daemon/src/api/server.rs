@@ -109,7 +109,7 @@ pub(crate) async fn serve_monitoring(
     answer_monitoring(listener, requests, counters, health).await;
 }
 
-/// The same at a socket that listens.
+/// Answers monitoring at a socket that listens.
 pub(super) async fn answer_monitoring(
     listener: TcpListener,
     requests: mpsc::Sender<ApiRequest>,

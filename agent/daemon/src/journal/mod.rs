@@ -224,7 +224,7 @@ impl Journal {
         }
     }
 
-    /// The same for a record of just now.
+    /// Hands over a record of just now.
     pub fn try_append(&mut self, event: &impl Serialize, token: Option<u64>) -> Result<(), AppendError> {
         self.try_append_at(event, token, boottime_ms())
     }

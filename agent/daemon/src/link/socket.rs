@@ -22,7 +22,7 @@ pub(super) struct Socket {
 enum State {
     Bound {
         receiver: UdpSocket,
-        /// The same socket, for sends: tokio would refuse one until it has seen the socket writable once.
+        /// A second handle of the socket, for sends: tokio would refuse one until it has seen the socket writable once.
         sender: std::net::UdpSocket,
     },
     Waiting {

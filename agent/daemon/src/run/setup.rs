@@ -18,7 +18,7 @@ use crate::{identity, witness};
 pub(crate) struct Setup {
     /// The checked configuration, as this host uses it.
     pub(crate) cluster: Arc<Cluster>,
-    /// The same with the file's text, for the recording.
+    /// The configuration with the file's text, for the recording.
     pub(crate) written: Written,
     /// Which of its hosts this is.
     pub(crate) me: HostId,
@@ -42,7 +42,7 @@ impl Setup {
         Self::of(config_file::load_with_text(path)?, path)
     }
 
-    /// The same of a configuration that was read already; `path` is for its errors.
+    /// Reads everything that a configuration names. `path` is for its errors.
     pub(crate) fn of(written: Written, path: &Path) -> Result<Self, String> {
         let cluster = written.cluster().clone();
         let machine = identity::machine_uuid().map_err(|error| error.to_string())?;

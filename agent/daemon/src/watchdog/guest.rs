@@ -52,7 +52,7 @@ pub(super) fn is_guest(root: &Path) -> bool {
     let product = text("sys/class/dmi/id/product_name").unwrap_or_default();
     let is_named = NAMES.iter().filter_map(|name| text(&format!("sys/class/dmi/id/{name}"))).any(|name| {
         MAKERS.iter().any(|maker| name.starts_with(maker))
-            // The same maker has machines without a hypervisor, such as `m5.metal`.
+            // This maker also has machines without a hypervisor, such as `m5.metal`.
             && !(name.starts_with("Amazon EC2") && product.contains(".metal"))
     });
     let smbios = read("sys/firmware/dmi/entries/0-0/raw");

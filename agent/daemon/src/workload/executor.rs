@@ -34,7 +34,7 @@ pub(crate) const REPORTS_MAX: usize = 2 * MAX_WORKLOADS;
 const OUTCOMES_MAX: usize = 2 * MAX_WORKLOADS;
 /// How often the executor looks at each workload that may run on this host (L1).
 const LOOK: Duration = Duration::from_secs(10);
-/// The same right after a start, and after a kill or look that failed.
+/// How often the executor looks right after a start, and after a kill or look that failed.
 const LOOK_SOON: Duration = Duration::from_secs(2);
 /// For how long after a start of the agent or of a workload the looks come sooner. A workload that ends soon after its start is then soon
 /// started again.

@@ -55,7 +55,7 @@ pub(crate) struct Spec {
     pub(crate) parts: Vec<PartSpec>,
 }
 
-/// The same of one part.
+/// What the executor needs to know about one part of a workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartSpec {
     /// Its kind, with the settings of that kind.

@@ -380,7 +380,7 @@ fn together(seen: Vec<(&str, Observed)>) -> Observed {
 
 #[cfg(test)]
 impl Parts {
-    /// The same parts with another driver for the first one.
+    /// Gives the first part another driver.
     pub(super) fn driven_by(mut self, driver: Driver) -> Self {
         Arc::get_mut(&mut self.parts[0]).unwrap().driver = driver;
         self

@@ -21,7 +21,7 @@ use tokio::process::{Child, Command};
 
 /// The agent keeps this much of a program's output, and drops the rest.
 const OUTPUT_BYTES: usize = 16 * 1024;
-/// The same for a document. This is ten times the longest metadata of a resource agent.
+/// The agent keeps this much of a document. This is ten times the longest metadata of a resource agent.
 const DOCUMENT_BYTES: usize = 512 * 1024;
 /// How long a SIGKILLed program may take to be gone before it counts as hanging.
 const REAP: Duration = Duration::from_millis(200);
@@ -48,9 +48,9 @@ pub(crate) struct Program<'a> {
 pub(crate) enum Output<'a> {
     /// To the agent, which keeps the first part. For programs that leave no process behind.
     Kept,
-    /// The same for a long list, which is needed as a whole.
+    /// To the agent, for a long list, which is needed as a whole.
     List,
-    /// The same for a document, without the standard error.
+    /// To the agent, for a document, without the standard error.
     Document,
     /// To a file. For programs that start a workload, because SIGPIPE would end the workload if its output ended with the agent.
     File(&'a Path),

@@ -19,7 +19,7 @@ use crate::libvirt::{self, DEFINITIONS, SNAPSHOTS};
 use crate::state::{State, is_standby};
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while something is wrong, so that a repair counts soon.
+/// How often the guest is read while something is wrong, so that a repair counts soon.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the agent is asked about a guest that is here without a claim, such as one that arrives.
 const ARRIVAL_POLL: Duration = Duration::from_millis(250);

@@ -20,11 +20,11 @@ use crate::notes::{self, Change, Content, Needs, Unchanged};
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
 /// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay small.
 const TIMES_MAX: usize = 53;
-/// The same for the backups of a tool that cannot name the cluster. Further ones are kept.
+/// The most noted backups of a tool that cannot name the cluster. Further ones are kept.
 const CLAIMED_MAX: usize = 2000;
-/// The same for the backups that the page offers to restore.
+/// The most backups that the page offers to restore.
 const LISTED_MAX: usize = 100;
-/// The same for the machines that the cluster has had.
+/// The most machines that the cluster remembers having had.
 const MACHINES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -107,7 +107,7 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
     }
 }
 
-/// The same order as `palisade copy rebuild`.
+/// Gives the order of `palisade copy rebuild`.
 fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
     let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) };

@@ -80,7 +80,7 @@ pub fn of(cluster: &Cluster, fault: &Fault) -> Result<Outlook, String> {
     Ok(outlook)
 }
 
-/// The same for the drill that is running.
+/// The outlook for the drill that is running.
 pub(super) fn without_the_newest(
     cluster: &Cluster,
     fault: &Fault,

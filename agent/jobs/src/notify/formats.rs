@@ -15,7 +15,7 @@ const CHAT_MAX: usize = 4000;
 const TEAMS_MAX: usize = 12_000;
 /// An alert of Alertmanager that is not repeated ends after so many of its intervals, as one of Prometheus does.
 const LASTS: u64 = 4;
-/// The same for a message or a test, and for a channel that never repeats.
+/// The time after which Alertmanager ends a message, a test, or an alert of a channel that never repeats.
 const BRIEF_MS: u64 = 300_000;
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 

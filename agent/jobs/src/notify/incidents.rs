@@ -45,7 +45,7 @@ impl Seen {
         }
     }
 
-    /// The same outage for these workloads.
+    /// This outage, for these workloads.
     fn of_workloads(&self, names: Vec<String>) -> Self {
         let (key, what) = match names.as_slice() {
             [one] if self.workloads == names => (down_key(one), self.what.clone()),

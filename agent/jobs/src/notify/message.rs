@@ -22,7 +22,7 @@ const WORD_MAX: usize = 39;
 /// One message. A webhook and a command get it as JSON.
 #[derive(Debug, Serialize)]
 pub(super) struct Message {
-    /// The same in all messages about one incident, whichever host sends them.
+    /// It is equal in all messages about one incident, whichever host sends them.
     pub(super) id: String,
     pub(super) cluster: String,
     /// The number of the incident or message. A test has 0.

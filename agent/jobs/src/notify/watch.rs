@@ -27,9 +27,9 @@ pub(crate) const EVERY: Duration = Duration::from_secs(1);
 pub(super) const DOWN: Duration = Duration::from_secs(3);
 /// So many members look for outages. Each gives the one before it a look's time, because the coordinator knows more about the cause.
 pub(super) const LOOKOUTS: usize = 3;
-/// The same for an alarm.
+/// An alarm is sent only after it has lasted this long.
 const ALARM: Duration = Duration::from_secs(30);
-/// The same for a workload that a host stops or starts, and for a host that has just booted.
+/// A workload that a host stops or starts, or a host that has just booted, is reported only after this time.
 const UNDER_WAY: Duration = Duration::from_secs(300);
 /// A new process tells the losses of this time, unless an incident has them.
 const RECENT: Duration = Duration::from_secs(300);

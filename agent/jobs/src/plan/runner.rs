@@ -207,7 +207,7 @@ impl Runner {
         self.write_to(false, known, run, apply, text)
     }
 
-    /// The same. `waits_for_suspects` is that of the [`Change`].
+    /// Changes the run on the disk of every member. `waits_for_suspects` is that of the [`Change`].
     fn write_to(
         &self,
         waits_for_suspects: bool,

@@ -90,7 +90,7 @@ pub(crate) fn tell(facts: &Facts<'_>) -> (Cause, String) {
     (cause, line(headline, [site.as_ref().map(words::lost_site)]))
 }
 
-/// The same without a word about a lost site.
+/// The cause of an incident and its headline, without a word about a lost site.
 pub(super) fn of_host_alone(facts: &Facts<'_>) -> (Cause, String) {
     let (cause, headline) = happened(facts);
     (cause, line(headline, [facts.stays_away().map(|alarm| words::since(&alarm))]))

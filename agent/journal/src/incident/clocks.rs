@@ -30,7 +30,7 @@ struct Boot {
     boot_ms: i64,
     /// The wall clock at the boot clock's zero, as the last record says.
     said: i64,
-    /// The same for all records of the boot.
+    /// The wall clock at the boot clock's zero, for all records of the boot.
     zero: i64,
 }
 

@@ -165,7 +165,7 @@ pub fn newest(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
     newest_of(moments, names, most, false)
 }
 
-/// The same without planned work, however much of it there was since.
+/// The newest incidents without planned work, however much of it there was since.
 pub fn newest_unplanned(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
     newest_of(moments, names, most, true)
 }

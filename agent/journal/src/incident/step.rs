@@ -61,7 +61,7 @@ pub(crate) fn steps(facts: &Facts<'_>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut last_ms = None;
     for (ms, mut step) in lines {
-        // The same reading over and over is one line.
+        // A reading that is repeated is one line.
         if let Some(last) = steps.last_mut().filter(|last| last.by == step.by && last.text == step.text) {
             last.times += 1;
             continue;

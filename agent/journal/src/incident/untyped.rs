@@ -133,7 +133,7 @@ const DRAINED: &str = "an operator drains this host";
 /// The subject that the first release left out of the answers of the witness.
 const WITNESS: &str = "the witness ";
 
-/// The same event, with the codes that its sentences tell.
+/// The event with the codes that its sentences tell.
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
 pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
     // Up to release 0.3.0, only the sentence tells a live migration from a stop.

@@ -14,7 +14,7 @@ use crate::refusal::Refusal;
 
 /// How often a page about one cluster is made anew.
 pub(super) const QUICK: Duration = Duration::from_millis(200);
-/// The same for the list of all clusters.
+/// How often the list of all clusters is made anew.
 pub(super) const SLOW: Duration = Duration::from_secs(1);
 /// After this time, an event is sent although nothing has changed. The script counts three of these as a lost connection.
 const BEAT: Duration = Duration::from_millis(800);

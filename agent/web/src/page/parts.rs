@@ -77,7 +77,7 @@ pub(super) fn date(time: &str) -> String {
     format!("{} UTC", time.get(..19).unwrap_or(time).replace('T', " "))
 }
 
-/// The same from a time in ms since 1970.
+/// `2026-12-23 14:03:21 UTC`, from a time in ms since 1970.
 pub(super) fn moment(time_ms: u64) -> String {
     rfc3339(time_ms).map_or_else(|| "time unknown".to_owned(), |time| date(&time))
 }

@@ -28,7 +28,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(6);
 /// third.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_millis(1600);
-/// The same at one of which nothing is known: each further exchange delays a slow one. Doubles each time.
+/// From one exchange to the next at a BMC of which nothing is known: each further exchange delays a slow one. Doubles each time.
 const PAUSE_UNKNOWN: Duration = Duration::from_secs(1);
 /// How long a better answer may follow a denial.
 const DENIAL_WAIT: Duration = Duration::from_millis(200);

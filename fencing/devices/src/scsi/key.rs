@@ -33,7 +33,7 @@ impl Key {
         Self([a, b, c, d, next(), next(), next(), next()])
     }
 
-    /// The same number as it stands in NVMe's data.
+    /// The key as it stands in NVMe's data.
     pub(super) fn to_le_bytes(self) -> [u8; 8] {
         let mut bytes = self.0;
         bytes.reverse();

@@ -63,7 +63,7 @@ async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::AlreadySo));
     assert_eq!(run(&mut device, Command::On).await, Ok(Response::Acknowledged));
-    // The same code from a BMC whose host is on.
+    // A BMC whose host is on gives this code too.
     for code in ["d5", "ff", "80"] {
         bmc.knob("refuse", code);
         let failure = run(&mut device, Command::Off).await.unwrap_err();

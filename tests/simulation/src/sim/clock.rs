@@ -32,7 +32,7 @@ impl Clock {
         Self { since: booted, read: 0, ppm }
     }
 
-    /// The same clock, going at another rate from `now` on.
+    /// This clock, going at another rate from `now` on.
     #[must_use]
     pub fn at_rate(&self, ppm: i64, now: Micros) -> Self {
         Self { since: now, read: self.micros(now), ppm }

@@ -98,7 +98,7 @@ impl World {
         None
     }
 
-    /// The same: everybody's votes in a new E.
+    /// S2 for a new E: it has everybody's votes.
     fn uncounts_a_vote(&self, host: usize, mine: &Engine) -> Option<String> {
         for by in (0..self.machines.len()).filter(|other| *other != host) {
             if self.admitted_engine(by).is_none_or(|theirs| theirs.found() != mine.found()) {

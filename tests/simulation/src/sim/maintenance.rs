@@ -37,7 +37,7 @@ pub(super) fn maintenance(rng: &mut Rng, setup: &Setup, begin: Micros, length: M
     }
 }
 
-/// The same where nothing is wrong: it costs nobody his power.
+/// Maintenance where nothing is wrong: no host loses its power.
 pub(super) fn beside(rng: &mut Rng, setup: &Setup, begin: Micros, end: Micros, line: &mut Timeline) {
     let (on, host) = (rng.index(setup.hosts), rng.index(setup.hosts));
     let at = begin + rng.below(end.saturating_sub(begin).max(1));

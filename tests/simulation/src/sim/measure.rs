@@ -39,14 +39,14 @@ pub fn recovery(subject: Subject, seed: u64) -> Result<Micros, Box<super::Report
     }
 }
 
-/// The same for a host that hangs, and whose BMC needs so many ms to power it off. The report has the whole trace.
+/// The recovery from a host that hangs, and whose BMC needs so many ms to power it off. The report has the whole trace.
 #[must_use]
 pub fn with_slow_bmc(subject: Subject, seed: u64, off_takes: u64) -> super::Report {
     let chassis = Chassis { off_takes, on_takes: 55_000, flicker_permille: 0 };
     history_of(subject, seed, chassis, Fault::Freeze { host: 0, length: END }, true)
 }
 
-/// The same history, told line by line.
+/// The history of a recovery, told line by line.
 #[must_use]
 pub fn trace(subject: Subject, seed: u64) -> super::Report {
     history(subject, seed, true)

@@ -249,7 +249,7 @@ impl Setup {
         }
     }
 
-    /// The same cluster with copies of the first workload's data.
+    /// This cluster with copies of the first workload's data.
     #[must_use]
     pub fn with_copies(self, rng: &Rng) -> Self {
         let copies = rng.aside(76).pick(&[2, 2, 3, 4]).min(self.hosts);

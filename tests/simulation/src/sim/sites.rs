@@ -64,7 +64,7 @@ impl Sites {
 }
 
 impl Setup {
-    /// The same cluster at two sites, with copies of the first workload's data now and then, or `always`.
+    /// This cluster at two sites, with copies of the first workload's data now and then, or `always`.
     #[must_use]
     pub fn with_sites(self, rng: &Rng, always: bool) -> Self {
         let mut rng = rng.aside(90);

@@ -30,7 +30,7 @@ impl Sealer {
 
     /// Seals `message` into `out` as a whole datagram; how many bytes it took.
     ///
-    /// The same datagram may be sent to any number of peers on any number of links; another message needs another seq.
+    /// One datagram may be sent to any number of peers on any number of links; another message needs another seq.
     ///
     /// # Errors
     /// [`SealError::SeqNotRising`] for a seq not above every earlier one, [`SealError::TooLarge`] if `out` is too small.

@@ -15,15 +15,15 @@ use crate::{orders, socket};
 
 /// The pause between two readings.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The same while the clients wait for a switchover, and for how long at most. Only this host is asked so often.
+/// The pause between two readings while the clients wait for a switchover, and for how long at most. Only this host is asked so often.
 const SWITCHOVER_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(15));
 /// A command that is silent for longer seems to hang.
 const SILENT: Duration = Duration::from_secs(10);
 /// A step fails if its server has made no progress for so long. A start or a stop takes less after a checkpoint.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same for a reading or a reload, which take about a second.
+/// The time limit of a reading or a reload, which take about a second.
 const READING_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for a checkpoint, which may write all of `shared_buffers`.
+/// The time limit of a checkpoint, which may write all of `shared_buffers`.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A workload with a database, and the reason of the operator.
@@ -40,7 +40,7 @@ pub(super) enum Seen<T> {
     Done(T),
     /// With the state so far.
     NotYet(String),
-    /// The same, with the bytes that are still to be applied. A step goes on while they become fewer.
+    /// With the state so far, and the bytes that are still to be applied. A step goes on while they become fewer.
     Behind(String, u64),
     Failed(String),
 }
@@ -77,7 +77,7 @@ impl Servers<'_> {
         status.workloads.pop().map(Reading).ok_or_else(|| orders::unknown_name("workload", self.name, &names))
     }
 
-    /// The same after each server has been read anew, so that a file counts that was changed just before the command.
+    /// Asks all hosts after each server has been read anew, so that a file counts that was changed just before the command.
     pub(super) fn read_anew(&self) -> Result<Reading, Failure> {
         let first = self.read()?;
         let cluster = configuration(Path::new(CONFIG)).ok();

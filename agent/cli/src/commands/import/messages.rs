@@ -57,7 +57,7 @@ impl Messages {
         self.detail(weight, text, name, "");
     }
 
-    /// The same for a thing that is named with what it concerns, as a setting with its resources.
+    /// Adds a thing to a message together with what it concerns, such as a setting with its resources.
     pub(super) fn detail(&mut self, weight: Weight, text: &'static str, name: &str, detail: &str) {
         let order = self.kinds.len();
         let kind = self.kinds.entry((weight, text)).or_insert_with(|| Kind { order, ..Kind::default() });

@@ -7,7 +7,7 @@ fn with_enforcing(kind: &str, settings: &str) -> Result<Cluster, ConfigError> {
     Cluster::parse(&enforcing(kind, settings), "cluster.toml")
 }
 
-/// The same, sound but for the login.
+/// A file with a device over ssh, which is sound but for the login.
 fn with_enforcing_at(login: &str, identity: &str) -> Result<Cluster, ConfigError> {
     let text = enforcing("nft", "addresses = [\"10.0.0.2\"]").replacen("palisade@10.77.1.9", login, 1);
     Cluster::parse(&text.replacen("/etc/palisade/id", identity, 1), "cluster.toml")

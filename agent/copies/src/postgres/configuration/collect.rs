@@ -19,7 +19,7 @@ use crate::postgres::upkeep::{Connection, Site};
 
 /// The largest file that travels. A list of revoked certificates can have some MiB.
 pub(super) const FILE_BYTES_MAX: u64 = 8 << 20;
-/// The same for a file that PostgreSQL has not named.
+/// The largest file that travels although PostgreSQL has not named it.
 const UNNAMED_BYTES_MAX: u64 = 256 << 10;
 /// So many entries are read below a folder. All files are read twice a second.
 const ENTRIES_MAX: usize = 256;

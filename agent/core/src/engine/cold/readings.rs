@@ -32,7 +32,7 @@ impl Engine {
         !devices.is_empty() && devices.iter().all(|(device, _)| row(device).is_some_and(is_off))
     }
 
-    /// The same, and asks for the next readings when they are due.
+    /// Whether the host's power devices have read off so many `times`. It also asks for the next readings when they are due.
     pub(in crate::engine) fn reads_off(&mut self, host: HostId, from: Time, times: usize) -> bool {
         let is_off = self.has_read_off(host, from, times);
         if is_off && (mutant::on(Mutant::OldReadingCounts) || self.replays_older_fences) {

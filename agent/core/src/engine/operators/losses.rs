@@ -89,7 +89,7 @@ impl Engine {
         }
     }
 
-    /// The same for the stop of this host's agent.
+    /// The protection that the cluster loses by the stop of this host's agent, a sentence each.
     #[must_use]
     pub fn losses_of_stop(&self) -> Vec<String> {
         let counts = self.is_quorate(self.now) && !self.is_in_maintenance(self.me.host);

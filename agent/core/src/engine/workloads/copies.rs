@@ -202,7 +202,8 @@ impl Engine {
         }
     }
 
-    /// The same for a copy that went on alone, after a loss of which the running primary has never heard. A reboot has ended that split.
+    /// SAFE-13: only an operator may discard a copy that went on alone, after a loss of which the running primary has never heard. A reboot has
+    /// ended that split.
     fn dispute_unheard_losses(&mut self) {
         let is_unheard = |(id, copy): (&WorkloadId, &LocalCopy)| {
             let is_new = copy.looked

@@ -18,7 +18,7 @@ impl Engine {
         self.has_room_beside(workload, on.host, runs)
     }
 
-    /// The same beside the workloads that `runs` accepts.
+    /// Whether what `workload` takes is left on a host beside the workloads that `runs` accepts.
     pub(in crate::engine) fn has_room_beside(
         &self,
         workload: &Workload,

@@ -201,7 +201,7 @@ impl Engine {
         self.may_take(workload, on) && self.waits_for(workload).is_none()
     }
 
-    /// The same, whatever has to start before it.
+    /// Whether a member could take the workload, whatever has to start before it.
     pub(super) fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
         self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host) && self.could_run(workload, on)
     }

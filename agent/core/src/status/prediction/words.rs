@@ -351,7 +351,7 @@ impl PredictedFence {
         }
     }
 
-    /// The same with the proof that takes the place of the power devices.
+    /// How the host would be confirmed off, with the proof that takes the place of the power devices.
     fn proof_in_words(&self) -> String {
         let (power, host) = (self.in_words(), &self.host);
         match (&self.obstacle, self.watchdog_ms) {
@@ -436,7 +436,7 @@ pub fn all_of<T: AsRef<str>>(names: &[T]) -> String {
     joined(names, "and")
 }
 
-/// The same with `or`.
+/// Alternatives in a sentence: `a`, `a or b`, `a, b or c`.
 #[must_use]
 pub fn one_of<T: AsRef<str>>(names: &[T]) -> String {
     joined(names, "or")

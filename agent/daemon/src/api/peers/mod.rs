@@ -31,7 +31,7 @@ pub(crate) use listen::Listeners;
 
 /// For the connection over one link. The kernel repeats a lost packet after a second, and another link is quicker than that.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same to the other site: two round trips of 200 ms, and one lost packet.
+/// For the connection over one link to the other site: two round trips of 200 ms, and one lost packet.
 const FAR_LINK_TIMEOUT: Duration = Duration::from_secs(2);
 /// From the greeting of the other host until its answer. It carries out no order that is older than [`crate::order_deadline::ANSWER_TIMEOUT`], so an
 /// order without an answer by then is never carried out afterwards.

@@ -92,7 +92,7 @@ impl Test {
         std::mem::take(&mut self.reports).into_iter().map(|(_, report)| report).collect()
     }
 
-    /// The same after the looks that come with a start of the agent.
+    /// Waits for the looks that come with a start of the agent.
     async fn idle(mut self) -> Self {
         self.all().await;
         self

@@ -63,7 +63,7 @@ impl Parts {
         self.changes().added.map(|(from, _)| from)
     }
 
-    /// The same if it is time for an attempt.
+    /// The position of the first part that waits for its first start, if it is time for an attempt.
     pub(in crate::workload) fn added_due(&self) -> Option<usize> {
         self.changes().added.filter(|(_, due)| *due <= Instant::now()).map(|(from, _)| from)
     }

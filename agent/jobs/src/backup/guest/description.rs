@@ -67,7 +67,7 @@ pub(crate) fn disks(xml: &str) -> Result<(Vec<Disk>, Vec<String>), String> {
     })
 }
 
-/// The same for disks of any kind. `path` gets the target and the source of each.
+/// The disks to save, of any kind, and the targets of those that the guest only reads. `path` gets the target and the source of each.
 pub(crate) fn disks_by(
     xml: &str,
     path: impl Fn(&str, Source<'_>) -> Result<PathBuf, String>,
@@ -144,7 +144,7 @@ pub(super) fn for_proof(
     apart(xml, name, disks, variables, &console)
 }
 
-/// The same for an operator, who also gets the screen. libvirt chooses the places of the variables and the TPM.
+/// The description of a restored guest for an operator, who also gets the screen. libvirt chooses the places of the variables and the TPM.
 pub(crate) fn for_second(xml: &str, name: &str, disks: &[Disk]) -> Result<String, String> {
     let (document, mut more) = (parse(xml)?, "<serial type='pty'/>".to_owned());
     if !devices(&document, &["graphics"]).is_empty() {

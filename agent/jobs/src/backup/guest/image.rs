@@ -102,7 +102,7 @@ impl<'a> Image<'a> {
         self.request(WRITE, offset, data.len() as u64, data)
     }
 
-    /// The same for a place that has not been written yet, and so has zeros already.
+    /// Writes to a place that has not been written yet, and so has zeros already.
     pub(crate) fn write_to_new(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
         static ZEROS: [u8; 4096] = [0; 4096];
         if data.chunks(ZEROS.len()).all(|part| ZEROS.starts_with(part)) {

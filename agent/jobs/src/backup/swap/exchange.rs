@@ -168,7 +168,7 @@ impl Exchange {
         leftovers::remove(&self.stage)
     }
 
-    /// The same exchange, to be taken back although the workload has run. Files that it has written are kept in the returned place.
+    /// This exchange, to be taken back although the workload has run. Files that it has written are kept in the returned place.
     pub(in crate::backup) fn after_use(
         mut self,
         time: SystemTime,

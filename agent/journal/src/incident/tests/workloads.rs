@@ -172,7 +172,7 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
     ]);
 }
 
-/// The same for the host itself, also from the journal of a host that has only heard of the order.
+/// The host learns why it is out, also from the journal of a host that has only heard of the order.
 #[test]
 fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| Subject { host: Some(name.to_owned()), ..Subject::default() };

@@ -17,7 +17,7 @@ use super::course::{Course, Now};
 pub(super) enum Reason<'a> {
     /// An operator's order about the workload.
     Order(Fact<'a, Operator>),
-    /// The same, where only another host's word of it is at hand.
+    /// An operator's order about the workload, of which only another host's word is at hand.
     Wanted(Fact<'a, Desired>),
     /// The workload failed, so often in a row.
     Failed { count: usize, last: Fact<'a, Workload> },

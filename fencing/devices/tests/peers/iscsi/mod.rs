@@ -183,7 +183,7 @@ impl Session {
         self.write_full_of(0xa5, block).unwrap()
     }
 
-    /// The same, of a block that is full of `fill`; fails where the session does.
+    /// WRITE(10) of a block that is full of `fill`; fails where the session does.
     pub fn write_full_of(&mut self, fill: u8, block: u8) -> std::io::Result<u8> {
         loop {
             let reply = self.command(&writing(fill, block))?;

@@ -29,7 +29,7 @@ pub async fn in_time(
     }
 }
 
-/// The same for a command that has so much time.
+/// Holds the device to a deadline after so much time.
 pub async fn within(device: &mut impl Device, command: Command, time: Duration) -> Result<Response, Failure> {
     in_time("the device", device, command, (Instant::now() + time).into()).await
 }

@@ -13,7 +13,7 @@ use crate::sim::{Micros, Rng, Setup, World, ms};
 const FOR_GOOD: Micros = ms(600_000);
 
 impl Setup {
-    /// The same cluster, now and then with copies or sites, and with rules for the placement of its workloads.
+    /// This cluster, now and then with copies or sites, and with rules for the placement of its workloads.
     pub(in crate::sim) fn with_constraints(self, rng: &Rng) -> Self {
         let mut rng = rng.aside(95);
         let mut setup =

@@ -149,7 +149,7 @@ pub(crate) fn broker(directory: &Directory, port: u16) -> Process {
     broker_with(directory, &format!("listener {port} 127.0.0.1\n"))
 }
 
-/// The same with TLS, by the certificate `broker` that the test's CA has signed; `more` are further settings.
+/// Starts a mosquitto with TLS, by the certificate `broker` that the test's CA has signed; `more` are further settings.
 pub(crate) fn tls_broker(directory: &Directory, port: u16, more: &str) -> Process {
     let file = |name: &str| directory.path(name).display().to_string();
     let (ca, certificate, key) = (file("ca.pem"), file("broker.pem"), file("broker.key"));
@@ -203,7 +203,7 @@ pub(crate) fn config(directory: &Directory, port: u16, names: &[&str], lease: &s
     config_at(directory, &format!("broker = \"mqtt://127.0.0.1:{port}\"\n"), names, lease)
 }
 
-/// The same with another way to the broker.
+/// Writes a configuration with another way to the broker.
 pub(crate) fn config_at(directory: &Directory, broker: &str, names: &[&str], lease: &str) -> PathBuf {
     let key = directory.write("key", &format!("{}\n", "5a".repeat(32)));
     let clusters: String = names

@@ -69,7 +69,7 @@ impl Database {
         Record::read(&self.workload.name).map_err(Failure::failed)
     }
 
-    /// The same, if the configuration names one of its two clusters.
+    /// The upgrade that was prepared last, if the configuration names one of its two clusters.
     pub(super) fn upgrade(&self) -> Result<Upgrade, Failure> {
         let upgrade = self.prepared()?.map(|record| record.upgrade);
         upgrade.filter(|upgrade| [&upgrade.old, &upgrade.new].contains(&&self.configured)).ok_or_else(|| {
@@ -80,7 +80,7 @@ impl Database {
         })
     }
 
-    /// The same after the switch.
+    /// The upgrade that was prepared last, once the configuration has been switched to its new cluster.
     pub(super) fn switched(&self) -> Result<Upgrade, Failure> {
         let (upgrade, name) = (self.upgrade()?, &self.workload.name);
         if self.configured == upgrade.new {

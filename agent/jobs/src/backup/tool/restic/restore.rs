@@ -68,7 +68,7 @@ impl Restic<'_> {
         Ok(read?)
     }
 
-    /// The same for a reader that knows where its data ends, and does not need the rest. restic checks each blob before it writes it.
+    /// Runs restic for a reader that knows where its data ends, and does not need the rest. restic checks each blob before it writes it.
     pub(super) fn begin_of_output<T: Send>(
         &self,
         command: Command,
