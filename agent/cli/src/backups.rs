@@ -17,7 +17,7 @@ use crate::files::{CONFIG, configuration};
 use crate::{socket, terminal};
 
 /// How often the progress is shown.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The configuration, and the state of the cluster if an agent runs here.
 pub(crate) struct Backups {
@@ -140,7 +140,7 @@ fn wait_for(files: &JobFiles<'_>, state: &str) {
         eprintln!("{} {state}. The command waits for its end", files.0);
     }
     while files.runs() {
-        std::thread::park_timeout(LOOK);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
             );
         }
         while runs() {
-            std::thread::park_timeout(LOOK * 5);
+            std::thread::park_timeout(POLL_INTERVAL * 5);
         }
     }
 }
@@ -172,7 +172,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
 /// Shows the progress of a run on a terminal, until `end` receives something or is closed.
 pub(crate) fn show_progress<T>(files: &JobFiles<'_>, end: &Receiver<T>) {
     let shows = terminal::size().is_some();
-    while matches!(end.recv_timeout(LOOK), Err(RecvTimeoutError::Timeout)) {
+    while matches!(end.recv_timeout(POLL_INTERVAL), Err(RecvTimeoutError::Timeout)) {
         if let Some(progress) = files.progress().filter(|_| shows) {
             print(&format!("\r\x1b[K{}", bar(&progress)));
         }

@@ -17,7 +17,7 @@ use crate::command::{Ended, Failure, print, table};
 use crate::files::{CONFIG, configuration};
 use crate::{orders, socket, terminal};
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An agent that restarts is back sooner.
 const SILENT: Duration = Duration::from_secs(60);
 
@@ -68,7 +68,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }
     while options.wait && outlook.objections.is_empty() && !outlook.backups.is_empty() {
-        std::thread::park_timeout(LOOK * 10);
+        std::thread::park_timeout(POLL_INTERVAL * 10);
         outlook = look()?;
     }
     orders::send(socket, kind.verb(), &OrderBody::new(about, options.reason.as_deref().unwrap_or_default()))?;
@@ -108,7 +108,7 @@ pub(crate) fn follow<T: DeserializeOwned>(
             }
             Err(_) => {}
         }
-        std::thread::park_timeout(LOOK);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 

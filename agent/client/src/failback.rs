@@ -18,9 +18,9 @@ pub fn waiting<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
 
 /// What a run has seen of each workload that is away.
 #[derive(Default)]
-pub struct Watch(BTreeMap<String, Seen>);
+pub struct Watch(BTreeMap<String, WatchedHome>);
 
-struct Seen {
+struct WatchedHome {
     /// The life of its home.
     life: Option<String>,
     /// Since when it could move home.
@@ -51,7 +51,8 @@ impl Watch {
         let mut due = None;
         for away in all {
             let (name, home) = (&away.workload.name, status.host_named(away.home)?);
-            let new = || Seen { life: home.incarnation.clone(), fit_since_ms: None, has_failed: false };
+            let new =
+                || WatchedHome { life: home.incarnation.clone(), fit_since_ms: None, has_failed: false };
             let seen = self.0.entry(name.clone()).or_insert_with(new);
             if seen.life != home.incarnation {
                 *seen = new();

@@ -22,7 +22,7 @@ use palisade_proto::HostId;
 
 use crate::copy_file::CopyFile;
 use crate::files::write_if_changed;
-use crate::keeper::{LOOK, Store};
+use crate::keeper::{POLL_INTERVAL, Store};
 use crate::link::Agent;
 use crate::pause;
 use peer::{Answer, Peer};
@@ -404,12 +404,12 @@ impl Store for Drbd {
     /// Nothing waits for what a complete standby sees.
     fn time_to_next_look(&self) -> Duration {
         let is_standby = self.last.is_some_and(|last| !last.is_primary && last.is_complete());
-        if is_standby && !self.allows_two { FULL_LOOK / 2 } else { LOOK }
+        if is_standby && !self.allows_two { FULL_LOOK / 2 } else { POLL_INTERVAL }
     }
 
     fn look(&mut self, agent: &Agent) -> Result<(), String> {
         // The keeper has waited for at least `LOOK`, so no order of this resource is newer than such a reading.
-        let age = if self.promotion.is_some() { Duration::ZERO } else { LOOK / 2 };
+        let age = if self.promotion.is_some() { Duration::ZERO } else { POLL_INTERVAL / 2 };
         let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         let (now, state) = self.read(since)?;
         if let Some(state) = state.filter(|state| self.is_calm(*state, now)) {

@@ -16,7 +16,7 @@ use crate::link::{Agent, Event};
 use crate::pause;
 
 /// How often the data is looked at. The clients of a primary may wait until a change is seen.
-pub(crate) const LOOK: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the data is looked at while a promotion goes on.
 const LOOK_SOON: Duration = Duration::from_millis(10);
 /// The time between two attempts to carry out an order that fails.
@@ -64,9 +64,9 @@ pub(crate) trait Store {
     /// Ends all writes. It returns when no write is possible any more.
     fn demote(&mut self) -> Result<(), String>;
 
-    /// At least [`LOOK`].
+    /// At least [`POLL_INTERVAL`].
     fn time_to_next_look(&self) -> Duration {
-        LOOK
+        POLL_INTERVAL
     }
 
     /// Looks at the data, and reports what has changed.

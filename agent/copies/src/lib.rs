@@ -150,7 +150,7 @@ pub fn check_own(copy: &OwnCopy) -> Vec<String> {
 fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, String> {
     match kind {
         "postgres" => Ok(Box::new(postgres::Postgres::find(name)?)),
-        "copy" => Ok(Box::new(own::Own::find(name)?)),
+        "copy" => Ok(Box::new(own::ScriptedCopy::find(name)?)),
         "drbd" => Ok(Box::new(drbd::Drbd::new(name))),
         _ => Err(format!("{kind} is not a kind of data that Palisade copies")),
     }

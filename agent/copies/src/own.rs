@@ -29,7 +29,7 @@ const ANSWER: Duration = Duration::from_secs(3);
 /// How long `stop` may take. The agent has a limit of its own, `stop_timeout`, after which it kills the program.
 const STOP: Duration = Duration::from_secs(3600);
 /// Before a `follow` that has failed runs again.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The exit status of `state` for data that accepts no writes on this host.
 const STOPPED: i32 = 3;
@@ -39,7 +39,7 @@ const DIFFERS: i32 = 4;
 const BEHIND: &str = "behind_ms=";
 
 /// The data of one part of kind `copy`.
-pub(crate) struct Own {
+pub(crate) struct ScriptedCopy {
     programs: OwnCopy,
     settings: Option<CopySettings>,
     found: Option<CopyReport>,
@@ -61,7 +61,7 @@ pub(crate) struct Own {
     details: CopyDetails,
 }
 
-impl Own {
+impl ScriptedCopy {
     /// All settings of the part as a JSON text.
     pub(crate) fn find(settings: &str) -> Result<Self, String> {
         let now = Instant::now();
@@ -139,7 +139,7 @@ impl Own {
 
     /// Starts `follow` for this primary.
     fn start_follow(&mut self, primary: HostId, agent: &Agent) -> Result<(), String> {
-        self.next_follow = Instant::now() + AGAIN;
+        self.next_follow = Instant::now() + RETRY_DELAY;
         let file = self.file()?;
         let was_primary = file.register.by.is_some_and(|by| by.host == file.host);
         if !self.may_replace && (was_primary || file.state != CopyState::Usable) {
@@ -178,7 +178,7 @@ impl Own {
         let Some(status) = program::ended(running)? else { return Ok(()) };
         let begun = running.begun();
         self.follow = None;
-        self.next_follow = Instant::now() + AGAIN;
+        self.next_follow = Instant::now() + RETRY_DELAY;
         match status {
             0 => {
                 let settings = self.settings()?;
@@ -271,7 +271,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Store for Own {
+impl Store for ScriptedCopy {
     fn user(&self) -> Option<&'static str> {
         None
     }
@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     /// Each program is this shell script, with the name of its setting in `$1`.
-    fn own(script: &str) -> Own {
+    fn own(script: &str) -> ScriptedCopy {
         let words = |name: &str| ["/bin/sh", "-c", script, "sh", name].map(str::to_owned).to_vec();
         let programs = OwnCopy {
             folder: "/".to_owned(),
@@ -428,7 +428,7 @@ mod tests {
             state: words("state"),
             every: None,
         };
-        Own::find(&serde_json::to_string(&programs).unwrap()).unwrap()
+        ScriptedCopy::find(&serde_json::to_string(&programs).unwrap()).unwrap()
     }
 
     #[test]

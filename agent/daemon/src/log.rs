@@ -24,13 +24,13 @@ const LINE_BYTES: usize = 8 * 1024;
 /// The way to the thread.
 #[derive(Clone)]
 pub(crate) struct Log {
-    to: SyncSender<Said>,
+    to: SyncSender<LogMessage>,
     lost: Arc<AtomicU64>,
     /// Each line begins with its priority, as journald reads it.
     priorities: bool,
 }
 
-enum Said {
+enum LogMessage {
     Line(Box<[u8]>),
     /// Everything before this is written.
     End(SyncSender<()>),
@@ -89,7 +89,7 @@ impl Log {
                 .copied()
                 .collect();
         }
-        if self.to.try_send(Said::Line(kept.into())).is_err() {
+        if self.to.try_send(LogMessage::Line(kept.into())).is_err() {
             self.lost.fetch_add(1, Relaxed);
         }
     }
@@ -97,19 +97,19 @@ impl Log {
     /// Waits until everything said is written, but no longer than `limit`.
     pub(crate) fn finish(&self, limit: Duration) {
         let (end, ended) = mpsc::sync_channel(1);
-        if self.to.try_send(Said::End(end)).is_ok() {
+        if self.to.try_send(LogMessage::End(end)).is_ok() {
             // In time or not: nothing more can be done for it.
             let _ = ended.recv_timeout(limit);
         }
     }
 }
 
-fn write_out(mut out: impl Write, said: &Receiver<Said>, lost: &AtomicU64) {
+fn write_out(mut out: impl Write, said: &Receiver<LogMessage>, lost: &AtomicU64) {
     while let Ok(said) = said.recv() {
         match said {
             // There is nowhere to say that nothing can be said.
-            Said::Line(line) => drop(out.write_all(&line)),
-            Said::End(end) => drop(end.try_send(())),
+            LogMessage::Line(line) => drop(out.write_all(&line)),
+            LogMessage::End(end) => drop(end.try_send(())),
         }
         let lost = lost.swap(0, Relaxed);
         if lost > 0 {

@@ -63,7 +63,7 @@ impl Orders {
                     let nonce = sound.written.nonce.clone();
                     let (wanted, order) = (sound.wanted, sound.written.words());
                     (
-                        Said { wanted: Ok(wanted), by: sound.by, order, text: Some(sound.text) },
+                        OrderReport { wanted: Ok(wanted), by: sound.by, order, text: Some(sound.text) },
                         Some(nonce),
                         noted.err(),
                     )
@@ -75,7 +75,7 @@ impl Orders {
                     let order =
                         words.unwrap_or_else(|| "an order without an operator's signature".to_owned());
                     let by = by.unwrap_or_else(|| "unknown".to_owned());
-                    (Said { wanted: Err(String::new()), by, order, text }, nonce, Some(refusal))
+                    (OrderReport { wanted: Err(String::new()), by, order, text }, nonce, Some(refusal))
                 }
             };
             if let Some(refusal) = refusal {
@@ -95,9 +95,9 @@ impl Orders {
         }
     }
 
-    async fn hand_over(&self, said: Said, given: Time) -> Result<String, String> {
+    async fn hand_over(&self, said: OrderReport, given: Time) -> Result<String, String> {
         let (reply, answer) = oneshot::channel();
-        let Said { wanted, by, order, text } = said;
+        let OrderReport { wanted, by, order, text } = said;
         let sound = wanted.is_ok();
         if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.verb.is_for_jobs()) {
             return self
@@ -146,7 +146,7 @@ impl Orders {
 }
 
 /// The report to the run loop.
-struct Said {
+struct OrderReport {
     wanted: Result<palisade_client::order::Wanted, String>,
     by: String,
     order: String,

@@ -6,7 +6,7 @@
 //! that is away, or a restart of the agent, costs none; it may come twice, with the same id. What is retained is not spooled: only
 //! the newest of each topic says anything, so of those one each waits, in memory, and an older one goes before any event does.
 
-mod said;
+mod messages;
 mod spool;
 mod spool_index;
 mod spool_thread;
@@ -28,7 +28,7 @@ use crate::counters::{Counters, OrderRefused};
 use crate::health::Health;
 use crate::run::RUN_DIR;
 use crate::workload::address;
-pub(crate) use said::{SCHEMA, Teller, since_epoch};
+pub(crate) use messages::{SCHEMA, Teller, since_epoch};
 use spool::Item;
 pub(crate) use spool_thread::{Keeper, Outlet, Seat, outlet};
 
@@ -36,7 +36,7 @@ pub(crate) use spool_thread::{Keeper, Outlet, Seat, outlet};
 pub(crate) const QUEUE: usize = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The longest message and its topic. A state of 32 hosts and 256 workloads takes half of it.
-const PACKET_MAX: usize = said::EVENT_BYTES_MAX + 1024;
+const PACKET_MAX: usize = messages::EVENT_BYTES_MAX + 1024;
 
 /// One thing to tell.
 pub(crate) enum Tell {
@@ -64,7 +64,7 @@ pub(crate) async fn run(
         return;
     };
     let state_topic = format!("palisade/{}/host/{host}/state", cluster.name);
-    let gone = said::gone(&cluster.name, host);
+    let gone = messages::gone(&cluster.name, host);
     let settings = Settings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-{}-{host}-telemetry", cluster.name),
@@ -139,10 +139,10 @@ impl Telling {
     fn tell_health(&mut self, client: &AsyncClient) {
         let levels = self.health.board().levels(Health::now());
         for (at, level) in levels.into_iter().enumerate() {
-            if self.told_health.get(at).is_some_and(|told| said::is_same(told, &level)) {
+            if self.told_health.get(at).is_some_and(|told| messages::is_same(told, &level)) {
                 continue;
             }
-            let payload = said::level(&level, SystemTime::now());
+            let payload = messages::level(&level, SystemTime::now());
             if !self.publish(Topic::Health(level.level), payload, None, client) {
                 return;
             }
@@ -263,7 +263,7 @@ impl Talk for Telling {
 /// This host's state as it is told, with what this thread finds out of it.
 fn state(mut status: Box<Status>) -> Vec<u8> {
     address::describe(&mut status, Path::new(RUN_DIR));
-    said::state(&status, SystemTime::now())
+    messages::state(&status, SystemTime::now())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::custody::Custody;
 use crate::definition::Definition;
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
-use crate::state::{FILE, Own};
+use crate::state::{FILE, LocalGuestState};
 use crate::{at, unique};
 
 /// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
@@ -203,7 +203,7 @@ fn disable_autostart(name: &str) -> Result<(), String> {
 /// # Errors
 /// This host's disk takes no file, or libvirt does not answer.
 pub fn learn(place: &StatePlace) -> Result<(), String> {
-    let own = Own::of(&place.domain);
+    let own = LocalGuestState::of(&place.domain);
     let _lock = own.lock()?;
     own.note_place(place)?;
     if libvirt::is_defined(&place.domain) { disable_autostart(&place.domain) } else { Ok(()) }

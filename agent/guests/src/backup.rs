@@ -10,7 +10,7 @@ use palisade_core::guest::StatePlace;
 use palisade_os::file::{self, Access, Survives};
 
 use crate::libvirt::{self, Domain};
-use crate::state::{Own, Reader, State};
+use crate::state::{LocalGuestState, Reader, State};
 use crate::{at, unique};
 
 /// The file with the UEFI variables in a state that is restored to another place.
@@ -21,7 +21,7 @@ pub const VARIABLES: &str = "UEFI_VARS.fd";
 /// # Errors
 /// libvirt does not answer.
 pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
-    let own = Own::of(name);
+    let own = LocalGuestState::of(name);
     let folder = own.place().map_or_else(|| own.unshared(), |place| place.folder.into());
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
@@ -39,7 +39,7 @@ pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
 /// The definition from which a guest without `xml` starts next, if this host has its state.
 #[must_use]
 pub fn saved_definition(name: &str) -> Option<String> {
-    Some(Reader::default().read(Path::new(&Own::of(name).place()?.folder)).ok()??.definition)
+    Some(Reader::default().read(Path::new(&LocalGuestState::of(name).place()?.folder)).ok()??.definition)
 }
 
 /// Makes the new folder `target` from a state in a backup. That folder is to take the place of `folder`. The restored disks have no
@@ -60,7 +60,7 @@ pub fn restore(
             folder.display()
         ));
     }
-    let (own, state) = (Own::of(name), State::decode(bytes)?);
+    let (own, state) = (LocalGuestState::of(name), State::decode(bytes)?);
     let _lock = own.lock()?;
     let place = match own.place() {
         Some(place) if Path::new(&place.folder) != folder => {
@@ -91,7 +91,7 @@ pub fn define_second(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Resu
     state.give_files(
         &guest.ok_or_else(|| format!("libvirt has no guest named {name}"))?,
         folder,
-        &Own::of(name),
+        &LocalGuestState::of(name),
     )
 }
 

@@ -16,7 +16,7 @@ use crate::definition::Definition;
 use crate::images::{self, Image};
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
-use crate::state::{BESIDE_DISKS, Claim, Own, Reader, State, boot};
+use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State, boot};
 use crate::unique;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
@@ -26,7 +26,7 @@ pub(crate) struct Custody {
     /// The name of this host.
     me: String,
     pub(crate) guest: Guest,
-    pub(crate) own: Own,
+    pub(crate) own: LocalGuestState,
     pub(crate) host: Arc<Host>,
     reader: Reader,
 }
@@ -40,7 +40,13 @@ pub(crate) struct Saved {
 
 impl Custody {
     pub(crate) fn new(me: &str, guest: Guest, host: Arc<Host>) -> Self {
-        Self { me: me.to_owned(), own: Own::of(&guest.domain), guest, host, reader: Reader::default() }
+        Self {
+            me: me.to_owned(),
+            own: LocalGuestState::of(&guest.domain),
+            guest,
+            host,
+            reader: Reader::default(),
+        }
     }
 
     fn name(&self) -> &str {

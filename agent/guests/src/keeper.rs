@@ -20,7 +20,7 @@ use crate::custody::Custody;
 use crate::needs::Host;
 use crate::state::Reader;
 use cluster::Cluster;
-use guest::{Kept, Message};
+use guest::{GuestThread, Message};
 use watches::Watches;
 
 /// How often the agent is asked where the guests run, and the memory is measured.
@@ -138,7 +138,7 @@ impl Keeper {
                 continue;
             }
             let ((messages, received), keeper) = (mpsc::channel(), Arc::clone(self));
-            spawn("guest", move || Kept::new(keeper, custody).serve(&received))?;
+            spawn("guest", move || GuestThread::new(keeper, custody).serve(&received))?;
             let ((changes, received), name) = (mpsc::channel(), domain.clone());
             spawn("guest files", move || save_files(&name, &received))?;
             threads.insert(

@@ -146,9 +146,9 @@ impl Reader {
 }
 
 /// The folder that this host keeps for one guest.
-pub(crate) struct Own(pub(crate) PathBuf);
+pub(crate) struct LocalGuestState(pub(crate) PathBuf);
 
-impl Own {
+impl LocalGuestState {
     pub(crate) fn of(domain: &str) -> Self {
         Self(Path::new(OWN).join(domain))
     }

@@ -11,7 +11,7 @@ use palisade_core::config::Times;
 use crate::job::Lane;
 
 /// A job that failed runs again after this time, if its next run is not sooner.
-const AGAIN: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// So many backups, proofs and checks run on a host at a time. More would only share the same disks, and all end late.
 const AT_A_TIME: usize = 2;
@@ -46,7 +46,11 @@ pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Optio
         // What has failed on another host, or before a reboot, may well succeed here.
         let is_own =
             record.ended.is_none() || record.begun.as_ref().is_some_and(|begun| begun.boot == now.boot);
-        passed.checked_sub(if is_own { AGAIN + Duration::from_millis(end.took_ms) } else { Duration::ZERO })
+        passed.checked_sub(if is_own {
+            RETRY_DELAY + Duration::from_millis(end.took_ms)
+        } else {
+            Duration::ZERO
+        })
     });
     regular.max(again)
 }

@@ -13,7 +13,7 @@ use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
 use crate::{agent, configuration, time};
 
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Failback;
 
@@ -65,7 +65,7 @@ impl Job for Failback {
                 }
                 watch.moved(&name, moved.is_ok());
             }
-            run.pause(LOOK)?;
+            run.pause(POLL_INTERVAL)?;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::start::start;
 use crate::{Job, RunsHere, backup, configuration, drill, jobs, notes, notify, orders, time};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
 const CATCH_UP: Duration = Duration::from_secs(300);
 
@@ -36,15 +36,15 @@ pub(crate) fn run() -> Result<(), String> {
     let mut backups = backup::Watch::default();
     let mut next_look = Instant::now();
     loop {
-        let mut pause = LOOK;
+        let mut pause = POLL_INTERVAL;
         // Without its agent, a host cannot know what it has to run.
         if let Some(cluster) = file.cluster()
             && let Ok(status) = members.status()
         {
             let report = |trouble: String| eprintln!("palisade-jobs: {trouble}");
-            pause = if cluster.channels.is_empty() { LOOK } else { notify::EVERY };
+            pause = if cluster.channels.is_empty() { POLL_INTERVAL } else { notify::EVERY };
             if watch.look(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_look {
-                next_look = Instant::now() + LOOK;
+                next_look = Instant::now() + POLL_INTERVAL;
                 drill::schedule::look(cluster, &status).unwrap_or_else(report);
                 backups.look(cluster, &status);
                 starter.look(cluster, &status);

@@ -49,6 +49,10 @@ generated! {
     ARCHIVE_SCRIPT = "palisade-pgbackrest.sh";
     /// Until [`ARCHIVE_SCRIPT`] exists, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
     PGBACKREST_FILE = "palisade-pgbackrest.conf";
+    /// The configuration of pgBackRest for the first repository.
+    FIRST_REPOSITORY_FILE = "palisade-pgbackrest-1.conf";
+    /// The configuration of pgBackRest for the second repository.
+    SECOND_REPOSITORY_FILE = "palisade-pgbackrest-2.conf";
     /// While this file exists, PostgreSQL archives nothing: its data was just restored, and may be taken back.
     RESTORING_FILE = "palisade-restoring";
     /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.

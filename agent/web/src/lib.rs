@@ -17,7 +17,7 @@ mod incidents;
 mod kept;
 mod orders;
 mod page;
-pub mod paper;
+pub mod printable;
 mod records;
 mod refusal;
 mod server;

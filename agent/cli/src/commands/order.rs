@@ -29,7 +29,7 @@ use crate::time::{interval, milliseconds};
 /// A broker that takes longer to be noticed is no way for an order.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// An order that nobody answers is sent again so often: the broker keeps none for an agent that is just being restarted.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Give a host an order from another machine, such as to fence a host. The order is signed, and reaches the host through the MQTT broker
 /// of central monitoring.
@@ -232,7 +232,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     let answer = runtime.block_on(async {
         let repeat = async {
             loop {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 // Full: one is on its way out already.
                 let _ = again.try_send(());
             }

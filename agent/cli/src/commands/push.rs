@@ -16,12 +16,12 @@ use crate::changed_parts::Running;
 use crate::command::{Ended, Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, configuration};
+use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts, PALISADE, Purpose, of_cluster, together};
 use crate::losses::Losses;
 use crate::parcel::{self, Made, Packed};
 use crate::staged::Staged;
 use crate::terminal;
-use crate::untouched::is_free;
 
 /// Copy this host's configuration and the files that it names to every host, and reload all agents.
 ///

@@ -25,7 +25,7 @@ use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
 use crate::this_host::{self, answer_of, unit_property};
-use crate::{database, fence_paths, losses, own_data, parcel, returned};
+use crate::{database, fence_paths, hand_back, losses, own_data, parcel};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
@@ -169,7 +169,7 @@ fn take_step(step: &Step) -> Ended {
         Step::Returned => {
             let cluster = configuration(Path::new(CONFIG))?;
             let me = identity::host_in(&cluster);
-            print(&me.map(|me| returned::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
+            print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
         }
         Step::Upgrade => {
             let (task, upgrade) = serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;

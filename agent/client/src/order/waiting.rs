@@ -85,9 +85,9 @@ pub enum Change {
 
 /// The orders that one agent keeps. Times are in ms, by a clock that is never set.
 #[derive(Default)]
-pub struct WaitingOrders(Vec<Kept>);
+pub struct WaitingOrders(Vec<WaitingOrder>);
 
-struct Kept {
+struct WaitingOrder {
     held: Held,
     given_ms: u64,
     /// The hash of the first operator's token.
@@ -124,7 +124,7 @@ impl WaitingOrders {
         }
         let held =
             Held { id: id.to_owned(), wanted, by: vec![by.to_owned()], age_ms: 0, state: HeldState::Waiting };
-        self.0.push(Kept { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
+        self.0.push(WaitingOrder { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
         Ok(held)
     }
 
@@ -140,7 +140,7 @@ impl WaitingOrders {
         now_ms: u64,
     ) -> Result<Held, String> {
         self.all(now_ms);
-        let Kept { held, sha256, .. } = self
+        let WaitingOrder { held, sha256, .. } = self
             .0
             .iter_mut()
             .find(|kept| kept.held.id == id)

@@ -13,7 +13,7 @@ pub(super) const FOLDER: &str = "/run/palisade";
 /// How long the handler waits. After that, the program that keeps the copy lets DRBD go on without the handler.
 const PATIENCE: Duration = Duration::from_secs(3600);
 /// Between two attempts to reach the program that keeps the copy.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// DRBD may go on without the other host ("stonith" in `drbd.conf`).
 pub(super) const GO_ON: u8 = 7;
@@ -31,7 +31,7 @@ pub(super) fn ask(resource: &str) -> u8 {
             (Ok(()), [GO_ON]) => return GO_ON,
             (Ok(()), _) => return REFUSED,
             // The program starts again.
-            (Err(_), _) => pause(AGAIN),
+            (Err(_), _) => pause(RETRY_DELAY),
         }
     }
     REFUSED

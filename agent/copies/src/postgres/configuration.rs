@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use palisade_postgres::files::FileKind;
 
 use super::libraries::Preloads;
-use super::upkeep::Site;
+use super::upkeep::Instance;
 pub(super) use follower::Follower;
 pub(super) use ledger::Ledger;
 pub(super) use publisher::Publisher;
@@ -82,7 +82,7 @@ enum Kind {
 }
 
 /// Whether this file or folder belongs to Palisade or to a single host.
-fn stays_on_host(site: &Site, path: &Path) -> bool {
+fn stays_on_host(site: &Instance, path: &Path) -> bool {
     let folder = site.cluster.config_folder();
     let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&site.data));
     let names = inside.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));

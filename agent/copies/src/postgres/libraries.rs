@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::slots::Slot;
-use super::upkeep::{Connection, Site};
+use super::upkeep::{Connection, Instance};
 
 /// How often databases are examined.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl Preloads {
     }
 
     /// An error names the libraries that this host lacks.
-    pub(super) fn check(&self, site: &Site) -> Result<(), String> {
+    pub(super) fn check(&self, site: &Instance) -> Result<(), String> {
         let path = self.search_path.as_deref().unwrap_or("$libdir");
         let missing =
             self.settings.iter().flat_map(|(setting, value)| missing_of(site, path, setting, value));
@@ -64,7 +64,7 @@ struct Need {
 
 impl Inventory {
     /// Examines some databases when the time has come. What is known stays while the server does not answer.
-    pub(super) fn poll(&mut self, site: &Site, here: &mut Connection, slots: &[Slot]) {
+    pub(super) fn poll(&mut self, site: &Instance, here: &mut Connection, slots: &[Slot]) {
         if self.polled.is_none_or(|at| at.elapsed() > POLL_INTERVAL)
             && self.examine(site, here, slots).is_ok()
         {
@@ -72,7 +72,7 @@ impl Inventory {
         }
     }
 
-    pub(super) fn problem(&self, site: &Site) -> Option<String> {
+    pub(super) fn problem(&self, site: &Instance) -> Option<String> {
         let missing: Vec<&str> =
             self.of_cluster.iter().chain(self.of_databases.values().flatten()).map(String::as_str).collect();
         let more = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
@@ -86,7 +86,7 @@ impl Inventory {
         })
     }
 
-    fn examine(&mut self, site: &Site, here: &mut Connection, slots: &[Slot]) -> Result<(), String> {
+    fn examine(&mut self, site: &Instance, here: &mut Connection, slots: &[Slot]) -> Result<(), String> {
         let path = here.texts("select current_setting('dynamic_library_path')", &[])?.concat();
         let query = "select distinct split_part(one, '=', 1) as name, substr(one, strpos(one, '=') + 1) as value \
                      from pg_db_role_setting, unnest(setconfig) one where one ~ '^(session|local)_preload_libraries=' order by 1, 2";
@@ -116,7 +116,7 @@ impl Inventory {
     }
 }
 
-fn missing_in(site: &Site, path: &str, database: &str) -> Result<Vec<String>, String> {
+fn missing_in(site: &Instance, path: &str, database: &str) -> Result<Vec<String>, String> {
     let mut session = Connection::here(site, database);
     // A package knows a version that it cannot install any more by the script that updates it. `case` keeps the cheap questions first.
     let query = "select extname as name, extversion as value from pg_extension where case \
@@ -135,7 +135,7 @@ fn missing_in(site: &Site, path: &str, database: &str) -> Result<Vec<String>, St
     Ok(missing.map(|missing| format!("{missing} in database {database}")).collect())
 }
 
-fn missing_of(site: &Site, path: &str, setting: &str, value: &str) -> Vec<String> {
+fn missing_of(site: &Instance, path: &str, setting: &str, value: &str) -> Vec<String> {
     let is_there = |name: &str| match setting {
         "local_preload_libraries" if !name.contains('/') => {
             is_installed(site, path, &format!("$libdir/plugins/{name}"))
@@ -158,7 +158,7 @@ pub(super) fn names_in(list: &str) -> impl Iterator<Item = &str> {
     names.map(|name| name.trim().trim_matches('"')).filter(|name| !name.is_empty())
 }
 
-fn is_installed(site: &Site, search_path: &str, name: &str) -> bool {
+fn is_installed(site: &Instance, search_path: &str, name: &str) -> bool {
     let program = site.cluster.program_file("postgres");
     let libdir = program.parent().unwrap_or(&program).with_file_name("lib");
     let expand = |name: &str| -> PathBuf {

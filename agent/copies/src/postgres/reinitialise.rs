@@ -108,7 +108,14 @@ pub(super) fn reinitialise(
             if !why.is_empty() {
                 eprintln!("PostgreSQL copies all data from the primary, because {why}");
             }
-            copy_all(server, settings, &address, old)?
+            let failed = |error| {
+                if why.is_empty() {
+                    error
+                } else {
+                    format!("{error}. All data has to be copied, because {why}")
+                }
+            };
+            copy_all(server, settings, &address, old).map_err(failed)?
         }
     };
     CopyFile { is_made: true, ..file }.write(&server.data)?;

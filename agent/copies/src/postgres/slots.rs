@@ -15,7 +15,7 @@ use palisade_postgres::{Lsn, Running};
 use serde::Deserialize;
 
 use super::server::ROLE;
-use super::upkeep::{Connection, Shared, Site};
+use super::upkeep::{Connection, Instance, Shared};
 use crate::files::{at, write_if_changed};
 pub(super) use mirror::{Mirror, Primary};
 pub(super) use own::OwnSlots;
@@ -85,7 +85,7 @@ pub(super) fn names_of_users(slots: &[Slot]) -> BTreeSet<String> {
 }
 
 /// Tells of the primary's slots that no standby can have.
-pub(super) fn lost_by_a_move(site: &Site, slots: &[Slot]) -> Vec<String> {
+pub(super) fn lost_by_a_move(site: &Instance, slots: &[Slot]) -> Vec<String> {
     let lost = slots.iter().filter(|slot| slot.is_of_user() && slot.plugin.is_some() && !slot.failover);
     let names: Vec<&str> = lost.map(|slot| slot.slot_name.as_str()).collect();
     let why = if site.cluster.version < FAILOVER_SLOTS {
@@ -107,7 +107,7 @@ pub(super) fn is_streaming(here: &mut Connection) -> bool {
 }
 
 /// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
-pub(super) fn stream_without_slot(site: &Site, here: &mut Connection, shared: &Shared) {
+pub(super) fn stream_without_slot(site: &Instance, here: &mut Connection, shared: &Shared) {
     if site.cluster.config_folder().join(SLOTS_FILE).exists() && !is_streaming(here) {
         // The next round tries again.
         drop(configure(site, "", shared));
@@ -116,7 +116,7 @@ pub(super) fn stream_without_slot(site: &Site, here: &mut Connection, shared: &S
 
 /// Before a promotion, and after the server was told to forget its primary. The promotion waits for the process that copies slots, which may
 /// wait for an answer of a dead host.
-pub(super) fn end_copying(site: &Site) {
+pub(super) fn end_copying(site: &Instance) {
     if site.cluster.version < FAILOVER_SLOTS {
         return;
     }
@@ -133,7 +133,7 @@ pub(super) fn end_copying(site: &Site) {
 }
 
 /// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
-pub(super) fn forget_own(site: &Site) {
+pub(super) fn forget_own(site: &Instance) {
     if site.running().is_some() {
         return;
     }
@@ -148,7 +148,7 @@ pub(super) fn forget_own(site: &Site) {
 }
 
 /// Gives the server these settings, or none.
-fn configure(site: &Site, settings: &str, shared: &Shared) -> Result<(), String> {
+fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), String> {
     let path = site.cluster.config_folder().join(SLOTS_FILE);
     let text =
         format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
@@ -175,6 +175,6 @@ fn position(server: &mut Connection, query: &str) -> Result<Lsn, String> {
 }
 
 /// Whether a slot that keeps so much WAL is about to fill the disk: it keeps more than is left.
-fn fills_disk(site: &Site, kept_bytes: u64) -> bool {
+fn fills_disk(site: &Instance, kept_bytes: u64) -> bool {
     crate::files::free_bytes(&site.data.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
 }

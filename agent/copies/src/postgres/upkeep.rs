@@ -32,14 +32,14 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The cluster on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Site {
+pub(super) struct Instance {
     pub(super) cluster: Cluster,
     pub(super) data: PathBuf,
     /// The port of the servers on all hosts.
     pub(super) port: u16,
 }
 
-impl Site {
+impl Instance {
     pub(super) fn running(&self) -> Option<Running> {
         Running::in_folder(&self.data)
     }
@@ -117,7 +117,7 @@ trait Work {
 
 /// The thread of one role. It ends when this is dropped, and changes no file after that.
 pub(super) struct Upkeep {
-    task: (Site, CopySettings, Role),
+    task: (Instance, CopySettings, Role),
     shared: Arc<Shared>,
     /// Asks for a round at once. The answer comes when nothing is left to wait for.
     requests: Sender<Sender<()>>,
@@ -127,7 +127,7 @@ pub(super) struct Upkeep {
 
 impl Upkeep {
     /// Leaves a thread for this role in `slot`, or none.
-    fn assign(slot: &mut Option<Self>, site: Site, settings: &CopySettings, role: Option<Role>) {
+    fn assign(slot: &mut Option<Self>, site: Instance, settings: &CopySettings, role: Option<Role>) {
         let task = role.map(|role| (site, settings.clone(), role));
         if slot.as_ref().map(|upkeep| &upkeep.task) != task.as_ref() {
             *slot = None;
@@ -135,7 +135,7 @@ impl Upkeep {
         }
     }
 
-    fn begin(task: (Site, CopySettings, Role)) -> Self {
+    fn begin(task: (Instance, CopySettings, Role)) -> Self {
         let (shared, (requests, received)) = (Arc::<Shared>::default(), channel());
         let ((site, settings, role), of_thread) = (task.clone(), Arc::clone(&shared));
         std::thread::spawn(move || match role {

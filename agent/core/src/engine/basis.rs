@@ -110,6 +110,6 @@ impl Engine {
     }
 
     fn about_workload(&self, id: WorkloadId) -> Subject {
-        Subject { workload: Some(self.what(id).name), ..Subject::default() }
+        Subject { workload: Some(self.named_workload(id).name), ..Subject::default() }
     }
 }

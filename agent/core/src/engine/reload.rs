@@ -71,7 +71,7 @@ impl Engine {
         if let Some(id) = self.workloads.here().keys().filter(runs).find(is_abandoned) {
             return Err(format!(
                 "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
-                self.what(*id)
+                self.named_workload(*id)
             ));
         }
         for id in self.workloads.here().keys().filter(runs).filter(|id| has_changed(**id, &old, &new)) {
@@ -82,7 +82,7 @@ impl Engine {
         if let Some((id, on)) = self.changes_hands(&old, &new) {
             return Err(format!(
                 "a part of workload {} belongs to another workload in the new configuration, but {on} runs the old workload: first run `palisade workload stop`",
-                self.what(id)
+                self.named_workload(id)
             ));
         }
         self.take_sites(&new)?;

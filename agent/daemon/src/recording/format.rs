@@ -41,7 +41,7 @@ pub(super) enum Mark {
         /// Since the one before, or since the head, on the engine's clock.
         after_ms: u64,
         /// The input, in postcard.
-        input: Said,
+        input: InputBytes,
         /// Of the actions that followed, if any did.
         digest: Option<Digest>,
         /// The records among them, as JSON (the journal's own form).
@@ -58,7 +58,7 @@ pub(super) enum Mark {
 
 /// The bytes of an input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Said {
+pub(super) enum InputBytes {
     /// As they are.
     Whole(Vec<u8>),
     /// Those of the last heartbeat of this host, with these runs of bytes replaced.

@@ -13,7 +13,7 @@ use palisade_core::replay::{Outcome, Step};
 use palisade_core::{Engine, Input};
 use palisade_proto::Time;
 
-use super::format::{MAGIC, Mark, Said, patched};
+use super::format::{InputBytes, MAGIC, Mark, patched};
 use super::frame::{self, Found};
 use super::grown::{self, OLDEST};
 use super::{Head, LAYOUT, SEGMENT_BYTES};
@@ -203,8 +203,8 @@ impl Segment {
             Err(_) => return Err(damaged),
         };
         let bytes = match said {
-            Said::Whole(bytes) => Some(bytes),
-            Said::Like { host, runs } => self.heard.get(&host).and_then(|old| patched(old, &runs)),
+            InputBytes::Whole(bytes) => Some(bytes),
+            InputBytes::Like { host, runs } => self.heard.get(&host).and_then(|old| patched(old, &runs)),
         };
         let bytes = bytes.ok_or_else(|| damaged.clone())?;
         let input: Input = grown::from_bytes(&bytes, self.head.layout).map_err(|_| damaged.clone())?;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, mpsc};
 use std::time::Instant;
 
-use super::format::{MAGIC, Mark, Said, difference};
+use super::format::{InputBytes, MAGIC, Mark, difference};
 use super::{Options, Pending, SYNC, Shared, frame, segments};
 use crate::counters::Counters;
 use crate::realtime::THREAD_STACK_BYTES;
@@ -229,10 +229,10 @@ impl<S: Storage> Writer<S> {
     }
 }
 
-fn said(heard: &BTreeMap<u8, Vec<u8>>, peer: Option<u8>, input: &[u8]) -> Said {
+fn said(heard: &BTreeMap<u8, Vec<u8>>, peer: Option<u8>, input: &[u8]) -> InputBytes {
     let like = peer.and_then(|host| {
         let runs = difference(heard.get(&host)?, input)?;
-        Some(Said::Like { host, runs })
+        Some(InputBytes::Like { host, runs })
     });
-    like.unwrap_or_else(|| Said::Whole(input.to_vec()))
+    like.unwrap_or_else(|| InputBytes::Whole(input.to_vec()))
 }

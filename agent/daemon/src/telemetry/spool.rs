@@ -3,8 +3,8 @@
 use std::io;
 use std::time::SystemTime;
 
-use super::said::{self, Teller};
-use super::spool_index::{Gap, Kept, Ledger, Limits, Next, Position, Room};
+use super::messages::{self, Teller};
+use super::spool_index::{Gap, Ledger, Limits, Next, Position, Room, SpooledEvent};
 use super::store::{self, Read, Store};
 use crate::identity::boottime_us;
 
@@ -44,10 +44,10 @@ impl<S: Store> Spool<S> {
     /// Keeps an event until the broker has acknowledged it.
     pub(super) fn put(&mut self, payload: Vec<u8>) {
         let number = self.ledger.number();
-        let if_shed = said::if_shed(number, &payload);
+        let if_shed = messages::if_shed(number, &payload);
         let before = self.ledger.memory_lost();
         // Behind what waits already, so that all stay in order.
-        self.ledger.keep(Kept { payload, if_shed });
+        self.ledger.keep(SpooledEvent { payload, if_shed });
         self.lost += self.ledger.memory_lost().saturating_sub(before);
         self.flush();
     }
@@ -242,7 +242,7 @@ impl<S: Store> Spool<S> {
 
 /// The number of the first event of a new spool: the wall clock's ms, so that a spool that was deleted does not begin anew.
 fn first_number() -> u64 {
-    said::since_epoch(SystemTime::now()).max(1)
+    messages::since_epoch(SystemTime::now()).max(1)
 }
 
 #[cfg(test)]

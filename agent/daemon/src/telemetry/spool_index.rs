@@ -84,7 +84,7 @@ pub(super) struct Position {
 
 /// An event with what is lost when it is shed: of a gap that was written down, what it stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct SpooledEvent {
     pub(super) payload: Vec<u8>,
     pub(super) if_shed: Gap,
 }
@@ -134,7 +134,7 @@ pub(super) struct Ledger {
     /// The number after the last one on the disk.
     disk_end: u64,
     disk_gap: Option<Gap>,
-    memory: VecDeque<Kept>,
+    memory: VecDeque<SpooledEvent>,
     memory_used: usize,
     memory_gap: Option<Gap>,
     memory_lost: u64,
@@ -238,7 +238,7 @@ impl Ledger {
     }
 
     /// The disk did not take this event: memory keeps it, and sheds its oldest for it (SAFE-12).
-    pub(super) fn keep(&mut self, kept: Kept) {
+    pub(super) fn keep(&mut self, kept: SpooledEvent) {
         self.memory_used += kept.payload.len();
         self.memory.push_back(kept);
         // The newest stays, whatever its size.
@@ -270,7 +270,7 @@ impl Ledger {
     }
 
     /// The oldest that waits in memory for the disk: a gap, or an event.
-    pub(super) fn waiting(&self) -> Option<Result<&Kept, &Gap>> {
+    pub(super) fn waiting(&self) -> Option<Result<&SpooledEvent, &Gap>> {
         match &self.memory_gap {
             Some(gap) => Some(Err(gap)),
             None => self.memory.front().map(Ok),

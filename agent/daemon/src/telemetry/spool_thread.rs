@@ -11,7 +11,7 @@ use palisade_core::record::Event;
 use tokio::sync::mpsc;
 
 use super::Tell;
-use super::said::Teller;
+use super::messages::Teller;
 use super::spool::Spool;
 use super::spool_index::{Limits, WINDOW};
 use super::store::{Disk, Store};

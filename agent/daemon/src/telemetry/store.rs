@@ -15,14 +15,14 @@ use palisade_journal::files::{Lines, numbered};
 use palisade_os::file::{self, Access, Survives};
 use ring::digest;
 
-use super::said;
+use super::messages;
 use super::spool_index::{Gap, Position, widen};
 use crate::files::at;
 
 /// Digits of the check before each line: of the SHA-256 over what follows it.
 const CHECK_DIGITS: usize = 8;
 /// The longest line: the check, the number, the event, and two spaces.
-const LINE_BYTES_MAX: usize = CHECK_DIGITS + 20 + said::EVENT_BYTES_MAX + 2;
+const LINE_BYTES_MAX: usize = CHECK_DIGITS + 20 + messages::EVENT_BYTES_MAX + 2;
 /// The size of one read: most events fit, and a longer one takes several reads.
 const READ_BYTES: usize = 8 * 1024;
 const POSITION: &str = "position";
@@ -64,7 +64,7 @@ pub(super) fn lost(store: &mut impl Store, segment: u64, from: u64, end: u64) ->
     while at < end {
         match store.read(segment, at) {
             Ok(Read::Event { number, payload, .. }) if number < end => {
-                widen(&mut gap, said::if_shed(number, &payload));
+                widen(&mut gap, messages::if_shed(number, &payload));
                 at = number + 1;
             }
             Ok(Read::Event { .. } | Read::End { .. }) => break,

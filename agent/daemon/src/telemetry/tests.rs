@@ -127,7 +127,7 @@ fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
             let (mut away, mut quorate, mut levels) = (false, false, std::collections::BTreeSet::new());
             loop {
                 let Some((topic, said)) = central.next().await else { continue };
-                assert_eq!(said["schema"], said::SCHEMA, "{topic}");
+                assert_eq!(said["schema"], messages::SCHEMA, "{topic}");
                 match topic.as_str() {
                     "palisade/t/event" => away = said["host"] == "a" && said["event"]["kind"] == "away",
                     "palisade/t/host/a/state" if said["agent"] == "gone" => break,
@@ -252,7 +252,7 @@ fn what_finds_no_room_is_told_as_a_gap() {
 fn a_record_that_is_too_long_goes_without_its_body() {
     let teller = Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() };
     let long = Event::Alarm(record::Alarm {
-        what: "é".repeat(said::EVENT_BYTES_MAX),
+        what: "é".repeat(messages::EVENT_BYTES_MAX),
         code: None,
         about: Subject::default(),
     });

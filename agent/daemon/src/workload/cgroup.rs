@@ -10,7 +10,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::{AccessFlags, Pid, access};
 
 /// The time between two checks whether a killed cgroup is empty. It usually is after some milliseconds.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Where cgroup2 is mounted: alone (unified), or beside the old hierarchies (hybrid).
 pub(super) fn mount() -> Option<PathBuf> {
@@ -75,7 +75,7 @@ impl Cgroup {
                     if !self.populated()? {
                         return Ok(());
                     }
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         };
@@ -139,7 +139,7 @@ fn gone(error: &io::Error) -> bool {
 pub(super) async fn kill_marked(mark: &str, limit: Duration) -> io::Result<bool> {
     let emptied = async {
         while signal_marked(mark)? > 0 {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };

@@ -24,7 +24,7 @@ use super::command::{Command, LSB};
 use super::driver::{Connect, Drive, Driver, Limits, Of, StartError};
 use super::report::Report;
 use super::{Autostart, Observed};
-use link::{BEGINS, Keeper, Link};
+use link::{BEGIN_TIMEOUT, Keeper, Link};
 
 const PROGRAM: &str = "palisade";
 
@@ -75,11 +75,15 @@ impl Copied {
 #[async_trait]
 impl Drive for Copied {
     async fn start(&self) -> Result<(), StartError> {
-        Ok(self.link.ask(CopyCommand::Promote, BEGINS, self.limits.start).await.map_err(String::from)??)
+        Ok(self
+            .link
+            .ask(CopyCommand::Promote, BEGIN_TIMEOUT, self.limits.start)
+            .await
+            .map_err(String::from)??)
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.link.ask(CopyCommand::Demote, BEGINS, self.limits.stop).await?
+        self.link.ask(CopyCommand::Demote, BEGIN_TIMEOUT, self.limits.stop).await?
     }
 
     async fn kill(&self) -> Result<(), String> {

@@ -33,7 +33,7 @@ pub(crate) const REPORTS_MAX: usize = 2 * MAX_WORKLOADS;
 /// Results that may wait for the executor: each workload has at most one task under way and one that was just interrupted.
 const OUTCOMES_MAX: usize = 2 * MAX_WORKLOADS;
 /// How often the executor looks at each workload that may run on this host (L1).
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the executor looks right after a start, and after a kill or look that failed.
 const LOOK_SOON: Duration = Duration::from_secs(2);
 /// For how long after a start of the agent or of a workload the looks come sooner. A workload that ends soon after its start is then soon
@@ -98,7 +98,7 @@ pub(crate) async fn run(
             Some(checked) = executor.checks.next() => executor.checked(&checked).into_iter().collect(),
             Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
             _ = look.tick() => {
-                if executor.expects_changes() || looked.elapsed() >= LOOK {
+                if executor.expects_changes() || looked.elapsed() >= POLL_INTERVAL {
                     looked = Instant::now();
                     executor.look();
                 }

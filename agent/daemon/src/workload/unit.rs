@@ -23,7 +23,7 @@ const KILL_JOB: Duration = Duration::from_secs(2);
 const OWN_STOP: Duration = Duration::from_millis(1500);
 
 /// Between two SIGKILLs while systemd stops the unit.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) struct Unit {
     host: Arc<Host>,
@@ -119,12 +119,12 @@ impl Drive for Unit {
             // ended, because the stop may wait for processes, or start new ones (`ExecStop=`).
             let stopped = self.stop_all(&systemd);
             tokio::pin!(stopped);
-            let mut rest = patience.max(AGAIN);
+            let mut rest = patience.max(RETRY_DELAY);
             loop {
                 tokio::select! {
                     biased;
                     job = &mut stopped => return job.map(drop),
-                    () = tokio::time::sleep(rest) => rest = AGAIN,
+                    () = tokio::time::sleep(rest) => rest = RETRY_DELAY,
                 }
                 for unit in std::iter::once(&self.name).chain(&seen.parts) {
                     match systemd.kill(unit).await {

@@ -51,7 +51,7 @@ fn signature(paths: impl IntoIterator<Item = PathBuf>) -> Signature {
         .collect()
 }
 
-pub(super) struct Kept {
+pub(super) struct GuestThread {
     keeper: Arc<Keeper>,
     custody: Custody,
     begun: Instant,
@@ -72,7 +72,7 @@ pub(super) struct Kept {
     read_at: Instant,
 }
 
-impl Kept {
+impl GuestThread {
     pub(super) fn new(keeper: Arc<Keeper>, custody: Custody) -> Self {
         let now = Instant::now();
         let (saved, seen, saved_files, running, is_released, prepared, unsaved, tell_at) = Default::default();

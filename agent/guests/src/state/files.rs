@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use nix::sys::statfs::statfs;
 use palisade_os::file::{self, Access, Survives};
 
-use super::{Own, Reader, State};
+use super::{LocalGuestState, Reader, State};
 use crate::definition::Definition;
 use crate::{at, libvirt};
 
@@ -72,7 +72,12 @@ impl State {
     }
 
     /// Gives the files to this host's libvirt, which sets their owner at the start. The state lies in `folder`.
-    pub(crate) fn give_files(&self, guest: &Definition, folder: &Path, own: &Own) -> Result<(), String> {
+    pub(crate) fn give_files(
+        &self,
+        guest: &Definition,
+        folder: &Path,
+        own: &LocalGuestState,
+    ) -> Result<(), String> {
         let tpm = libvirt::tpm_of(guest);
         let files = self.files(libvirt::variables_of(guest), tpm.as_deref())?;
         // A file on shared storage is at least as new as its copy, unless the copy is restored from a backup.
@@ -109,7 +114,7 @@ impl State {
 impl Reader {
     /// Saves the files of a guest that runs here, if this host holds the claim. Waits for nothing but the storage.
     pub(crate) fn save_files(&mut self, domain: &str) -> Result<(), String> {
-        let own = Own::of(domain);
+        let own = LocalGuestState::of(domain);
         let Some(place) = own.place().filter(|_| libvirt::is_active(domain)) else { return Ok(()) };
         let (folder, _writing) = (Path::new(&place.folder), own.lock_writing()?);
         let Some(mut state) = self.read(folder)?.filter(|state| own.holds(state)) else { return Ok(()) };

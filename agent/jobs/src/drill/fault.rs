@@ -25,7 +25,7 @@ pub(super) const SILENCE: Duration = Duration::from_secs(30);
 const SUSPECTS: u32 = 3;
 /// Between two links, so that the first one is known to work again.
 const REST: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The note that begins a cut has reached the other site by then.
 const ALL_KNOW: Duration = Duration::from_secs(2);
 const NFT_LIMIT: Duration = Duration::from_secs(10);
@@ -178,7 +178,7 @@ impl Fault {
             if self.is_ending() {
                 return Ok(None);
             }
-            run.pause(LOOK * 4)?;
+            run.pause(POLL_INTERVAL * 4)?;
         }
         Ok(Some(format!("the silent host was not powered off within {} s", SILENCE.as_secs())))
     }
@@ -204,7 +204,7 @@ impl Fault {
                 if self.is_ending() {
                     return Ok(None);
                 }
-                run.pause(LOOK)?;
+                run.pause(POLL_INTERVAL)?;
             }
             remove_rules()?;
             run.pause(REST)?;
@@ -231,7 +231,7 @@ impl Fault {
             if drill.stage != Stage::Fault {
                 return Ok("no fault was caused".to_owned().into());
             }
-            run.pause(LOOK)?;
+            run.pause(POLL_INTERVAL)?;
             drill = read(self.number)?;
         }
         run.will_remove(Leftover::DrillRules)?;

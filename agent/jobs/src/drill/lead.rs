@@ -13,7 +13,7 @@ use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, Verb};
 
-use super::round::{LATE, LOOK, MOVES, Round};
+use super::round::{LATE, MOVES, POLL_INTERVAL, Round};
 use super::{abort, add_event, change, event, fault, note, order, outlook, read};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
@@ -121,7 +121,7 @@ impl Lead {
                 self.tell(&format!("the drill waits, because {}", backups.join(", and ")))?;
                 told = backups;
             }
-            run.pause(LOOK * 10)?;
+            run.pause(POLL_INTERVAL * 10)?;
         }
     }
 
@@ -271,7 +271,7 @@ impl Lead {
                 }
                 _ => {}
             }
-            run.pause(LOOK * 2)?;
+            run.pause(POLL_INTERVAL * 2)?;
         }
     }
 }

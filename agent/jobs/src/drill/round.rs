@@ -12,13 +12,13 @@ use palisade_core::config::{Cluster, Workload};
 use super::attempts::Attempts;
 use super::client::Clients;
 use super::question::{self, Question};
-use super::verdict::{Blow, Seen, Watched};
+use super::verdict::{Blow, RoundObservation, Watched};
 use super::{add_event, change, event, fault, read, writes};
 use crate::agent;
 use crate::job::Stopped;
 use crate::run::Run;
 
-pub(super) const LOOK: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An order that has waited for longer is not carried out, and neither is a fault.
 pub(super) const LATE: Duration = Duration::from_secs(30);
 /// The clients ask for so long before the fault. A client without an answer by then has [`FIRST_ANSWER`].
@@ -63,7 +63,7 @@ impl Round<'_> {
             one.clients = one.out_of_reach(&after).map_or(one.clients.clone(), Err);
         }
         let (writes, lost) = (self.end_writes()?, self.lost_hosts(&before));
-        let seen = |one: &Watched<'_>| Seen {
+        let seen = |one: &Watched<'_>| RoundObservation {
             attempts: &attempts,
             writes: writes.get(&one.workload.name),
             after: &after,
@@ -142,7 +142,7 @@ impl Round<'_> {
             clients.trouble().is_some() || clients.each(|attempts| attempts.ended.is_empty()).contains(&true)
         };
         while begun.elapsed() < BEFORE || (is_silent() && begun.elapsed() < FIRST_ANSWER) {
-            self.run.pause(LOOK)?;
+            self.run.pause(POLL_INTERVAL)?;
         }
         // A fault that no client sees would only do harm.
         clients.trouble().map_or(Ok(()), Err)?;
@@ -218,9 +218,9 @@ impl Round<'_> {
             Ok(())
         })?;
         while !drill.writes.values().all(|one| has_gone_on(&one.stage))
-            && begun.elapsed() < writes::SETTLES * 2
+            && begun.elapsed() < writes::SETTLE_TIMEOUT * 2
         {
-            self.run.pause(LOOK)?;
+            self.run.pause(POLL_INTERVAL)?;
             drill = read(self.drill.number)?;
         }
         Ok(drill.writes)
@@ -248,7 +248,7 @@ impl Round<'_> {
             DrillKind::Host | DrillKind::Link | DrillKind::Workload => RECOVERY,
         };
         loop {
-            self.run.pause(LOOK)?;
+            self.run.pause(POLL_INTERVAL)?;
             let (now, noted) = (agent::status()?, read(drill.number)?);
             events.extend(changes(&last, &now, drill, &lost));
             last = now.clone();

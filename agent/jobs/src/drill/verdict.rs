@@ -33,7 +33,7 @@ pub(super) enum Blow {
 }
 
 /// What the clients have seen by the end of a round.
-pub(super) struct Seen<'a> {
+pub(super) struct RoundObservation<'a> {
     pub(super) attempts: &'a [Attempts],
     pub(super) writes: Option<&'a Writes>,
     /// The status of the host that leads the drill.
@@ -48,7 +48,7 @@ pub(super) struct Seen<'a> {
 
 impl Watched<'_> {
     /// `None`: the fault has spared the workload, and its clients have noticed nothing.
-    pub(super) fn measured(&self, seen: &Seen<'_>) -> Option<Measured> {
+    pub(super) fn measured(&self, seen: &RoundObservation<'_>) -> Option<Measured> {
         let (name, target) = (&self.workload.name, &self.workload.target);
         let counted = seen.writes.and_then(Writes::counted);
         let outages = self.attempts(seen).map(|(_, attempts)| attempts.outage_ms());
@@ -97,20 +97,23 @@ impl Watched<'_> {
         ))
     }
 
-    fn attempts<'s>(&'s self, seen: &'s Seen<'_>) -> impl Iterator<Item = (&'s Question, &'s Attempts)> {
+    fn attempts<'s>(
+        &'s self,
+        seen: &'s RoundObservation<'_>,
+    ) -> impl Iterator<Item = (&'s Question, &'s Attempts)> {
         self.clients.iter().flatten().filter_map(|(at, question)| Some((question, seen.attempts.get(*at)?)))
     }
 
-    fn runs_on<'s>(&self, seen: &'s Seen<'_>) -> Option<&'s str> {
+    fn runs_on<'s>(&self, seen: &'s RoundObservation<'_>) -> Option<&'s str> {
         seen.after.workload_named(&self.workload.name)?.runs_on()
     }
 
     /// SAFE-13: a copy that had every acknowledged write has lost none. A planned move waits until the copy has them.
-    fn was_complete(&self, seen: &Seen<'_>) -> Option<bool> {
+    fn was_complete(&self, seen: &RoundObservation<'_>) -> Option<bool> {
         Some(self.before.copies.as_ref()?.of(self.runs_on(seen)?)?.complete || self.blow == Blow::Moved)
     }
 
-    fn failure(&self, seen: &Seen<'_>, recovery_ms: Option<u64>) -> Option<String> {
+    fn failure(&self, seen: &RoundObservation<'_>, recovery_ms: Option<u64>) -> Option<String> {
         let (target, counted) = (&self.workload.target, seen.writes.and_then(Writes::counted));
         let may_lose_ms = target.loss.unwrap_or(self.workload.max_loss).0;
         let late = target.recovery.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
@@ -140,7 +143,7 @@ impl Watched<'_> {
     }
 
     /// What no client has seen.
-    fn gap(&self, seen: &Seen<'_>) -> Option<String> {
+    fn gap(&self, seen: &RoundObservation<'_>) -> Option<String> {
         let here = &seen.after.host;
         let has_program = self.workload.target.program.is_some();
         let reached_itself = self.attempts(seen).any(|(question, attempts)| {
@@ -162,7 +165,7 @@ impl Watched<'_> {
     }
 
     /// What was asked, and from where.
-    fn asked(&self, seen: &Seen<'_>) -> Option<String> {
+    fn asked(&self, seen: &RoundObservation<'_>) -> Option<String> {
         let (name, from) = (&self.workload.name, seen.machine.unwrap_or(&seen.after.host));
         let clients = self.clients.as_ref().ok().map(|clients| {
             let entered = self.attempts(seen).find_map(|(question, attempts)| {
@@ -235,7 +238,7 @@ mod tests {
             let clients = Ok((0..).zip(Question::all_for(&workload)).collect());
             let attempts = &[Attempts { ended, entered_by: entered_by.map(str::to_owned) }];
             let writes = writes.map(|stage| Writes { by: "a".to_owned(), stage });
-            let seen = Seen {
+            let seen = RoundObservation {
                 attempts,
                 writes: writes.as_ref(),
                 after: &after,

@@ -32,7 +32,7 @@ const GAP_MIN_MS: u64 = 250;
 /// So many writes show before the fault that the login works, and how long a write usually takes.
 const TRIAL: usize = 10;
 /// The writes have so long to succeed, before the fault and after it.
-pub(super) const SETTLES: Duration = Duration::from_secs(15);
+pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const QUERY: TimeLimit = TimeLimit::Of(Duration::from_secs(10));
 
 pub(super) fn database(workload: &Workload) -> Option<Database> {
@@ -131,7 +131,7 @@ impl Writer {
     fn write(&self, name: &str, database: &Database) -> Result<Counted, String> {
         let (begun, mut acknowledged) = (Instant::now(), Vec::<(u64, u64)>::new());
         let (mut session, mut number, mut looked) = (None::<Session>, 0, begun);
-        let (mut gap_ms, mut stops_at) = (None, Some(begun + SETTLES));
+        let (mut gap_ms, mut stops_at) = (None, Some(begun + SETTLE_TIMEOUT));
         let primary = || {
             let status = agent::status().ok()?;
             let state = status.workload_named(name)?;
@@ -164,7 +164,7 @@ impl Writer {
                 let stage =
                     read(self.number).map(|mut drill| drill.writes.remove(name).map(|writes| writes.stage));
                 if stage.is_ok_and(|stage| stage != Some(WritesStage::Writing)) {
-                    stops_at.get_or_insert(looked + SETTLES);
+                    stops_at.get_or_insert(looked + SETTLE_TIMEOUT);
                 }
                 if stops_at.is_some() && is_steady(&acknowledged, gap_ms, ms(begun.elapsed())) {
                     break;

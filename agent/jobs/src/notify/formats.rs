@@ -7,7 +7,7 @@ use palisade_client::notices::{NoticeState, NotifyEvent};
 use palisade_core::config::{Piece, Webhook, WebhookFormat};
 use serde_json::{Value, json};
 
-use super::message::{Message, TEXT_MAX, Told, header};
+use super::message::{Message, ReportedProblem, TEXT_MAX, header};
 
 /// Slack cuts a longer text, Telegram rejects one of more than 4096 characters, and ntfy turns more than 4096 bytes into an attachment.
 const CHAT_MAX: usize = 4000;
@@ -169,7 +169,7 @@ fn pagerduty(key: &str, message: &Message) -> Vec<Post> {
 }
 
 /// One alert for each problem, because its labels must not change while it lasts.
-fn alert(told: &Told, message: &Message) -> Value {
+fn alert(told: &ReportedProblem, message: &Message) -> Value {
     let lasts_ms = match () {
         () if matches!(message.state, NoticeState::Message | NoticeState::Test) => BRIEF_MS,
         () if told.is_over => 0,
@@ -228,7 +228,7 @@ fn filled(webhook: &Webhook, message: &Message) -> Post {
 mod tests {
     use palisade_client::notices::Notices;
 
-    use super::super::incidents::{self, Seen};
+    use super::super::incidents::{self, Observation};
     use super::super::tests::channel;
     use super::*;
 
@@ -244,7 +244,7 @@ mod tests {
         let mut notices = Notices::default();
         for number in 0..7 {
             let text = format!("{number} {}", words.repeat(600));
-            incidents::add(&mut notices, &Seen::new(&text, NotifyEvent::Down, &text, &text), 0);
+            incidents::add(&mut notices, &Observation::new(&text, NotifyEvent::Down, &text, &text), 0);
         }
         Message::of(&notices.all[0], &channel("mail = ['root']"), "edge", "a", 0)
     }

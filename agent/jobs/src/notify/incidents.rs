@@ -22,7 +22,7 @@ const DOWN: &str = "down ";
 
 /// A problem as the cluster has it now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct Observation {
     pub(super) key: String,
     pub(super) event: NotifyEvent,
     pub(super) what: String,
@@ -33,7 +33,7 @@ pub(super) struct Seen {
     pub(super) workloads: Vec<String>,
 }
 
-impl Seen {
+impl Observation {
     pub(super) fn new(key: &str, event: NotifyEvent, what: &str, more: &str) -> Self {
         Self {
             key: one_line(key, KEY_MAX),
@@ -78,8 +78,8 @@ pub(super) fn workloads_of(item: &Item) -> impl Iterator<Item = &str> {
 }
 
 /// Takes in the outages that have lasted long enough, one for each cause.
-pub(super) fn add_outages(notices: &mut Notices, causes: &[Seen], now_ms: u64) {
-    let mut fresh: Vec<(&Seen, Vec<String>)> = Vec::new();
+pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms: u64) {
+    let mut fresh: Vec<(&Observation, Vec<String>)> = Vec::new();
     for cause in causes {
         let mut names = cause.workloads.clone();
         names.retain(|name| fresh.iter().all(|(_, others)| !others.contains(name)));
@@ -97,7 +97,7 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Seen], now_ms: u64) {
         fresh.extend((!names.is_empty()).then_some((cause, names)));
     }
     let rest = fresh.split_off(if fresh.len() > CAUSES_MAX + 1 { CAUSES_MAX } else { fresh.len() });
-    let several = Seen::new("", NotifyEvent::Down, "", "`palisade status` shows the causes");
+    let several = Observation::new("", NotifyEvent::Down, "", "`palisade status` shows the causes");
     fresh.extend(
         (!rest.is_empty()).then(|| (&several, rest.into_iter().flat_map(|(_, names)| names).collect())),
     );
@@ -105,7 +105,7 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Seen], now_ms: u64) {
 }
 
 /// Gives a problem the key under which it is open already. Release 0.3 has made some keys from the words of the problem.
-pub(super) fn recognise(notices: &Notices, seen: &mut Seen) {
+pub(super) fn recognise(notices: &Notices, seen: &mut Observation) {
     let mut open = notices.all.iter().flat_map(|notice| &notice.items).filter(|item| !item.is_over);
     if open.clone().all(|item| item.key != seen.key)
         && let Some(item) = open.find(|item| item.event == seen.event && item.what == seen.what)
@@ -115,7 +115,7 @@ pub(super) fn recognise(notices: &Notices, seen: &mut Seen) {
 }
 
 /// Takes in a problem that has lasted long enough.
-pub(super) fn add(notices: &mut Notices, seen: &Seen, now_ms: u64) {
+pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) {
     let is_recent = |notice: &Notice| !notice.is_message && now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS;
     for notice in notices.all.iter_mut().rev() {
         let may_return = is_recent(notice);
@@ -185,7 +185,7 @@ pub(super) fn end(notices: &mut Notices, is_over: impl Fn(&str) -> bool, now_ms:
 
 /// Adds a message, unless one with this key is there.
 pub(super) fn post(notices: &mut Notices, event: NotifyEvent, key: &str, text: &str, now_ms: u64) {
-    let seen = Seen::new(key, event, text, "");
+    let seen = Observation::new(key, event, text, "");
     if !has(notices, &seen.key) {
         begin(notices, true, now_ms);
         let item = Item { is_over: true, ..item_of(&seen, 1) };
@@ -218,8 +218,8 @@ pub(super) fn is_urgent(event: NotifyEvent) -> bool {
     [NotifyEvent::Down, NotifyEvent::Lost, NotifyEvent::Plan].contains(&event)
 }
 
-pub(super) fn item_of(seen: &Seen, revision: u32) -> Item {
-    let Seen { key, event, what, more, has_remedy, workloads } = seen.clone();
+pub(super) fn item_of(seen: &Observation, revision: u32) -> Item {
+    let Observation { key, event, what, more, has_remedy, workloads } = seen.clone();
     let (added, changed) = (revision, revision);
     Item {
         key,

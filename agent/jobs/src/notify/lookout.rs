@@ -7,7 +7,7 @@ use palisade_client::notices::{Item, Notices};
 use palisade_core::config::Channel;
 
 use super::due;
-use super::incidents::{self, Seen, down_key};
+use super::incidents::{self, Observation, down_key};
 
 /// A problem is over when it was not seen for so long.
 const OVER_MS: u64 = 10_000;
@@ -27,8 +27,8 @@ pub(super) struct Lookout {
 /// What one look changes in the incidents.
 #[derive(Default)]
 pub(super) struct Findings {
-    outages: Vec<Seen>,
-    pub(super) others: Vec<Seen>,
+    outages: Vec<Observation>,
+    pub(super) others: Vec<Observation>,
     over: Vec<String>,
 }
 
@@ -44,7 +44,7 @@ impl Lookout {
     /// Each problem comes with the ms for which it has to last. A problem of an incident that is not among them ends if `may_end` says so.
     pub(super) fn look(
         &mut self,
-        problems: &[(Seen, u64)],
+        problems: &[(Observation, u64)],
         notices: &Notices,
         may_end: impl Fn(&Item) -> bool,
         now_ms: u64,
@@ -67,7 +67,7 @@ impl Lookout {
                 } else {
                     format!("{} is down", lasting.concat())
                 };
-                findings.outages.push(Seen { workloads: lasting, what, ..seen.clone() });
+                findings.outages.push(Observation { workloads: lasting, what, ..seen.clone() });
             }
         }
         let open =

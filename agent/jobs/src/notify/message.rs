@@ -8,7 +8,7 @@ use palisade_proto::Duration;
 use serde::Serialize;
 
 use super::due::is_untold;
-use super::incidents::{Seen, item_of};
+use super::incidents::{Observation, item_of};
 use crate::one_line;
 use crate::time::shown_ms;
 
@@ -36,7 +36,7 @@ pub(super) struct Message {
     began: String,
     pub(super) sent_by: String,
     /// What is new comes first.
-    pub(super) problems: Vec<Told>,
+    pub(super) problems: Vec<ReportedProblem>,
     #[serde(skip)]
     pub(super) sent_ms: u64,
     /// After so long, an open incident is sent again.
@@ -50,7 +50,7 @@ pub(super) struct Message {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Told {
+pub(super) struct ReportedProblem {
     pub(super) event: NotifyEvent,
     pub(super) what: String,
     pub(super) more: String,
@@ -77,7 +77,7 @@ impl Message {
                 "example{} is down (this is a TEST, and nothing is wrong)",
                 "-more".repeat(number as usize)
             );
-            item_of(&Seen::new("", NotifyEvent::Down, &what, &more), number)
+            item_of(&Observation::new("", NotifyEvent::Down, &what, &more), number)
         };
         let notice = Notice { began_ms: now_ms, items: (0..7).map(item).collect(), ..Notice::default() };
         let real = Self::new(
@@ -126,7 +126,7 @@ impl Message {
         let told = |Item { event, what, more, is_over, added, back, .. }| {
             let what =
                 if back > 0 && !is_over { format!("{what}. Of these, {back} run again") } else { what };
-            Told { event, what, more, is_over, number: added }
+            ReportedProblem { event, what, more, is_over, number: added }
         };
         let mut message = Self {
             id: format!("{cluster}-{number}"),
@@ -234,7 +234,7 @@ mod tests {
     fn the_text_of_a_device_adds_no_header_and_no_line() {
         for said in ["Gerät kaputt\r\nBcc: spy@example.org\n\n.\n\u{1b}[2J", "=?utf-8?B?eA==?="] {
             let mut notices = Notices::default();
-            incidents::add(&mut notices, &Seen::new("k", NotifyEvent::Alarm, said, said), 0);
+            incidents::add(&mut notices, &Observation::new("k", NotifyEvent::Alarm, said, said), 0);
             let message = Message::new(notices.all.remove(0), &Delivery::default(), None, ("edge", "a"), 7);
             let mail = message.mail(&["root".to_owned()], None);
             let (head, body) = mail.split_once("\n\n").unwrap();

@@ -6,7 +6,7 @@ use palisade_core::config::{Channel, Cluster};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::incidents::{self, Seen};
+use super::incidents::{self, Observation};
 use super::lookout::Lookout;
 use super::message::Message;
 use super::{due, watch};
@@ -60,16 +60,21 @@ impl Bench {
     /// These causes last for so many seconds, and no others. Each has the names of its workloads, or is an alarm with a `!`.
     fn lasts(&mut self, seconds: u64, causes: &[&str]) {
         let seen = |cause: &&str| match cause.strip_prefix('!') {
-            Some(alarm) => Seen::new(alarm, NotifyEvent::Alarm, alarm, ""),
+            Some(alarm) => Observation::new(alarm, NotifyEvent::Alarm, alarm, ""),
             None => {
                 let workloads = cause.split(' ').map(str::to_owned).collect();
-                Seen {
+                Observation {
                     workloads,
-                    ..Seen::new(cause, NotifyEvent::Down, &format!("{cause} is down"), &"why ".repeat(200))
+                    ..Observation::new(
+                        cause,
+                        NotifyEvent::Down,
+                        &format!("{cause} is down"),
+                        &"why ".repeat(200),
+                    )
                 }
             }
         };
-        let problems: Vec<Seen> = causes.iter().map(seen).collect();
+        let problems: Vec<Observation> = causes.iter().map(seen).collect();
         for _ in 0..seconds {
             (0..3).for_each(|host| self.look(host, &problems));
             let now_ms = self.second * 1000;
@@ -90,7 +95,7 @@ impl Bench {
         }
     }
 
-    fn look(&mut self, host: u8, problems: &[Seen]) {
+    fn look(&mut self, host: u8, problems: &[Observation]) {
         let ((lookout, sender), now_ms) = (&mut self.hosts[usize::from(host)], self.second * 1000);
         let takes = match *sender {
             Sender::Works => 0,
@@ -205,14 +210,14 @@ fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
         for at in 0..40 {
             incidents::add(
                 &mut notices,
-                &Seen::new(&format!("{round} {at} {long}"), NotifyEvent::Alarm, &long, &long),
+                &Observation::new(&format!("{round} {at} {long}"), NotifyEvent::Alarm, &long, &long),
                 now_ms,
             );
         }
         let workloads = (0..32).map(|at| format!("{:064}", round % 8 * 32 + at)).collect();
         incidents::add_outages(
             &mut notices,
-            &[Seen { workloads, ..Seen::new("", NotifyEvent::Down, &long, &long) }],
+            &[Observation { workloads, ..Observation::new("", NotifyEvent::Down, &long, &long) }],
             now_ms,
         );
         for channel in 0..8 {

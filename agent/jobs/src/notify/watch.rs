@@ -15,7 +15,7 @@ use palisade_core::config::Cluster;
 use palisade_core::record::{AlarmCode, Basis, Event};
 use serde::Deserialize;
 
-use super::incidents::{self, Seen};
+use super::incidents::{self, Observation};
 use super::lookout::Lookout;
 use crate::time::now_ms;
 use crate::{agent, notes};
@@ -28,7 +28,7 @@ pub(super) const DOWN: Duration = Duration::from_secs(3);
 /// So many members look for outages. Each gives the one before it a look's time, because the coordinator knows more about the cause.
 pub(super) const LOOKOUTS: usize = 3;
 /// An alarm is sent only after it has lasted this long.
-const ALARM: Duration = Duration::from_secs(30);
+const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// A workload that a host stops or starts, or a host that has just booted, is reported only after this time.
 const UNDER_WAY: Duration = Duration::from_secs(300);
 /// A new process tells the losses of this time, unless an incident has them.
@@ -50,7 +50,7 @@ pub(crate) struct Watch {
     /// The hosts on which a drill causes a fault.
     drilled: BTreeSet<String>,
     /// The losses that no incident has yet.
-    losses: Vec<Seen>,
+    losses: Vec<Observation>,
 }
 
 #[derive(Deserialize)]
@@ -137,7 +137,7 @@ impl Watch {
             let (host, life) = (&dead.victim.host, &dead.victim.life);
             let more =
                 format!("It is proven dead: {}. `palisade why {host}` shows what happened", dead.evidence);
-            self.losses.push(Seen::new(
+            self.losses.push(Observation::new(
                 &format!("{LOST}{host} {life}"),
                 NotifyEvent::Lost,
                 &format!("host {host} was lost"),
@@ -168,7 +168,7 @@ fn senders(status: &Status) -> Vec<u8> {
 }
 
 /// Whether it says of a host that it is missing, while an incident says that it was lost.
-fn is_told_as_lost(seen: &Seen, notices: &Notices) -> bool {
+fn is_told_as_lost(seen: &Observation, notices: &Notices) -> bool {
     let Some(host) = seen.key.strip_prefix(MISSING) else { return false };
     let begin = format!("{LOST}{host} ");
     notices
@@ -179,7 +179,7 @@ fn is_told_as_lost(seen: &Seen, notices: &Notices) -> bool {
 }
 
 /// The problems of the cluster and of each member, with the ms for which each has to last. `rank` is 0 on the coordinator.
-fn problems(status: &Status, rank: usize) -> Vec<(Seen, u64)> {
+fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
     let failed_probes = |name: &&String| {
         status
             .host_named(name)
@@ -200,14 +200,14 @@ fn problems(status: &Status, rank: usize) -> Vec<(Seen, u64)> {
     let of_cluster = Verdict::of_cluster(&known, |name| others.iter().any(|other| other.host == name));
     let verdicts =
         [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
-    let mut all: Vec<(Seen, u64)> = Vec::new();
+    let mut all: Vec<(Observation, u64)> = Vec::new();
     for (reporter, verdict) in verdicts {
         let unplanned = verdict.problems.iter().filter(|problem| !problem.planned);
         for (seen, hold) in unplanned.map(|problem| seen(problem, reporter)) {
             if all.iter().all(|(known, _)| known.key != seen.key) && (rank == 0 || !seen.workloads.is_empty())
             {
                 let has_remedy = seen.has_remedy && rank == 0;
-                all.push((Seen { has_remedy, ..seen }, ms(hold) + ms(EVERY) * rank as u64));
+                all.push((Observation { has_remedy, ..seen }, ms(hold) + ms(EVERY) * rank as u64));
             }
         }
     }
@@ -223,7 +223,7 @@ fn has_just_rebooted(status: &Status) -> bool {
     })
 }
 
-fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
+fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
     let more = [&problem.remedy, &problem.why].into_iter().flatten();
     let more: Vec<&str> =
@@ -232,7 +232,13 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
     // The drill tells its result by itself.
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
     let one = |key: String, event, what: &str, hold| {
-        (Seen { has_remedy: problem.remedy.is_some(), ..Seen::new(&key, event, what, &more) }, hold)
+        (
+            Observation {
+                has_remedy: problem.remedy.is_some(),
+                ..Observation::new(&key, event, what, &more)
+            },
+            hold,
+        )
     };
     let of_host = || format!("{host}: {what}");
     // The alarm of a note is its summary.
@@ -253,11 +259,11 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
             });
             let hold = match () {
                 () if is_under_way => UNDER_WAY,
-                () if is_drill => ALARM,
+                () if is_drill => ALARM_DELAY,
                 () => DOWN,
             };
             let (seen, hold) = one(incidents::down_key(&names.join(" ")), NotifyEvent::Down, what, hold);
-            (Seen { workloads: names.clone(), ..seen }, hold)
+            (Observation { workloads: names.clone(), ..seen }, hold)
         }
         Topic::Alarm(AlarmCode::PlanWaits, _) => {
             // Each question and each halt is a version of its own.
@@ -281,8 +287,11 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
             let about =
                 [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
-            let hold =
-                if *code == AlarmCode::CopyMissing && has_just_rebooted(status) { UNDER_WAY } else { ALARM };
+            let hold = if *code == AlarmCode::CopyMissing && has_just_rebooted(status) {
+                UNDER_WAY
+            } else {
+                ALARM_DELAY
+            };
             one(format!("{} {}", code.key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
         }
         // A server needs minutes to boot.
@@ -290,16 +299,16 @@ fn seen(problem: &Problem, status: &Status) -> (Seen, Duration) {
             format!("{MISSING}{name}"),
             NotifyEvent::Alarm,
             what,
-            if is_drill { UNDER_WAY * 3 } else { ALARM },
+            if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
         ),
         Topic::Probe(name) => one(
             format!("probe {host} {name}"),
             NotifyEvent::Alarm,
             &of_host(),
-            if is_drill { UNDER_WAY * 3 } else { ALARM },
+            if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
         ),
-        Topic::Named(name) => one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM),
-        Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM),
+        Topic::Named(name) => one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
+        Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{agent, notes, notify, one_line, program};
 /// The commands of Palisade end by themselves. A first backup may take days.
 const COMMAND: Duration = Duration::from_secs(31 * 24 * 3600);
 /// How long a workload may take to answer its check, and the hosts to shut down.
-const SETTLES: Duration = Duration::from_secs(600);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest reason that a command takes.
 const REASON_MAX: usize = 500;
 
@@ -228,7 +228,7 @@ impl Steps<'_> {
     pub(super) fn wait_until_done(&self, step: &Step) -> Result<(), Stopped> {
         let stops = self.plan.within_ms.map_or(WITH_MAINS, Duration::from_millis);
         let (begun, limit) =
-            (Instant::now(), if *step == Step::PowerOff { stops + SETTLES } else { SETTLES });
+            (Instant::now(), if *step == Step::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT });
         while self.is_done(step)? == Some(false) {
             if begun.elapsed() > limit {
                 return Err(format!(

@@ -25,10 +25,10 @@ const SCRIPT: &str = "/usr/lib/palisade/update";
 /// This file exists from an update that needs a reboot until that reboot.
 const WANTS_REBOOT: &str = "/run/palisade/jobs/wants-reboot";
 /// After a move or a boot, the hosts need some seconds to agree, and to test their devices and workloads.
-const SETTLES: Duration = Duration::from_secs(90);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A host that still runs this program so long after the order has not begun to reboot.
 const LEAVES: Duration = Duration::from_secs(600);
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The programs that this host needs for its own update.
 pub(super) fn programs(cluster: &Cluster) -> Vec<&str> {
@@ -69,8 +69,8 @@ impl Updating<'_> {
     /// The result of a step, with words for the run. `None`: a command does the step.
     pub(super) fn carry_out(&self, step: UpdateStep) -> Option<Result<Option<String>, Stopped>> {
         let done = match step {
-            UpdateStep::Check => self.until(SETTLES, || self.against_leaving(true)),
-            UpdateStep::Recheck => self.until(SETTLES, || self.against_leaving(false)),
+            UpdateStep::Check => self.until(SETTLE_TIMEOUT, || self.against_leaving(true)),
+            UpdateStep::Recheck => self.until(SETTLE_TIMEOUT, || self.against_leaving(false)),
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
             UpdateStep::Return => self
@@ -107,7 +107,7 @@ impl Updating<'_> {
                 return Err(words.into());
             }
             self.steps.run.step(&words);
-            self.steps.run.pause(LOOK)?;
+            self.steps.run.pause(POLL_INTERVAL)?;
         }
     }
 
@@ -135,7 +135,8 @@ impl Updating<'_> {
             words,
             self.timeout(),
         )?;
-        let is_needed = self.steps.program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLES)??.is_some();
+        let is_needed =
+            self.steps.program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??.is_some();
         match (cluster.update.reboots, is_needed) {
             (Reboots::Never, true) => {
                 return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
@@ -159,14 +160,14 @@ impl Updating<'_> {
             .into());
         }
         // The updates may have taken an hour.
-        self.until(SETTLES, || self.against_leaving(false))?;
+        self.until(SETTLE_TIMEOUT, || self.against_leaving(false))?;
         run.does(Command::new("systemctl").args(["reboot", "--no-block"]))?;
         self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
     }
 
     fn verify(&self) -> Result<(), Stopped> {
         let Steps { cluster, run, .. } = self.steps;
-        let is_ready = || self.until(SETTLES, || Ok(obstacles::of_host(cluster, &agent::status()?)));
+        let is_ready = || self.until(SETTLE_TIMEOUT, || Ok(obstacles::of_host(cluster, &agent::status()?)));
         is_ready()?;
         // Without a reboot, a standby still runs the previous version of PostgreSQL.
         let (me, status) = (cluster.host_named(self.host).map(|host| host.id), agent::status()?);

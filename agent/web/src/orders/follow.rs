@@ -13,7 +13,7 @@ use super::{Before, Ending, Order, OrderStep, Stage};
 use crate::source::{Source, agent};
 use crate::{App, locked};
 
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An order has failed when nothing is under way for so long.
 const STUCK: Duration = Duration::from_secs(5);
 /// The last records of an order arrive within this time after its end, and the clocks of hosts differ by less.
@@ -25,7 +25,7 @@ const STEPS_MAX: usize = 40;
 pub(crate) async fn follow(app: &App) {
     let mut stuck = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let open: Vec<Order> = locked(&app.orders)
             .all()
             .filter(|order| order.steps.is_none())

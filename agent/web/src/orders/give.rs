@@ -146,11 +146,11 @@ async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), 
         return Err(Reason::Replayed.because("this order does not wait for an approval"));
     };
     let asked = SystemTime::now();
-    let held = ask_keeper(socket, Some(host), id, act, visitor).await.map_err(|error| {
-        match error.may_have_effect() {
-            true => Reason::Unavailable.because(format!("{error}. Look at the order before you try again")),
-            false => Reason::Rejected.because(error.to_string()),
-        }
+    let held = change_held_order(socket, Some(host), id, act, visitor).await.map_err(|error| match error
+        .may_have_effect()
+    {
+        true => Reason::Unavailable.because(format!("{error}. Look at the order before you try again")),
+        false => Reason::Rejected.because(error.to_string()),
     })?;
     let mut orders = locked(&app.orders);
     orders.find(id)?.take(host, held, asked);
@@ -158,7 +158,7 @@ async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), 
     Ok(())
 }
 
-async fn ask_keeper(
+async fn change_held_order(
     socket: &Path,
     host: Option<&str>,
     id: &str,
@@ -206,7 +206,7 @@ async fn send(app: Arc<App>, socket: PathBuf, Order { id, wanted, .. }: Order, v
         Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
         Ok(refused) => (Stage::Rejected, refused.message()),
         Err(error) if error.needs_operator() => {
-            match ask_keeper(&socket, None, &id, Act::Hold(wanted), &visitor).await {
+            match change_held_order(&socket, None, &id, Act::Hold(wanted), &visitor).await {
                 Ok(_) => (Stage::Waiting, error.to_string()),
                 Err(unkept) => (Stage::Rejected, format!("{error}, and the agent cannot keep it: {unkept}")),
             }

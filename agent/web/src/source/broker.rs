@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const AHEAD_MAX: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// How often the state of the connection is copied to the page.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of all hosts' last reports together. 1,000 clusters of three hosts need a seventh of it.
 const STATE_BYTES: usize = 64 << 20;
 /// A host counts at least as much as a report of this size.
@@ -58,7 +58,7 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
         loop {
             let trouble = session.trouble().map(|why| format!("the broker {broker} is unreachable: {why}"));
             locked(&app.clusters).trouble = trouble;
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {

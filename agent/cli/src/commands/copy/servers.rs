@@ -36,7 +36,7 @@ pub(super) struct Servers<'a> {
 pub(super) struct Reading(pub(super) WorkloadStatus);
 
 /// What a reading says about a step.
-pub(super) enum Seen<T> {
+pub(super) enum Poll<T> {
     Done(T),
     /// With the state so far.
     NotYet(String),
@@ -95,8 +95,8 @@ impl Servers<'_> {
                 numbers.is_some_and(|(first, now)| (first.reading..first.reading + 2).contains(&now.reading))
             };
             match now.copies().into_iter().find(is_old) {
-                Some(copy) => Seen::NotYet(format!("{} has no new reading of PostgreSQL", copy.host)),
-                None => Seen::Done(()),
+                Some(copy) => Poll::NotYet(format!("{} has no new reading of PostgreSQL", copy.host)),
+                None => Poll::Done(()),
             }
         })?;
         self.read()
@@ -153,14 +153,14 @@ impl Servers<'_> {
             before.ok_or_else(|| Failure::failed(format!("{host} does not report its copy any more")))?;
         self.order(verb, host)?;
         self.until(limit, |now| match now.server(host) {
-            Some(server) if server.reading < before.reading => Seen::Failed(format!(
+            Some(server) if server.reading < before.reading => Poll::Failed(format!(
                 "the program that keeps the copy on {host} has started again during {what}"
             )),
-            Some(server) if server.tasks_ended > before.tasks_ended => Seen::Done(server.clone()),
+            Some(server) if server.tasks_ended > before.tasks_ended => Poll::Done(server.clone()),
             None if now.copy(host).is_none_or(|copy| copy.state == CopyRole::Unknown) => {
-                Seen::Failed(format!("{host} was lost during {what}"))
+                Poll::Failed(format!("{host} was lost during {what}"))
             }
-            Some(_) | None => Seen::NotYet(format!("PostgreSQL on {host} has not ended {what}")),
+            Some(_) | None => Poll::NotYet(format!("PostgreSQL on {host} has not ended {what}")),
         })
     }
 
@@ -168,18 +168,18 @@ impl Servers<'_> {
     pub(super) fn until<T>(
         &self,
         limit: Duration,
-        mut judge: impl FnMut(&Reading) -> Seen<T>,
+        mut judge: impl FnMut(&Reading) -> Poll<T>,
     ) -> Result<T, Failure> {
         let begun = Instant::now();
         let (mut progressed, mut least, mut is_told) = (begun, u64::MAX, false);
         loop {
             // The agent of this host may be restarting.
             let state =
-                match self.read().map_or_else(|failure| Seen::NotYet(failure.message), |now| judge(&now)) {
-                    Seen::Done(done) => return Ok(done),
-                    Seen::Failed(why) => return Err(Failure::failed(why)),
-                    Seen::NotYet(state) => state,
-                    Seen::Behind(state, bytes) => {
+                match self.read().map_or_else(|failure| Poll::NotYet(failure.message), |now| judge(&now)) {
+                    Poll::Done(done) => return Ok(done),
+                    Poll::Failed(why) => return Err(Failure::failed(why)),
+                    Poll::NotYet(state) => state,
+                    Poll::Behind(state, bytes) => {
                         if bytes < least {
                             (least, progressed) = (bytes, Instant::now());
                         }

@@ -54,7 +54,7 @@ struct Copies<'a> {
 }
 
 /// Their clusters before anything changes.
-struct Seen<'a> {
+struct InitialState<'a> {
     own: DatabaseFacts,
     others: Vec<(&'a Host, DatabaseFacts)>,
 }
@@ -95,7 +95,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let copies = Copies { hosts: &hosts, here: &here, others, database: plan.database.to_string() };
 
     let others = copies.others.iter().map(|host| Ok((*host, copies.look(host)?)));
-    let seen = Seen {
+    let seen = InitialState {
         own: DatabaseFacts::of(&plan.database).map_err(Failure::failed)?,
         others: others.collect::<Result<_, Failure>>()?,
     };

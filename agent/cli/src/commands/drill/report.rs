@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         audit::export_drill(&drill::note(number), path)?;
     }
     if let Some(path) = html {
-        let page = palisade_web::paper::drills(
+        let page = palisade_web::printable::drills(
             &status.cluster,
             &all.iter().rev().collect::<Vec<_>>(),
             &shown_ms(now_ms()),

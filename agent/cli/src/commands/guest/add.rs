@@ -21,7 +21,7 @@ use crate::commands::push::push_with;
 use crate::guests::{Task, configured};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::socket;
-use plan::{Plan, Seen};
+use plan::{Plan, SurveyedGuest};
 
 /// For so long the command waits until the hosts have checked the new guests.
 const CHECKED_WITHIN: Duration = Duration::from_secs(60);
@@ -88,7 +88,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             let judged = judge(&hosts, host, &candidates);
             Task::Unmark(candidates.clone()).on::<()>(&hosts, host)?;
             for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
-                plan.add(Seen { guest, candidate, on: host, others });
+                plan.add(SurveyedGuest { guest, candidate, on: host, others });
             }
         }
     }
@@ -102,7 +102,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     ask(options.yes)?;
     adopt(&hosts, &plan).inspect_err(|_| undo(&hosts, &plan))?;
-    let is_fit = |seen: &Seen<'_>| seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
+    let is_fit = |seen: &SurveyedGuest<'_>| seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
     let added = plan.guests.iter().map(|seen| Added {
         workload: seen.guest.workload.clone(),
         on: seen.on,
@@ -145,7 +145,7 @@ fn judge<'a>(
 }
 
 fn adopt(hosts: &Hosts, plan: &Plan<'_>) -> Result<(), Failure> {
-    let mut places: Vec<(&Seen<'_>, StatePlace)> = Vec::new();
+    let mut places: Vec<(&SurveyedGuest<'_>, StatePlace)> = Vec::new();
     for host in hosts.all() {
         let its = || plan.guests.iter().filter(|seen| seen.on == host);
         let saved: Vec<StatePlace> =

@@ -13,8 +13,8 @@ use crate::commands::push::Reports;
 use crate::commands::start::{QUORUM_LIMIT, wait};
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
+use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts, PALISADE};
-use crate::untouched::is_free;
 use crate::{socket, terminal};
 
 /// A new `cluster.toml`, and the lines by which it differs from the present one.

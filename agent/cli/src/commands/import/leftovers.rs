@@ -50,7 +50,7 @@ const CONSTRAINT: &str =
 const UNKNOWN: &str = "{} <was|were> left out, because Palisade has no equivalent";
 
 pub(super) fn tell(cib: &Cib<'_>, messages: &mut Messages) {
-    let mut told = Told { messages };
+    let mut told = Reporter { messages };
     told.settings(Of::Cluster, &cib.properties);
     for resource in &cib.resources {
         resource
@@ -72,11 +72,11 @@ pub(super) fn tell(cib: &Cib<'_>, messages: &mut Messages) {
     }
 }
 
-struct Told<'m> {
+struct Reporter<'m> {
     messages: &'m mut Messages,
 }
 
-impl Told<'_> {
+impl Reporter<'_> {
     fn primitive(&mut self, primitive: &Primitive<'_>) {
         let is_fence_device = primitive.is_fence_device();
         self.settings(if is_fence_device { Of::FenceAgent } else { Of::Agent }, &primitive.options);

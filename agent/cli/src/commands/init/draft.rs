@@ -8,8 +8,8 @@ use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use super::bmc::Found;
 use crate::facts::HostFacts;
+use crate::generated_config::{is_free, marked};
 use crate::parcel::{self, Made};
-use crate::untouched::{is_free, marked};
 
 /// An example, which the BMC corrects.
 pub(super) const NO_GUID: &str = "0000000000000000000000000000000a";

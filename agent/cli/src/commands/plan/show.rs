@@ -28,7 +28,7 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
     let (cluster, plan) = plans::named(name)?;
     let text = PlanText::from(&plan);
     if let Some(path) = html {
-        write_new(path, palisade_web::paper::plan(&cluster.name, &text, &shown_ms(now_ms())).as_bytes())?;
+        write_new(path, palisade_web::printable::plan(&cluster.name, &text, &shown_ms(now_ms())).as_bytes())?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
         return Ok(ExitCode::SUCCESS);
     }

@@ -18,13 +18,13 @@ use crate::command::{Failure, print};
 use crate::effect::{Effect, Waiting};
 use crate::{orders, socket};
 
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A service has answered by then, or the agent has given up on it.
 const ANSWERS: Duration = Duration::from_secs(600);
 /// The program that keeps a copy looks at its data every second.
 const NOTICED: Duration = Duration::from_secs(30);
 /// Without a `check`, a service that cannot read its data has to end within this time to be noticed.
-const STAYS: Duration = Duration::from_secs(3);
+const SUCCESS_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct LiveWorkload<'a> {
     backups: &'a Backups,
@@ -217,7 +217,7 @@ impl<'a> LiveWorkload<'a> {
                     .is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == CopyRole::Standby))
             };
             while !is_noticed(self.state()?) && begun.elapsed() < NOTICED {
-                std::thread::park_timeout(LOOK);
+                std::thread::park_timeout(POLL_INTERVAL);
             }
             // The agents may remember copies that are gone. If they do not, they reject this order.
             drop(self.order(Verb::AcceptLoss));
@@ -254,7 +254,7 @@ impl<'a> LiveWorkload<'a> {
             let check = there.and_then(|there| there.check);
             match check.as_ref().map(|check| (&check.state, check.why.as_deref().unwrap_or("no answer"))) {
                 Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
-                None if self.workload.checks().next().is_none() && started.elapsed() > STAYS => break,
+                None if self.workload.checks().next().is_none() && started.elapsed() > SUCCESS_DELAY => break,
                 Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > ANSWERS => {
                     return Err(Failure::failed(format!(
                         "workload {name} does not answer with the restored data: {why}"
@@ -265,7 +265,7 @@ impl<'a> LiveWorkload<'a> {
                         "workload {name} does not answer with the restored data"
                     )));
                 }
-                Some(_) | None => std::thread::park_timeout(LOOK),
+                Some(_) | None => std::thread::park_timeout(POLL_INTERVAL),
             }
         }
         Ok(())

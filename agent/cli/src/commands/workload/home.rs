@@ -15,7 +15,7 @@ use crate::files::{CONFIG, configuration};
 use crate::{backups, orders, socket, terminal};
 
 /// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
-const SETTLES: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Move workloads back to the first of their `hosts` (failback), one after the other, the highest priority first.
 ///
@@ -105,7 +105,9 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
     let home = loop {
         match way(&socket::status(Path::new(SOCKET))?) {
             Some((home, true)) => break home,
-            Some((_, false)) if begun.elapsed() < SETTLES => std::thread::park_timeout(SETTLES / 25),
+            Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => {
+                std::thread::park_timeout(SETTLE_TIMEOUT / 25)
+            }
             Some((_, false)) | None => return Ok(()),
         }
     };

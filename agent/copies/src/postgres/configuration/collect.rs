@@ -15,7 +15,7 @@ use super::{File, Group, Kind, own_lines, stays_on_host};
 use crate::files::at;
 use crate::postgres::guard;
 use crate::postgres::libraries::Preloads;
-use crate::postgres::upkeep::{Connection, Site};
+use crate::postgres::upkeep::{Connection, Instance};
 
 /// The largest file that travels. A list of revoked certificates can have some MiB.
 pub(super) const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -51,7 +51,7 @@ pub(super) fn lines(here: &mut Connection) -> Result<Vec<Line>, String> {
 }
 
 /// The settings of this host's own file that a later line overrides.
-pub(super) fn overridden(site: &Site, lines: &[Line]) -> Option<String> {
+pub(super) fn overridden(site: &Instance, lines: &[Line]) -> Option<String> {
     let host_file = site.cluster.config_folder().join(HOST_FILE);
     let last = |own: &Line| lines.iter().rfind(|line| line.name == own.name);
     let own = lines.iter().filter(|line| line.sourcefile == host_file);
@@ -74,7 +74,7 @@ pub(super) fn access_paths(here: &mut Connection) -> Result<Vec<(PathBuf, Kind)>
     Ok(paths.map(|(at, path)| (path.into(), if at == 0 { Kind::Hba } else { Kind::Other })).collect())
 }
 
-pub(super) fn access(site: &Site, paths: &[(PathBuf, Kind)]) -> Result<Group, String> {
+pub(super) fn access(site: &Instance, paths: &[(PathBuf, Kind)]) -> Result<Group, String> {
     let mut group = Group::default();
     for (path, kind) in paths {
         add(&mut group, site, path, *kind, &[])?;
@@ -82,7 +82,7 @@ pub(super) fn access(site: &Site, paths: &[(PathBuf, Kind)]) -> Result<Group, St
     Ok(group)
 }
 
-pub(super) fn settings(site: &Site, lines: &[Line], access: &[(PathBuf, Kind)]) -> Result<Group, String> {
+pub(super) fn settings(site: &Instance, lines: &[Line], access: &[(PathBuf, Kind)]) -> Result<Group, String> {
     let (folder, main) = (site.cluster.config_folder(), site.cluster.config_file());
     let shared: Vec<&Line> = lines.iter().filter(|line| !stays_on_host(site, &line.sourcefile)).collect();
     let value = |name: &str| shared.iter().rfind(|line| line.name == name).map(|line| line.setting.as_str());
@@ -140,7 +140,7 @@ pub(super) fn settings(site: &Site, lines: &[Line], access: &[(PathBuf, Kind)]) 
 }
 
 /// Whether PostgreSQL reads Palisade's own settings.
-pub(super) fn reads_own_file(site: &Site, lines: &[Line]) -> bool {
+pub(super) fn reads_own_file(site: &Instance, lines: &[Line]) -> bool {
     let own_file = site.cluster.config_folder().join(SETTINGS_FILE);
     lines.iter().any(|line| line.sourcefile == own_file)
 }
@@ -152,7 +152,7 @@ pub(super) fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// Leaves out what editors make, and links such as Debian's `log` and `pgdata`.
-fn is_wanted(site: &Site, path: &Path) -> bool {
+fn is_wanted(site: &Instance, path: &Path) -> bool {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return false };
     let is_of_editor = name.starts_with(['.', '#']) || name.ends_with('~');
     let is_other_link = path.is_symlink() && !name.ends_with(".conf") && name != "conf.d";
@@ -160,7 +160,7 @@ fn is_wanted(site: &Site, path: &Path) -> bool {
 }
 
 /// `None`: each host has its own.
-fn tls_kind(site: &Site, setting: &str, path: &Path) -> Option<Kind> {
+fn tls_kind(site: &Instance, setting: &str, path: &Path) -> Option<Kind> {
     if path.canonicalize().ok()?.file_stem()? == SNAKEOIL {
         return None;
     }
@@ -173,7 +173,7 @@ fn tls_kind(site: &Site, setting: &str, path: &Path) -> Option<Kind> {
 }
 
 /// Adds a file without its `guarded` lines, unless the group has it already.
-fn add(group: &mut Group, site: &Site, path: &Path, kind: Kind, guarded: &[&Line]) -> Result<(), String> {
+fn add(group: &mut Group, site: &Instance, path: &Path, kind: Kind, guarded: &[&Line]) -> Result<(), String> {
     let name = path.strip_prefix(&site.data).unwrap_or(path);
     if stays_on_host(site, path) || group.files.contains_key(name) {
         return Ok(());

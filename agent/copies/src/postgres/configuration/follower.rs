@@ -12,7 +12,7 @@ use palisade_postgres::files::HOST_FILE;
 use super::ledger::Ledger;
 use super::pass::Pass;
 use super::{CONFIRMS, Offer, collect, own_lines, sealed, stays_on_host};
-use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
+use crate::postgres::upkeep::{Connection, Findings, Instance, Shared};
 
 /// Files that have not changed are examined again so often, because a certificate expires and a package is removed.
 const EXAMINE_INTERVAL: Duration = Duration::from_secs(30);
@@ -78,7 +78,7 @@ impl Follower {
     /// Brings the files of this host in line with the offer. Returns whether any has changed.
     pub(in crate::postgres) fn follow(
         &mut self,
-        site: &Site,
+        site: &Instance,
         here: &mut Connection,
         primary: &str,
         shared: &Shared,
@@ -135,7 +135,7 @@ impl Follower {
     }
 }
 
-fn state(site: &Site, offer: &Offer, answers: bool) -> State {
+fn state(site: &Instance, offer: &Offer, answers: bool) -> State {
     let folder = site.cluster.config_folder();
     let files = offer.groups().flat_map(|group| group.files.keys()).map(|path| site.data.join(path));
     let folders = offer.groups().flat_map(|group| &group.folders).chain([&folder]);
@@ -156,7 +156,7 @@ fn state(site: &Site, offer: &Offer, answers: bool) -> State {
 }
 
 /// The files of this host that the primary lacks, and that came from a primary, or that PostgreSQL would `read`.
-fn surplus(site: &Site, offer: &Offer, ledger: &Ledger, read: &[&Path]) -> BTreeSet<PathBuf> {
+fn surplus(site: &Instance, offer: &Offer, ledger: &Ledger, read: &[&Path]) -> BTreeSet<PathBuf> {
     let folder = site.cluster.config_folder();
     let included = collect::entries(&folder.join("conf.d"));
     let included = included.filter(|path| path.extension().is_some_and(|end| end == "conf"));

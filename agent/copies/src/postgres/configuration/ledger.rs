@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sealed::hex;
 use crate::files::write_if_changed;
-use crate::postgres::upkeep::Site;
+use crate::postgres::upkeep::Instance;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,12 +23,12 @@ pub(in crate::postgres) struct Ledger {
 
 impl Ledger {
     /// Without a readable file, nothing counts as shared.
-    pub(in crate::postgres) fn read(site: &Site) -> Result<Self, String> {
+    pub(in crate::postgres) fn read(site: &Instance) -> Result<Self, String> {
         let read = COPY_MARKS.read_if_intact(&site.cluster.config_folder().join(LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
-    pub(in crate::postgres) fn write(&self, site: &Site) -> Result<(), String> {
+    pub(in crate::postgres) fn write(&self, site: &Instance) -> Result<(), String> {
         let text =
             serde_json::to_string_pretty(&COPY_MARKS.numbered(self)).map_err(|error| error.to_string())?;
         write_if_changed(&site.cluster.config_folder().join(LEDGER_FILE), &(text + "\n"), 0o600)

@@ -9,7 +9,7 @@ use super::Kind;
 use crate::files::at;
 use crate::postgres::guard;
 use crate::postgres::settings::{HBA_BEGIN, HBA_END};
-use crate::postgres::upkeep::Site;
+use crate::postgres::upkeep::Instance;
 
 /// A line of `pg_hba.conf` that ends with this comment stays on its host.
 const OF_HOST: &str = "# palisade-host";
@@ -43,7 +43,7 @@ pub(super) fn split(kind: Kind, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// The file for this host, from what has travelled and from what stays of the previous file.
-pub(super) fn join(site: &Site, kind: Kind, travelled: &[u8], stays: &[u8]) -> Vec<u8> {
+pub(super) fn join(site: &Instance, kind: Kind, travelled: &[u8], stays: &[u8]) -> Vec<u8> {
     match kind {
         Kind::Main if has_host_file(site) => [travelled, READS_HOST_FILE.as_bytes()].concat(),
         Kind::Hba => [stays, travelled].concat(),
@@ -58,7 +58,7 @@ pub(super) fn join(site: &Site, kind: Kind, travelled: &[u8], stays: &[u8]) -> V
 
 /// Has PostgreSQL read the host's own settings after all of `postgresql.conf`. It only appends, because an administrator may write the file
 /// at the same time. Returns whether the file has changed.
-pub(super) fn read_host_file_last(site: &Site) -> Result<bool, String> {
+pub(super) fn read_host_file_last(site: &Instance) -> Result<bool, String> {
     if !has_host_file(site) {
         return Ok(false);
     }
@@ -73,7 +73,7 @@ pub(super) fn read_host_file_last(site: &Site) -> Result<bool, String> {
     file.and_then(|mut file| file.write_all(line.as_bytes())).map(|()| true).map_err(at(&path))
 }
 
-fn has_host_file(site: &Site) -> bool {
+fn has_host_file(site: &Instance) -> bool {
     site.cluster.config_folder().join(HOST_FILE).exists()
 }
 

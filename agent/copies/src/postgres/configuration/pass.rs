@@ -13,10 +13,10 @@ use palisade_postgres::files::HOST_FILE;
 use super::ledger::{Ledger, digest_of};
 use super::replace::Changes;
 use super::{File, Group, Kind, own_lines, trial};
-use crate::postgres::upkeep::{Connection, Findings, Site};
+use crate::postgres::upkeep::{Connection, Findings, Instance};
 
 pub(super) struct Pass<'a> {
-    pub(super) site: &'a Site,
+    pub(super) site: &'a Instance,
     /// The name of the primary's host.
     pub(super) primary: &'a str,
     pub(super) ledger: Ledger,

@@ -9,7 +9,7 @@ use super::ledger::{Ledger, digest_of};
 use super::{CONFIRMS, Group, Offer, collect, own_lines, replace, sealed, trial};
 use crate::files::at;
 use crate::postgres::server::ROLE;
-use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
+use crate::postgres::upkeep::{Connection, Findings, Instance, Shared};
 
 /// Broken files are tried again so often, because a missing library or certificate may have been installed.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -32,7 +32,7 @@ impl Publisher {
     /// Returns whether all standbys that are connected have dealt with the present files.
     pub(in crate::postgres) fn publish(
         &mut self,
-        site: &Site,
+        site: &Instance,
         here: &mut Connection,
         settings: &CopySettings,
         slots: BTreeSet<String>,
@@ -90,7 +90,7 @@ impl Publisher {
     }
 
     /// Takes the files that work into the offer. Returns `false` if they have changed while they were tried.
-    fn read(&mut self, site: &Site, here: &mut Connection, shared: &Shared) -> Result<bool, String> {
+    fn read(&mut self, site: &Instance, here: &mut Connection, shared: &Shared) -> Result<bool, String> {
         let (lines, mut is_settled) = (collect::lines(here)?, true);
         self.overridden = collect::overridden(site, &lines);
         let paths = collect::access_paths(here)?;

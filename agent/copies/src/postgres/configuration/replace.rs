@@ -11,7 +11,7 @@ use palisade_postgres::files::{HOST_FILE, REPLACED_FOLDER};
 
 use super::collect::entries;
 use crate::files::at;
-use crate::postgres::upkeep::Site;
+use crate::postgres::upkeep::Instance;
 
 /// A tool may put its own file back again and again. Beyond so many files, only the last version of each is added.
 const ASIDE_MAX: usize = 50;
@@ -70,7 +70,7 @@ impl Changes {
         self.files.iter().map(|change| change.take_back().map_err(at(&change.path))).fold(Ok(()), Result::and)
     }
 
-    pub(super) fn keep(self, site: &Site) -> Result<(), String> {
+    pub(super) fn keep(self, site: &Instance) -> Result<(), String> {
         let finish = |change: &Change| match &change.previous {
             Some(previous) if change.keeps_previous => put_aside(site, &change.path, previous),
             Some(previous) => fs::remove_file(previous).map_err(at(previous)),
@@ -96,7 +96,7 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     file::replace(path, content, Access::Mode(mode), Survives::PowerFailure)
 }
 
-fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {
+fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String> {
     let folder = site.cluster.config_folder().join(REPLACED_FOLDER);
     fs::create_dir_all(&folder).map_err(at(&folder))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -118,7 +118,7 @@ fn put_aside(site: &Site, path: &Path, previous: &Path) -> Result<(), String> {
 }
 
 /// Tells of the files that are kept aside, until an operator removes them.
-pub(in crate::postgres) fn replaced_files(site: &Site) -> Option<String> {
+pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
     let folder = site.cluster.config_folder();
     let names: Vec<String> = entries(&folder.join(REPLACED_FOLDER))
         .filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()))

@@ -10,7 +10,7 @@ use palisade_postgres::as_owner;
 
 use crate::files::at;
 use crate::postgres::libraries::names_in;
-use crate::postgres::upkeep::{Connection, Site};
+use crate::postgres::upkeep::{Connection, Instance};
 
 /// A trial takes some hundredths of a second, unless a library or `ssl_passphrase_command` waits for something.
 const TIMEOUT: &str = "10s";
@@ -22,7 +22,7 @@ const CONTROL_READS: usize = 5;
 const OF_SERVER: [&str; 4] = ["postmaster.", "pg_", "global", "base"];
 
 /// An error says why the server would not start.
-pub(super) fn settings(site: &Site) -> Result<(), String> {
+pub(super) fn settings(site: &Instance) -> Result<(), String> {
     if site.data.join("global/pg_control").exists() {
         let needed_mib = load(site)?;
         if let Some(has_mib) = memory_mib().filter(|has_mib| needed_mib > *has_mib) {
@@ -39,7 +39,7 @@ pub(super) fn settings(site: &Site) -> Result<(), String> {
 }
 
 /// An error if the files lead to other data than this copy's.
-pub(super) fn same_data(site: &Site) -> Result<(), String> {
+pub(super) fn same_data(site: &Instance) -> Result<(), String> {
     // `settings` tells of files that cannot be read.
     let Ok(data) = site.cluster.setting("data_directory").map(PathBuf::from) else { return Ok(()) };
     if data == site.data || data.canonicalize().is_ok_and(|data| Some(data) == site.data.canonicalize().ok())
@@ -65,7 +65,7 @@ pub(super) fn access(here: &mut Connection) -> Result<Option<String>, String> {
 
 /// To compute its shared memory, PostgreSQL reads its settings, checks them against each other, and loads its libraries and certificates. It
 /// locks the data directory for that, so it gets an empty one. Returns the memory in MiB.
-fn load(site: &Site) -> Result<u64, String> {
+fn load(site: &Instance) -> Result<u64, String> {
     let name = format!("{}-{}.palisade-trial", site.cluster.version, site.cluster.name);
     let scratch = Path::new("/var/run/postgresql").join(name);
     drop(fs::remove_dir_all(&scratch));

@@ -10,7 +10,7 @@ use palisade_proto::HostId;
 use super::{FAILOVER_SLOTS, Slot, WORKER, configure, drop_slot, fills_disk, list, names_of_users, position};
 use crate::postgres::configuration::Ledger;
 use crate::postgres::server::standby_name;
-use crate::postgres::upkeep::{Connection, Findings, Shared, Site};
+use crate::postgres::upkeep::{Connection, Findings, Instance, Shared};
 
 /// A standby keeps no more WAL for a physical slot that is unused on the primary, so that a dead client does not fill both disks at once. An
 /// unused slot that a person has made on the standby is an alarm from then on.
@@ -60,7 +60,7 @@ impl Mirror {
 
     pub(in crate::postgres) fn keep(
         &mut self,
-        site: &Site,
+        site: &Instance,
         (here, there): (&mut Connection, &mut Connection),
         primary: &Primary<'_>,
         me: HostId,
@@ -139,7 +139,7 @@ impl Mirror {
 
 /// Has the standby stream through the slot with this name and copy failover slots, or not. Returns why the primary has rejected the slot.
 fn stream_through_slot(
-    site: &Site,
+    site: &Instance,
     there: &mut Connection,
     primary: &Primary<'_>,
     name: Option<String>,
@@ -160,7 +160,7 @@ fn stream_through_slot(
 
 /// Drops the slots that are left from this host's time as the primary, and the copies of slots that the primary no longer has.
 fn drop_leftovers(
-    site: &Site,
+    site: &Instance,
     here: &mut Connection,
     primary: &Primary<'_>,
     (slots, replayed): (&[Slot], Lsn),

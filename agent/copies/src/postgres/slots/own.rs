@@ -8,7 +8,7 @@ use palisade_proto::HostId;
 
 use super::{Slot, configure, drop_slot, fills_disk, position};
 use crate::postgres::server::standby_name;
-use crate::postgres::upkeep::{Connection, Shared, Site};
+use crate::postgres::upkeep::{Connection, Instance, Shared};
 
 /// Subscribers wait so long for a standby that is gone and still counts, as in the strict mode.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ impl OwnSlots {
     /// Lets subscribers of failover slots receive only what the `counted` standbys have, and drops slots that would keep the WAL for ever.
     pub(in crate::postgres) fn keep(
         &mut self,
-        site: &Site,
+        site: &Instance,
         here: &mut Connection,
         slots: &[Slot],
         counted: &[HostId],

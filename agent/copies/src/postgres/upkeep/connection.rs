@@ -8,7 +8,7 @@ use postgres::types::{ToSql, Type};
 use postgres::{Client, Config, NoTls, Row};
 use serde::de::DeserializeOwned;
 
-use super::Site;
+use super::Instance;
 use crate::postgres::server::ROLE;
 
 /// After so long, a server counts as unreachable.
@@ -28,13 +28,13 @@ pub(in crate::postgres) struct Connection {
 }
 
 enum Target {
-    Here(Site, String),
+    Here(Instance, String),
     There(Box<Config>),
 }
 
 impl Connection {
     /// As the superuser, to a database on this host.
-    pub(in crate::postgres) fn here(site: &Site, database: &str) -> Self {
+    pub(in crate::postgres) fn here(site: &Instance, database: &str) -> Self {
         Self { to: Target::Here(site.clone(), database.to_owned()), client: None }
     }
 

@@ -2,12 +2,16 @@
 
 use std::time::Instant;
 
-use super::{Role, Site, Upkeep};
+use super::{Instance, Role, Upkeep};
 use crate::postgres::Postgres;
 
 impl Postgres {
-    pub(in crate::postgres) fn site(&self) -> Site {
-        Site { cluster: self.server.cluster.clone(), data: self.server.data.clone(), port: self.server.port }
+    pub(in crate::postgres) fn site(&self) -> Instance {
+        Instance {
+            cluster: self.server.cluster.clone(),
+            data: self.server.data.clone(),
+            port: self.server.port,
+        }
     }
 
     /// Has a thread work for the role that this host has now. `is_starting`: a stopped standby is about to start.

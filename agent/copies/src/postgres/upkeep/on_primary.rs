@@ -2,12 +2,12 @@
 
 use palisade_client::copies::CopySettings;
 
-use super::{Connection, Findings, Lasting, Shared, Site, Work, lock};
+use super::{Connection, Findings, Instance, Lasting, Shared, Work, lock};
 use crate::postgres::configuration::Publisher;
 use crate::postgres::slots::{self, OwnSlots};
 
 pub(super) struct OnPrimary {
-    site: Site,
+    site: Instance,
     settings: CopySettings,
     here: Connection,
     publisher: Publisher,
@@ -17,7 +17,7 @@ pub(super) struct OnPrimary {
 }
 
 impl OnPrimary {
-    pub(super) fn new(site: Site, settings: CopySettings) -> Self {
+    pub(super) fn new(site: Instance, settings: CopySettings) -> Self {
         Self {
             here: Connection::here(&site, "postgres"),
             publisher: Publisher::default(),

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use palisade_client::copies::CopySettings;
 use palisade_proto::HostId;
 
-use super::{Connection, Findings, Lasting, Shared, Site, Work};
+use super::{Connection, Findings, Instance, Lasting, Shared, Work};
 use crate::postgres::configuration::{Follower, replaced_files};
 use crate::postgres::libraries::Inventory;
 use crate::postgres::slots::{self, Mirror, Slot};
 
 pub(super) struct OnStandby {
-    site: Site,
+    site: Instance,
     settings: CopySettings,
     /// The name of the primary's host, and the connection to it. `None`: the configuration no longer has that host.
     primary: Option<(String, Connection)>,
@@ -26,7 +26,7 @@ pub(super) struct OnStandby {
 }
 
 impl OnStandby {
-    pub(super) fn new(site: Site, settings: CopySettings, primary: HostId) -> Self {
+    pub(super) fn new(site: Instance, settings: CopySettings, primary: HostId) -> Self {
         let primary = settings.hosts.get(&primary);
         Self {
             primary: primary.map(|host| {
@@ -88,13 +88,13 @@ impl Work for OnStandby {
 
 /// Takes the files from any host that runs a primary.
 pub(super) struct BeforeStart {
-    site: Site,
+    site: Instance,
     settings: CopySettings,
     follower: Follower,
 }
 
 impl BeforeStart {
-    pub(super) fn new(site: Site, settings: CopySettings) -> Self {
+    pub(super) fn new(site: Instance, settings: CopySettings) -> Self {
         Self { site, settings, follower: Follower::default() }
     }
 }

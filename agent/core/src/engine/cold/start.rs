@@ -73,7 +73,7 @@ impl Engine {
         if self.cold.lock == lock {
             return;
         }
-        let on = lock.map(|lock| self.who(lock.decider));
+        let on = lock.map(|lock| self.host_life(lock.decider));
         self.cold.lock = lock;
         self.cold.commit = None;
         self.cold.consent_until = None;
@@ -223,7 +223,7 @@ impl Engine {
             let off = silent.map(|(host, _)| *host).filter(|host| !self.cold.confirmed.contains(host));
             off.collect::<Vec<_>>().into_iter().for_each(|host| self.note_without_power(host));
             let members: BTreeSet<Incarnation> = locked.into_iter().chain([self.me]).collect();
-            let electorate = self.whos(&members);
+            let electorate = self.host_lives(&members);
             self.record(record::Founded { electorate });
             self.electorate.found(members);
             self.membership.found_by(lock);

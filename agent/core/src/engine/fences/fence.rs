@@ -290,7 +290,7 @@ impl Engine {
                 continue;
             }
             let (because, reason) = self.why_fence(who);
-            self.record(record::FenceDecided { victim: self.who(who), because, reason: Some(reason) });
+            self.record(record::FenceDecided { victim: self.host_life(who), because, reason: Some(reason) });
             let mut devices: Vec<(u8, &str)> = self
                 .cluster
                 .devices_of(who.host)
@@ -316,7 +316,7 @@ impl Engine {
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
         self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
-        let victim = self.who(who);
+        let victim = self.host_life(who);
         self.record(record::FenceDecided { victim, because, reason: Some(reason) });
         let power = Fence::new(who, plan, self.now);
         let (isolation, power_failed, setbacks) = (None, None, String::new());

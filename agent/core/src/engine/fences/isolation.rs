@@ -89,7 +89,7 @@ impl Engine {
             self.spend_budget(victim);
         }
         let event = record::Isolated {
-            victim: self.who(victim),
+            victim: self.host_life(victim),
             proof: proof.kind().to_string(),
             evidence: self.in_words(&proof),
             frees: self.freed_by(victim),
@@ -129,7 +129,7 @@ impl Engine {
             self.dirty = true;
             let proof = self.isolation_of(who.host).map_or("isolation", |effect| effect.proves().name());
             let event = record::Isolated {
-                victim: self.who(who),
+                victim: self.host_life(who),
                 proof: proof.to_owned(),
                 evidence: format!("{} reports that the host is isolated", self.name(heartbeat.from.host)),
                 frees: self.freed_by(who),
@@ -180,7 +180,7 @@ impl Engine {
             .iter()
             .map(|workload| workload.id)
             .filter(frees)
-            .map(|id| self.what(id))
+            .map(|id| self.named_workload(id))
             .collect()
     }
 

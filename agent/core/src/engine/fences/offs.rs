@@ -248,7 +248,7 @@ impl Engine {
         if is_off {
             let answer = Ok(Response::Reads(Reading::Off));
             self.record(record::OrderAnswered {
-                victim: self.who(off.victim),
+                victim: self.host_life(off.victim),
                 device: self.device_name(off.device),
                 command: Command::Read,
                 answer: answer_in_words(&answer),

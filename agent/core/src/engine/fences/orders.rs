@@ -19,7 +19,7 @@ impl Engine {
         match order.command {
             Command::Off | Command::On => {
                 let event = record::OrderIntended {
-                    victim: self.who(self.whom(purpose)),
+                    victim: self.host_life(self.whom(purpose)),
                     device: self.device_name(order.device),
                     command: order.command,
                     attempt: order.attempt,
@@ -238,7 +238,7 @@ impl Engine {
                 self.note_off_answered(&flight, &answer);
             }
             let event = record::OrderAnswered {
-                victim: self.who(self.whom(purpose)),
+                victim: self.host_life(self.whom(purpose)),
                 device: self.device_name(device),
                 command,
                 answer: answer_in_words(&answer),

@@ -150,7 +150,7 @@ impl Engine {
                 let said = running.map(|running| running.setbacks.clone()).unwrap_or_default();
                 let why = if said.is_empty() { why.to_owned() } else { format!("{why}: {said}") };
                 let retry_in_ms = retry_at.map_or(0, |at| at.since(now).0);
-                let (victim, code) = (self.who(who), Some(code));
+                let (victim, code) = (self.host_life(who), Some(code));
                 self.record(record::FenceFailed { victim, why: why.clone(), retry_in_ms, code, said });
                 if let Some(running) = self.fences.running.get_mut(&who)
                     && effect == Effect::Power

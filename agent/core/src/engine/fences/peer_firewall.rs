@@ -357,7 +357,7 @@ impl Engine {
         let answers = !matches!(&answer, Ok(Response::Reads(reading)) if *reading != wanted);
         if answers {
             let event = record::OrderAnswered {
-                victim: self.who(self.whom(purpose)),
+                victim: self.host_life(self.whom(purpose)),
                 device: self.device_name(order.device),
                 command: order.command,
                 answer: answer_in_words(&answer),

@@ -60,7 +60,7 @@ impl<'a> Forecast<'a> {
             let (on, fate) =
                 match (self.waits_for(workload, orphans, &placed), self.choose(workload, &placed, delay)) {
                     (_, Err(obstacles)) => (None, Fate::Stranded(obstacles)),
-                    (Some(earlier), Ok(_)) => (None, Fate::Waits(self.engine.what(earlier).name)),
+                    (Some(earlier), Ok(_)) => (None, Fate::Waits(self.engine.named_workload(earlier).name)),
                     (None, Ok(Candidate { on, loses_writes, .. })) => {
                         let fate = match self.rival(workload, orphans, delay) {
                             Some(rival) => Fate::Contested(rival.name.clone()),

@@ -221,7 +221,7 @@ impl Engine {
         self.quorum.begin(self.now);
         self.dirty = true;
         self.arm_watchdog();
-        let electorate = self.whos(self.electorate.counted());
+        let electorate = self.host_lives(self.electorate.counted());
         self.record(record::Admitted { electorate });
         self.refresh_view();
     }

@@ -66,7 +66,7 @@ impl Engine {
             return Err(RequestRefused::NotQuorate);
         }
         self.may_record()?;
-        let name = self.what(id);
+        let name = self.named_workload(id);
         if self.workloads.here().get(&id) != Some(&LocalWorkload::Running) {
             return Err(RequestRefused::Statement(format!("workload {name} is not running on this host")));
         }

@@ -49,7 +49,7 @@ impl Engine {
                 };
                 let others =
                     self.cluster.workloads.iter().filter(needs).map(|workload| workload.name.as_str());
-                let name = self.what(*workload);
+                let name = self.named_workload(*workload);
                 let told = others.map(|other| {
                     format!(
                         "workload {other} starts after {name}, and keeps running without it. To stop it too, run `palisade workload stop {other} --reason TEXT`"
@@ -58,7 +58,7 @@ impl Engine {
                 told.collect()
             }
             Request::Desire { workload, run: true, .. } => {
-                let (name, own) = (self.what(*workload).name, self.status(now));
+                let (name, own) = (self.named_workload(*workload).name, self.status(now));
                 let alarms = reports.into_iter().flatten().chain([&own]).flat_map(Status::active_alarms);
                 let is_outside = alarms
                     .into_iter()

@@ -48,7 +48,7 @@ impl Engine {
         if quorate != self.quorum.told_quorate || (!quorate && self.is_admitted() && other_votes) {
             self.dirty |= quorate != self.quorum.told_quorate;
             self.quorum.told_quorate = quorate;
-            let votes = self.whos(&tally.votes);
+            let votes = self.host_lives(&tally.votes);
             let needed = format!("{} of {} votes", tally.votes.len(), tally.counted);
             let counted = Some(tally.counted);
             self.record(record::Quorum { quorate, votes, witness: tally.witness, needed, counted });

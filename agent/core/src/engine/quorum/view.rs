@@ -34,7 +34,7 @@ impl Engine {
         let lost = gone
             .iter()
             .map(|who| Lost {
-                who: self.who(*who),
+                who: self.host_life(*who),
                 silent_ms: self
                     .accepted(who.host)
                     .filter(|last| last.heartbeat.from == *who)
@@ -55,7 +55,7 @@ impl Engine {
         self.dirty = true;
         self.grant_again();
         if !self.quorum.view.is_empty() {
-            let view = self.whos(&self.quorum.view);
+            let view = self.host_lives(&self.quorum.view);
             self.record(record::View { view, lost });
         }
     }

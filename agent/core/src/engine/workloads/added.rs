@@ -33,7 +33,7 @@ impl Engine {
     }
 
     pub(super) fn tell_not_added(&mut self, id: WorkloadId, why: &str) {
-        let (workload, host) = (self.what(id), self.name(self.me.host));
+        let (workload, host) = (self.named_workload(id), self.name(self.me.host));
         let what = format!(
             "workload {workload} runs on {host} without the parts that were added: {why}. {host} tries again every minute. Repair the cause, or remove the part, before the workload has to move"
         );

@@ -95,7 +95,7 @@ impl Engine {
                 }
             }
             Answering::Unknown(why) => {
-                let (workload, host) = (self.what(id), self.name(self.me.host));
+                let (workload, host) = (self.named_workload(id), self.name(self.me.host));
                 let what = format!(
                     "cannot check whether workload {workload} answers on {host}: {why}. Correct `check` in the configuration, or what it needs on {host}"
                 );
@@ -167,7 +167,8 @@ impl Engine {
 
     /// SAFE-5: the parts from this position on stop and start again when the intent is on the disk.
     pub(super) fn intend_restart(&mut self, id: WorkloadId, from: u8, cleared_by: String) -> Ticket {
-        let ticket = self.record_intent(record::StartIntended { workload: self.what(id), cleared_by });
+        let ticket =
+            self.record_intent(record::StartIntended { workload: self.named_workload(id), cleared_by });
         self.workloads.here.insert(id, LocalWorkload::Broken(ticket));
         self.dirty = true;
         self.workloads.services.entry(id).or_default().restarts = Some(from);
@@ -267,7 +268,7 @@ impl Engine {
         let service = self.workloads.services.entry(id).or_default();
         let next = service.stays.get_or_insert(Stays { tries: 0, next, tried }).next;
         self.wake_at(next);
-        let (workload, host) = (self.what(id), self.name(self.me.host));
+        let (workload, host) = (self.named_workload(id), self.name(self.me.host));
         let what = format!(
             "workload {workload} runs on {host}, but does not answer, and no other host can take it over: {why}. Look for the cause in the service, or correct `check` in the configuration"
         );

@@ -242,7 +242,7 @@ impl Engine {
             self.workloads.arrivals.remove(&id);
             let what = format!(
                 "workload {} is killed on {}, because the agent did not start it there and {} already runs it. Look for an autostart setting or a timer that starts the workload",
-                self.what(id),
+                self.named_workload(id),
                 self.name(self.me.host),
                 self.name(runner.host)
             );

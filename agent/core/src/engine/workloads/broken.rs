@@ -18,7 +18,7 @@ impl Engine {
     pub(super) fn take_broken(&mut self, id: WorkloadId, why: &str) {
         self.count_failure(id, why);
         let Some(cleared_by) = self.cleared_again(id) else { return self.stop_failed(id) };
-        let workload = self.what(id);
+        let workload = self.named_workload(id);
         let ticket = self.record_intent(record::StartIntended { workload, cleared_by });
         self.workloads.here.insert(id, LocalWorkload::Broken(ticket));
         self.dirty = true;

@@ -218,7 +218,8 @@ impl Engine {
             is_unheard.then_some((*id, primary))
         };
         for (id, primary) in self.workloads.copies.iter().filter_map(is_unheard).collect::<Vec<_>>() {
-            let (name, here, there) = (self.what(id), self.name(self.me.host), self.name(primary.host));
+            let (name, here, there) =
+                (self.named_workload(id), self.name(self.me.host), self.name(primary.host));
             let what = format!(
                 "workload {name} has run on {here} while {there} went on with it. Both copies are kept. Check its data"
             );

@@ -51,7 +51,7 @@ impl Engine {
     }
 
     fn record_desired(&mut self, by: String) {
-        let stopped = self.workloads.desired.stopped.iter().map(|id| self.what(id)).collect();
+        let stopped = self.workloads.desired.stopped.iter().map(|id| self.named_workload(id)).collect();
         self.record(record::Desired { version: self.workloads.desired.version, stopped, by });
     }
 

@@ -43,7 +43,8 @@ impl Engine {
         self.workloads.last_failures.insert(id, detail.clone());
         self.tell(id, WorkloadState::Failed, detail, Some(reason));
         if is_enough || count >= MAX_FAILURES {
-            let (workload, host, rest) = (self.what(id), self.name(self.me.host), retry_rest(count));
+            let (workload, host, rest) =
+                (self.named_workload(id), self.name(self.me.host), retry_rest(count));
             let failed = match count {
                 1 => format!("workload {workload} failed on {host}, and does not start again there"),
                 _ => format!("workload {workload} failed {count} times on {host}"),

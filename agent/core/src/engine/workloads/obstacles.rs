@@ -41,7 +41,10 @@ impl Engine {
             return format!("{name} runs another workload with the same `anti_affinity`");
         }
         if let Some(earlier) = self.waits_for(workload) {
-            return format!("workload {what} starts after {}, which is not running", self.what(earlier));
+            return format!(
+                "workload {what} starts after {}, which is not running",
+                self.named_workload(earlier)
+            );
         }
         // Its heartbeat has one bit for every cause.
         format!("{name} reports that it cannot start workload {what}: see `palisade status` on {name}")

@@ -50,8 +50,8 @@ impl Engine {
                     self.workloads.place.insert(id, on);
                     self.dirty = true;
                     let event = record::Placed {
-                        workload: self.what(id),
-                        on: self.who(on),
+                        workload: self.named_workload(id),
+                        on: self.host_life(on),
                         because: because.to_owned(),
                     };
                     self.record(event);
@@ -74,7 +74,7 @@ impl Engine {
                         Some(earlier) => format!(
                             "workload {} runs nowhere: it waits for workload {earlier}, which is not running. `palisade why {earlier}` shows the reason",
                             workload.name,
-                            earlier = self.what(earlier)
+                            earlier = self.named_workload(earlier)
                         ),
                         None => format!(
                             "workload {} runs nowhere: none of its hosts can run it now ({})",

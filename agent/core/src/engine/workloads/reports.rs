@@ -140,7 +140,7 @@ impl Engine {
                 self.take_ended(id, state, &why);
             } else if kill {
                 self.workloads.here.insert(id, LocalWorkload::Stopping { kill, failed: true });
-                let (workload, host) = (self.what(id), self.name(self.me.host));
+                let (workload, host) = (self.named_workload(id), self.name(self.me.host));
                 let what = format!(
                     "workload {workload} cannot be killed on {host}: {why}. Reboot {host}, so that another host can start it"
                 );
@@ -157,7 +157,7 @@ impl Engine {
         let unknown = match &seen {
             // SAFE-1: no host starts it while one host cannot tell its state, so that host reports why, even if the workload may not run there.
             RunState::Unknown(why) if mine || state == Some(LocalWorkload::Unseen) => {
-                let (workload, host) = (self.what(id), self.name(self.me.host));
+                let (workload, host) = (self.named_workload(id), self.name(self.me.host));
                 Some(format!(
                     "the state of workload {workload} on {host} is unknown: {why}. {host} cannot start it until the cause is repaired"
                 ))
@@ -192,7 +192,7 @@ impl Engine {
             (None | Some(LocalWorkload::Unseen), RunState::Running | RunState::Paused | RunState::Partly(_)) => {
                 let what = format!(
                     "workload {} is killed on {}, because the agent did not start it. Look for an autostart setting or a timer that starts the workload",
-                    self.what(id),
+                    self.named_workload(id),
                     self.name(self.me.host)
                 );
                 self.alarms.raise_for(&mut self.actions, (id, AlarmCode::StartedOutside), what);

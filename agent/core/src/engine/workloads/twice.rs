@@ -11,7 +11,7 @@ use crate::record::{self, AlarmCode, Subject};
 impl Engine {
     /// Records the alarm. It stands until an operator has acknowledged it, so the shell keeps it beyond this life.
     pub(in crate::engine) fn tell_split_brain(&mut self, id: Option<WorkloadId>, what: &str) {
-        let about = Subject { workload: id.map(|id| self.what(id).name), ..Subject::default() };
+        let about = Subject { workload: id.map(|id| self.named_workload(id).name), ..Subject::default() };
         self.record(record::Alarm {
             what: format!("split brain: {what}"),
             code: Some(AlarmCode::SplitBrain),
@@ -20,7 +20,7 @@ impl Engine {
     }
 
     pub(super) fn tell_twice(&mut self, id: WorkloadId, other: Incarnation, ends: &str) {
-        let (name, here, there) = (self.what(id), self.name(self.me.host), self.name(other.host));
+        let (name, here, there) = (self.named_workload(id), self.name(self.me.host), self.name(other.host));
         let what = format!(
             "workload {name} has run on {here} and on {there} at the same time. {ends} kills it. Check its data"
         );

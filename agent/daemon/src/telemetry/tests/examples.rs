@@ -27,7 +27,7 @@ fn is_example(name: &str, written: &[u8]) {
         example, written,
         "{name}: run this test with PALISADE_WRITE_EXAMPLES=1, and look at the change"
     );
-    assert_eq!(example["schema"], said::SCHEMA);
+    assert_eq!(example["schema"], messages::SCHEMA);
     let text = std::fs::read_to_string(doc("../manual/19-telemetry.md")).unwrap();
     assert!(text.contains(&format!("doc/examples/{name}")), "{name} is not told of");
 }
@@ -68,10 +68,10 @@ fn the_examples_are_what_is_written() {
     let gap =
         Gap { number: 1, lost: 212, first: Some(teller.id(80_000_001)), last: Some(teller.id(81_000_000)) };
     is_example("gap.json", &teller.gap(&gap, 82_000_000, at));
-    is_example("state.json", &said::state(&status(), at));
-    is_example("gone.json", &said::gone("edge-a", "a"));
+    is_example("state.json", &messages::state(&status(), at));
+    is_example("gone.json", &messages::gone("edge-a", "a"));
     let answer = palisade_client::order::signed::OrderAnswer {
-        schema: said::SCHEMA,
+        schema: messages::SCHEMA,
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
         time_ms: since_epoch(at),
         accepted: false,
@@ -81,7 +81,7 @@ fn the_examples_are_what_is_written() {
     let health = crate::health::example();
     let levels = health.board().levels(palisade_proto::Time(60 * 60_000));
     let l2 = levels.iter().find(|level| level.level == Level::L2).unwrap();
-    is_example("health.json", &said::level(l2, at));
+    is_example("health.json", &messages::level(l2, at));
     is_example("capacity.json", &crate::api::capacity_example(&health));
     is_example("global.json", &crate::api::global_example(&status()));
 }

@@ -11,7 +11,7 @@ use palisade_drbd::{Error, Volumes};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
-use super::link::{AGAIN, BEGINS, Keeper, NoAnswer, send};
+use super::link::{BEGIN_TIMEOUT, Keeper, NoAnswer, RETRY_DELAY, send};
 use super::{Copied, program};
 use crate::workload::command::{Command, LSB};
 use crate::workload::driver::{Connect, Drive, Driver, Host, Limits, Of, StartError};
@@ -39,7 +39,7 @@ impl SharedKeeper {
         // Its end changes nothing of the resources, and the agent looks at its socket.
         let nothing = vec!["/bin/true".to_owned()];
         let argv = [start.map(str::to_owned).to_vec(), nothing.clone(), nothing];
-        let limits = Limits { start: BEGINS, stop: BEGINS, look: STATUS_TIMEOUT };
+        let limits = Limits { start: BEGIN_TIMEOUT, stop: BEGIN_TIMEOUT, look: STATUS_TIMEOUT };
         let program = |tag: &str| {
             Command::new(host.clone(), tag.to_owned(), "DRBD", argv.clone(), limits, LSB, Vec::new())
         };
@@ -93,11 +93,11 @@ impl SharedKeeper {
             loop {
                 match UnixStream::connect(&self.socket).await {
                     Ok(stream) => return send(&stream, &resource).await,
-                    Err(_) => tokio::time::sleep(AGAIN).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         };
-        let asked = tokio::time::timeout(BEGINS, asked).await.unwrap_or_else(|late| Err(late.into()));
+        let asked = tokio::time::timeout(BEGIN_TIMEOUT, asked).await.unwrap_or_else(|late| Err(late.into()));
         Ok(asked.map_err(|error| format!("{}: {error}", self.socket.display()))?)
     }
 }

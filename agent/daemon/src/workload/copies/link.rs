@@ -24,9 +24,9 @@ use crate::workload::driver::{Drive as _, StartError};
 use crate::workload::report::Report;
 
 /// Between two attempts to reach the program.
-pub(super) const AGAIN: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the program may take until it begins with a command. It does nothing that takes long at other times.
-pub(super) const BEGINS: Duration = Duration::from_secs(10);
+pub(super) const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A supervisor that has not brought its program back within this time is replaced.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failed start of the program.
@@ -246,7 +246,7 @@ impl Link {
     async fn run(self: Arc<Self>, id: WorkloadId, reports: mpsc::Sender<Report>) {
         let mut commands = self.received.lock().await;
         // Under systemd, a start ends the program of the start before. So each one gets twice the time, until the program answers.
-        let (mut next_start, mut patience) = (tokio::time::Instant::now(), AGAIN);
+        let (mut next_start, mut patience) = (tokio::time::Instant::now(), RETRY_DELAY);
         let mut connected = tokio::time::Instant::now();
         while !reports.is_closed() {
             match UnixStream::connect(&self.socket).await {
@@ -258,7 +258,7 @@ impl Link {
                     // Nobody answers what was asked before.
                     self.state().asked.clear();
                     connected = tokio::time::Instant::now();
-                    (next_start, patience) = (connected, AGAIN);
+                    (next_start, patience) = (connected, RETRY_DELAY);
                 }
                 // Under systemd, a start would stop the database together with the supervisor, which is about to start the program.
                 Err(_) if connected.elapsed() < SUPERVISOR_TIMEOUT && self.is_supervised() => {}
@@ -274,11 +274,11 @@ impl Link {
                         tracing::error!("cannot start the program that keeps a copy: {why}");
                         tokio::time::sleep(LATER).await;
                     }
-                    patience = BEGINS.min(patience * 2);
+                    patience = BEGIN_TIMEOUT.min(patience * 2);
                     next_start = tokio::time::Instant::now() + patience;
                 }
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -426,7 +426,7 @@ mod tests {
     async fn a_program_that_returns_never_gets_the_promotion_of_a_start_that_has_failed() {
         let link = Link::new(PathBuf::new(), Arc::default());
         for command in [CopyCommand::Promote, CopyCommand::Demote] {
-            assert!(matches!(link.ask(command, Duration::ZERO, BEGINS).await, Err(NoAnswer::Hangs)));
+            assert!(matches!(link.ask(command, Duration::ZERO, BEGIN_TIMEOUT).await, Err(NoAnswer::Hangs)));
         }
         assert!(link.may_promote());
         let ((ours, theirs), (reports, _unread)) = (UnixStream::pair().unwrap(), mpsc::channel(1));

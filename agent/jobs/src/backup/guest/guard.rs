@@ -28,7 +28,7 @@ use crate::trouble::Trouble;
 /// Where the scratch files are.
 const SCRATCH: &str = "/var/tmp";
 /// How often the scratch files are looked at.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The backup ends when a scratch file has less room. A fast guest writes so much while libvirt ends the job. Twice as much is reserved.
 const AHEAD: u64 = 512 << 20;
 /// A reservation leaves so much to other programs, or a twentieth of a small file system.
@@ -109,7 +109,7 @@ impl<'a> Guard<'a> {
     }
 
     fn keep_room(&self, goes_on: &Receiver<()>) {
-        while goes_on.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+        while goes_on.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if let Err(why) = self.check_room().and_then(|()| self.check_silence()) {
                 self.trouble.get_or_init(|| why);
             }

@@ -43,7 +43,7 @@ const START_COPY: &str =
 /// The daemon opens its socket within this time, and ends within the other.
 const START: Duration = Duration::from_secs(90);
 const END: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOOK_FOR_LIFE: Duration = Duration::from_secs(1);
 /// A boot loader may write so many bytes even if it then finds no system. GRUB's environment block has 1 KiB.
 const BOOT_LOADER_MAX: u64 = 16 << 10;
@@ -158,7 +158,7 @@ impl Daemon {
                 let said = one_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
                 return Err(format!("the libvirt of the proof does not start: {said}").into());
             }
-            run.pause(LOOK)?;
+            run.pause(POLL_INTERVAL)?;
         }
         Ok(daemon)
     }
@@ -176,7 +176,7 @@ impl Drop for Daemon {
             self.0.signal(Signal::SIGTERM);
         }
         while self.runs() && begun.elapsed() < END {
-            std::thread::park_timeout(LOOK);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
         self.0.kill();
     }

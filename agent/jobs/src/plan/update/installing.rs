@@ -10,7 +10,7 @@ use crate::job::Stopped;
 use crate::run::Run;
 
 const UNIT: &str = "palisade-update.service";
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `name` tells the run of the plan from earlier ones. Returns the last line of the program.
 pub(super) fn run(
@@ -57,7 +57,7 @@ pub(super) fn run(
             }
             _ => {}
         }
-        run.pause(LOOK)?;
+        run.pause(POLL_INTERVAL)?;
     }
 }
 

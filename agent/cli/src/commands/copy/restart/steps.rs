@@ -7,7 +7,7 @@ use palisade_core::config::Verb;
 
 use super::{Plan, Way, is_strict, obstacle};
 use crate::command::{Failure, print};
-use crate::commands::copy::servers::{Reading, STEP_TIMEOUT, Seen, Servers};
+use crate::commands::copy::servers::{Poll, Reading, STEP_TIMEOUT, Servers};
 
 /// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
 const FAILED_START: Duration = Duration::from_secs(10);
@@ -126,8 +126,8 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         servers.order(Verb::ReleaseCopy, host)?;
         let released =
             servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
-                true => Seen::NotYet(format!("{primary} still waits for the copy on {host}")),
-                false => Seen::Done(()),
+                true => Poll::NotYet(format!("{primary} still waits for the copy on {host}")),
+                false => Poll::Done(()),
             });
         // The restart is as safe without it.
         drop(released);
@@ -142,27 +142,27 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
     let (host, mut down_since) = (before.host, None);
     servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
-            return Seen::NotYet(format!("{host} does not report its copy"));
+            return Poll::NotYet(format!("{host} does not report its copy"));
         };
         down_since = server.ended_with.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
         if let Some(error) =
             server.ended_with.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
         {
-            return Seen::Failed(format!("PostgreSQL does not start on {host}: {error}"));
+            return Poll::Failed(format!("PostgreSQL does not start on {host}: {error}"));
         }
         if server.started_ms.is_none() || server.started_ms == before.started_ms {
             let why = server.silent_because.as_deref().unwrap_or("it has not stopped yet");
-            return Seen::NotYet(format!("PostgreSQL on {host} has not started again: {why}"));
+            return Poll::NotYet(format!("PostgreSQL on {host} has not started again: {why}"));
         }
         let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
         let behind = |state: &str| {
-            Seen::Behind(format!("the copy on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
+            Poll::Behind(format!("the copy on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
         };
         match copy.takeover() {
-            _ if copy.is_primary() => Seen::Failed(format!("{host} has become the primary")),
+            _ if copy.is_primary() => Poll::Failed(format!("{host} has become the primary")),
             _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
-            Takeover::Prompt => Seen::Done(format!("{runs}, and can take over\n")),
-            Takeover::Incomplete if !before.counted => Seen::Done(format!("{runs}\n")),
+            Takeover::Prompt => Poll::Done(format!("{runs}, and can take over\n")),
+            Takeover::Incomplete if !before.counted => Poll::Done(format!("{runs}\n")),
             Takeover::Incomplete | Takeover::Unknown => behind("does not have all data"),
             Takeover::Slow(_) => behind("has not applied all that it has received"),
             Takeover::Fails(why) => behind(&format!("cannot take over: {why}")),
@@ -175,16 +175,16 @@ fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Resu
     let name = servers.name;
     let version = servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
-            return Seen::NotYet(format!("workload {name} does not run"));
+            return Poll::NotYet(format!("workload {name} does not run"));
         };
         // Only a standby reports a delay.
         let is_new = server.started_ms.is_some() && server.replay_delay_ms.is_none();
         match () {
             () if !is_new || (copy.host == before.host && server.started_ms == before.started_ms) => {
-                Seen::NotYet(format!("workload {name} has not started again"))
+                Poll::NotYet(format!("workload {name} has not started again"))
             }
-            () if copy.host == host => Seen::Done(server.version.clone()),
-            () => Seen::Failed(format!(
+            () if copy.host == host => Poll::Done(server.version.clone()),
+            () => Poll::Failed(format!(
                 "{host} has not started {name}. To see the cause, run `palisade why {name}`"
             )),
         }

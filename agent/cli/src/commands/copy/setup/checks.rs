@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use palisade_postgres::Cluster as Database;
 
 use super::plan::Plan;
-use super::{Copies, Seen};
+use super::{Copies, InitialState};
 use crate::command::Failure;
 use crate::database::{self, DatabaseFacts, Findings, Origin, Route};
 use crate::hosts::{Host, together};
@@ -14,7 +14,7 @@ use crate::hosts::{Host, together};
 const OLDEST_MINORS: [(u32, u32); 5] = [(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)];
 
 /// Returns the database with the warnings of all hosts, or all objections.
-pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &Seen<'_>) -> Result<Origin, Failure> {
+pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -> Result<Origin, Failure> {
     let (here, database) = (&copies.here.name, &plan.database);
     let others: Vec<_> = seen.others.iter().map(|(host, facts)| (host.name.as_str(), facts)).collect();
     let mut objections = objections(database, (here, &seen.own), &others);

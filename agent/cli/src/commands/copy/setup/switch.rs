@@ -6,7 +6,7 @@ use palisade_client::SOCKET;
 use palisade_core::config::{Verb, Written};
 
 use super::plan::Plan;
-use super::{Copies, Seen};
+use super::{Copies, InitialState};
 use crate::command::{Failure, print};
 use crate::commands::push::{Agree, push_with};
 use crate::database::{self, Needs};
@@ -32,7 +32,7 @@ enum Stage {
 pub(super) fn switch(
     copies: &Copies<'_>,
     plan: &Plan,
-    seen: &Seen<'_>,
+    seen: &InitialState<'_>,
     needs: &Needs,
 ) -> Result<(), Failure> {
     copies.all().try_for_each(|host| copies.step(host, "save", "").map(drop))?;
@@ -117,7 +117,7 @@ fn start(plan: &Plan, was_stopped: bool) -> Result<(), Failure> {
     Waiting::default().until(Effect::Runs(&plan.workload)).map(drop)
 }
 
-fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &Seen<'_>, stage: Stage) -> Result<(), Failure> {
+fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>, stage: Stage) -> Result<(), Failure> {
     if stage == Stage::Starting {
         stop(plan)?;
         keeps_newest_data(plan, copies.here)?;

@@ -12,14 +12,14 @@ use crate::guests::configured;
 use crate::hosts::Host;
 
 /// A running guest, as all hosts see it.
-pub(super) struct Seen<'a> {
+pub(super) struct SurveyedGuest<'a> {
     pub(super) guest: Guest,
     pub(super) candidate: Candidate,
     pub(super) on: &'a Host,
     pub(super) others: Vec<(&'a Host, Fitness)>,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> SurveyedGuest<'a> {
     /// The other hosts that have its disks.
     pub(super) fn sharing(&self) -> impl Iterator<Item = &'a Host> {
         self.others.iter().filter(|(_, fitness)| !matches!(fitness, Fitness::Apart(_))).map(|(host, _)| *host)
@@ -90,7 +90,7 @@ pub(super) struct Plan<'a> {
     configured: Vec<Guest>,
     pub(super) new: Written,
     lines: String,
-    pub(super) guests: Vec<Seen<'a>>,
+    pub(super) guests: Vec<SurveyedGuest<'a>>,
     /// Each guest that cannot be added, and why.
     pub(super) objections: Vec<(String, String)>,
     pub(super) notes: Vec<String>,
@@ -180,7 +180,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds a guest, unless something stands against it.
-    pub(super) fn add(&mut self, seen: Seen<'a>) {
+    pub(super) fn add(&mut self, seen: SurveyedGuest<'a>) {
         let name = &seen.guest.domain;
         let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
             let changed = changed(&self.new, |edit| match self.had(name) {

@@ -41,7 +41,7 @@ impl Engine {
 
     /// The program that keeps this host's copy needs a person.
     pub(super) fn tell_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
-        let (name, here) = (self.what(id), self.name(self.me.host));
+        let (name, here) = (self.named_workload(id), self.name(self.me.host));
         let what = problem.map(|problem| format!("the copy of {name} on {here} has a problem: {problem}"));
         self.alarms.set(&mut self.actions, (id, AlarmCode::CopyFailed), what);
     }

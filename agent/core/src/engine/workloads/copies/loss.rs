@@ -16,7 +16,7 @@ impl Engine {
         let ago_ms = |at: Time| self.now.since(at).0;
         let others = last.complete.iter().map(|who| who.host).filter(|host| *host != self.me.host);
         let event = record::DataLoss {
-            workload: self.what(id),
+            workload: self.named_workload(id),
             host: self.name(self.me.host).to_owned(),
             kept_on: others.map(|host| self.name(host).to_owned()).collect(),
             kept_in: place_of_old_copy(workload, last),

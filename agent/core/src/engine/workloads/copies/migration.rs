@@ -71,7 +71,7 @@ impl Engine {
         if self.part_in_migration(id) != CopyMigration::Invites {
             return Err(format!(
                 "this host and {name} do not both have all data. See `palisade copy list {}`",
-                self.what(id)
+                self.named_workload(id)
             ));
         }
         if copy.invited_at.is_some_and(|at| self.now > at.after(OPENS_WITHIN)) {

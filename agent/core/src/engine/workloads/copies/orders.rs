@@ -21,7 +21,7 @@ impl Engine {
             return Err(RequestRefused::NotQuorate);
         }
         let refused = |why: String| Err(RequestRefused::Copy { why });
-        let (name, here) = (self.what(id), self.name(self.me.host).to_owned());
+        let (name, here) = (self.named_workload(id), self.name(self.me.host).to_owned());
         if !self.has_current_notices(id) {
             return refused(format!(
                 "another host has news about its copy of {name}. Run the command again in a moment"
@@ -83,7 +83,7 @@ impl Engine {
     ) -> Result<String, RequestRefused> {
         self.may_record()?;
         let refused = |why: String| Err(RequestRefused::Copy { why });
-        let (name, here) = (self.what(id), self.name(self.me.host).to_owned());
+        let (name, here) = (self.named_workload(id), self.name(self.me.host).to_owned());
         if let Some(on) = on.filter(|on| *on != self.me.host) {
             return refused(format!("the copy is on {0}: run this command on {0}", self.name(on)));
         }

@@ -63,7 +63,7 @@ impl Engine {
             matches!(self.workloads.here.get(id), Some(LocalWorkload::Running | LocalWorkload::Starting))
         };
         let leaves = |workload: &Workload| {
-            let (source, here) = (self.what(workload.reads_from?), self.name(self.me.host));
+            let (source, here) = (self.named_workload(workload.reads_from?), self.name(self.me.host));
             if self.lacks_data_to_read(workload) {
                 return Some(format!("the copy of {source} on {here} is behind, or does not answer queries"));
             }

@@ -37,7 +37,7 @@ impl Engine {
     pub(super) fn record_copy(&mut self, id: WorkloadId, change: CopyChange, host: HostId, now: &SyncSet) {
         let name = |host: HostId| self.name(host).to_owned();
         let event = record::Copies {
-            workload: self.what(id),
+            workload: self.named_workload(id),
             change,
             host: name(host),
             primary: now.by.map(|by| name(by.host)).unwrap_or_default(),

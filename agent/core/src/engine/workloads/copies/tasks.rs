@@ -21,7 +21,7 @@ impl Engine {
         self.may_record()?;
         let refused = |why: String| Err(RequestRefused::Copy { why });
         let (cluster, on) = (std::sync::Arc::clone(&self.cluster), on.unwrap_or(self.me.host));
-        let (name, host) = (self.what(id), self.name(on).to_owned());
+        let (name, host) = (self.named_workload(id), self.name(on).to_owned());
         let Some((workload, part)) = cluster.workload(id).and_then(|one| Some((one, database(one)?))) else {
             return refused(format!("workload {name} has no part `postgres`"));
         };

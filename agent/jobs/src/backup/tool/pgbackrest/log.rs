@@ -15,7 +15,7 @@ use crate::run::Run;
 
 /// PostgreSQL has sent a segment by then, also if it has waited for the other repository first.
 const SENT: Duration = Duration::from_secs(45);
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The primary on this host.
 pub(super) struct Live {
@@ -88,7 +88,7 @@ impl PgBackRest<'_> {
                     .to_owned()
                     .into());
             }
-            run.pause(LOOK)?;
+            run.pause(POLL_INTERVAL)?;
         }
         Ok(())
     }

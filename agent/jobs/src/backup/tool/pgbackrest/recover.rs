@@ -86,7 +86,7 @@ impl PgBackRest<'_> {
             restore.arg(format!("--tablespace-map={}={}", tablespace.oid, folder.display()));
         }
         self.does(&mut restore, run)?;
-        let settings = data.join("postgresql.auto.conf");
+        let settings = data.join(palisade_postgres::files::AUTO_FILE);
         let text = read_file(&settings).map_err(at(&settings))?;
         Ok(write_as_postgres(&settings, text.split(RECOVERY_LINES).next().unwrap_or_default())?)
     }

@@ -41,7 +41,7 @@ impl Teller {
     /// A record as consumers read it.
     pub(super) fn event(&self, id: &str, boot_us: u64, time: SystemTime, event: &Event) -> Vec<u8> {
         let text = event.to_string();
-        let told = |event: Said<'_>| {
+        let told = |event: EventBody<'_>| {
             let message = EventMessage {
                 schema: SCHEMA,
                 id,
@@ -55,8 +55,8 @@ impl Teller {
             // Strings and numbers always serialise.
             serde_json::to_vec(&message).unwrap_or_default()
         };
-        let whole = told(Said::Record(event));
-        if whole.len() <= EVENT_BYTES_MAX { whole } else { told(Said::Own(Own::TooLong)) }
+        let whole = told(EventBody::Record(event));
+        if whole.len() <= EVENT_BYTES_MAX { whole } else { told(EventBody::Own(Own::TooLong)) }
     }
 
     /// That events are missing. The same gap has the same id each time that it is told.
@@ -81,7 +81,7 @@ impl Teller {
             life: &self.life,
             boot_us,
             time_ms: since_epoch(time),
-            event: Said::Own(Own::TelemetryGap {
+            event: EventBody::Own(Own::TelemetryGap {
                 lost: *lost,
                 first: first.as_deref(),
                 last: last.as_deref(),
@@ -101,13 +101,13 @@ struct EventMessage<'a> {
     life: &'a str,
     boot_us: u64,
     time_ms: u64,
-    event: Said<'a>,
+    event: EventBody<'a>,
     text: &'a str,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Said<'a> {
+enum EventBody<'a> {
     Record(&'a Event),
     Own(Own<'a>),
 }
