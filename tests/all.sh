@@ -33,7 +33,7 @@ targets="--lib --bins --tests --example reservations"
 musl=$(uname -m)-unknown-linux-musl
 export "CC_$(uname -m)_unknown_linux_musl=cc"
 # These tests only compute, and have no clock.
-pure='package(/^palisade-(proto|ladder|config|core|fuzz|simulation)$/)'
+pure='package(/^palisade-(proto|ladder|libvirt|drbd|config|core|fuzz|simulation)$/)'
 
 quick_scenarios="silent-death-three silent-death-two-witness operator-drains"
 # With these, each capability in README.md has one scenario, except DRBD and rolling updates, which need guests or machines.
@@ -85,6 +85,7 @@ compile_usual() {
     # `cargo fmt` does not see files that a macro declares.
     step "format" sh -c 'cargo fmt --all --check && find agent -path "*/commands/*.rs" -exec rustfmt --check {} +'
     step "links" python3 tests/links.py
+    step "structure" sh tests/structure.sh
     step "one set of features" has_one_set_of_features
     step "clippy" cargo clippy --locked --workspace --all-targets --target "$musl" -- -D warnings
     step "systemd units" sh systemd/check.sh

@@ -1,0 +1,27 @@
+#!/bin/sh
+# The rules of ARCHITECTURE.md and CONTRIBUTING.md that no lint can express. Each is a search that must find nothing.
+cd "$(dirname "$0")/.." || exit 1
+passed=0 failed=0
+
+# rule SENTENCE PATTERN EXCEPT FOLDER...: no Rust file in the folders has the pattern, unless its path matches EXCEPT.
+rule() {
+    sentence=$1 pattern=$2 except=$3
+    shift 3
+    if grep -rnE --include='*.rs' -e "$pattern" "$@" | grep -vE "^[^:]*($except)[^:]*:"; then
+        echo "FAIL $sentence"
+        failed=$((failed + 1))
+    else
+        passed=$((passed + 1))
+    fi
+}
+
+tests='/tests/|/tests\.rs'
+rule "only agent/libvirt names a guest to virsh" '--domain[" ]' "agent/libvirt/|$tests" agent
+rule "only agent/drbd reads the state of DRBD" '"/proc/drbd"' "agent/drbd/|$tests" agent
+rule "only agent/postgres names the files of its configuration" '"(postgresql\.auto\.conf|start\.conf|conf\.d/palisade-slots\.conf)"' \
+    "agent/postgres/|$tests" agent
+rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' agent fencing witness tests
+rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen)\b' "$tests" agent
+rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent
+echo "$passed passed, $failed failed"
+[ $failed = 0 ]
