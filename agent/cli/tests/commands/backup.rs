@@ -54,7 +54,8 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     // As an editor of Windows saves it.
     write("/etc/palisade/b.pass", "\u{feff}secret\r\n");
 
-    // A backup of host b, which never ends, holds a lock.
+    // A backup that never ends holds a lock. Its host is called b, as a dead host of this cluster is.
+    host.agent.says("dead", json!(["b"]));
     let repository = host.dir.path().join("shop");
     let script = format!(
         "hostname b && exec restic --no-cache --password-file /etc/palisade/b.pass --repo {} backup --stdin",
@@ -68,7 +69,10 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     host.waits("shop", |row| row["cause"] == "locked");
     other.kill().unwrap();
     other.wait().unwrap();
-    host.agent.says("dead", json!(["b"]));
+    // As restic does after 30 min.
+    for lock in std::fs::read_dir(repository.join("locks")).unwrap() {
+        std::fs::remove_file(lock.unwrap().path()).unwrap();
+    }
     let said = host.palisade("backup run shop");
     assert!(!said.contains("warning"), "{said}");
     let kept: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
