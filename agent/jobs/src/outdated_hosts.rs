@@ -48,6 +48,8 @@ impl Job for OutdatedHosts {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+        // The host that joins may become the coordinator before its push has ended.
+        run.stays_here();
         let mut told = String::new();
         let mut last = |line: &str| line.clone_into(&mut told);
         run.program(crate::palisade()?.args(["remote", "catch-up"]), &mut last)?.succeeded()?;

@@ -38,6 +38,8 @@ pub struct Run<'a> {
     /// What an earlier run has left and this one could not remove. It is left to the job `clean-up`.
     inherited: RefCell<Vec<Leftover>>,
     job: Option<&'a dyn Job>,
+    /// The run ends if another host has to run its job.
+    follows_job: Cell<bool>,
     /// How long the answer to a question may take.
     patience: Duration,
     begun: Instant,
@@ -79,6 +81,7 @@ impl<'a> Run<'a> {
             room: RefCell::default(),
             inherited: RefCell::default(),
             job: None,
+            follows_job: Cell::new(true),
             patience: QUESTION,
             begun: now,
             looked: Cell::new(now),
@@ -90,6 +93,11 @@ impl<'a> Run<'a> {
     /// The run ends at the time limit of this job, or when this host no longer has to run it.
     pub(crate) fn of(self, job: &'a dyn Job, memory: JobMemory) -> Self {
         Self { job: Some(job), is_asked: self.files.take_asked(), memory: memory.into(), ..self }
+    }
+
+    /// From now on, the run goes on even if another host has to run its job. Its time limit still holds.
+    pub(crate) fn stays_here(&self) {
+        self.follows_job.set(false);
     }
 
     /// Runs a program to its end, and hands each line of its standard output to `line`. It ends early if the run must end.
@@ -295,7 +303,7 @@ impl<'a> Run<'a> {
             )
             .into());
         }
-        if self.looked.get().elapsed() < LOOK_AGAIN {
+        if !self.follows_job.get() || self.looked.get().elapsed() < LOOK_AGAIN {
             return Ok(());
         }
         self.looked.set(Instant::now());

@@ -15,7 +15,7 @@ use ipmi_rs_core::connection::{IpmiCommand, Message};
 use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
 use tokio::time::{self, Instant};
 
-use super::login::{self, Pace, privilege_too_low};
+use super::login::{self, Pace, Spare, privilege_too_low};
 use super::message::{
     BmcAnswer, ChassisControl, CodeName, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
 };
@@ -50,6 +50,8 @@ pub struct Ipmi {
     steps: u64,
     unsettled: Option<Unsettled>,
     pace: Pace,
+    /// Depends on the present command.
+    spare: Spare,
     /// A session was given up for its silence during this command.
     silent: bool,
     trouble: Trouble,
@@ -68,6 +70,7 @@ impl Device for Ipmi {
         let started = Instant::now();
         self.trouble = Trouble::default();
         self.silent = false;
+        self.spare = if command == Command::Prove { Spare::Sessions } else { Spare::Time };
         if let Some(session) = &mut self.session {
             session.patient = false;
         }
@@ -100,6 +103,7 @@ impl Ipmi {
             steps: 0,
             unsettled: None,
             pace: Pace::default(),
+            spare: Spare::Sessions,
             silent: false,
             trouble: Trouble::default(),
         }
@@ -234,7 +238,7 @@ impl Ipmi {
                 Some(session) => session,
                 none => {
                     let session =
-                        none.insert(login::login(&self.config, &mut self.pace, &mut self.trouble).await?);
+                        none.insert(login::login(&self.config, self.spare, &mut self.pace, &mut self.trouble).await?);
                     self.steps += 1;
                     session
                 }

@@ -1,8 +1,11 @@
 //! Logs in to a BMC over UDP: Open Session and RAKP (IPMI 2.0 section 13.15).
 //!
-//! A step that goes unanswered is not sent again: a BMC may have taken it and lost its answer, and then takes no second one. Instead a
-//! new exchange begins beside it, with new randomness, new session ids and a new socket; a slow BMC may yet answer the first. Ends only
-//! with a session or with a refusal; the deadline is the caller's.
+//! A BMC may have taken a step and lost its answer, and then take no second one. So if a step goes unanswered, a new exchange begins
+//! beside it, with new randomness, new session ids and a new socket; a slow BMC may yet answer the first. Ends only with a session or with
+//! a refusal; the deadline is the caller's.
+//!
+//! A lost answer to Open Session leaves a slot in the BMC that no client can name, until the BMC's time-out. So a check, which has time,
+//! first repeats the later steps, and sends as few Open Session as it can.
 
 use std::future::poll_fn;
 use std::io;
@@ -40,6 +43,18 @@ const SETBACKS_MAX: u32 = 3;
 /// Between such exchanges; doubles.
 const SETBACK_PAUSE_FIRST: Duration = Duration::from_millis(100);
 
+/// How often a check repeats a step of RAKP.
+const REPEATS_MAX: u32 = 3;
+
+/// What matters most in a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spare {
+    /// A fence waits for it.
+    Time,
+    /// It is a check, and must leave the BMC's few slots to a fence.
+    Sessions,
+}
+
 /// Where an exchange stands; in the words of section 13.15.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum At {
@@ -63,7 +78,7 @@ enum Setback {
     Silent,
     Unreachable(io::Error),
     Denied(At, Denied),
-    /// The BMC took a datagram that the network doubled for a new beginning, and no proof fits any more.
+    /// The BMC took a doubled or repeated datagram for a new beginning, and no proof fits any more.
     StartedOver,
     NoRandomness,
 }
@@ -100,6 +115,7 @@ enum News {
 /// Exchanges until one leaves a session, or until the BMC has refused.
 pub(super) async fn login(
     config: &IpmiConfig,
+    spare: Spare,
     pace: &mut Pace,
     trouble: &mut Trouble,
 ) -> Result<Session, Failure> {
@@ -109,6 +125,10 @@ pub(super) async fn login(
     let mut pause = SETBACK_PAUSE_FIRST;
     let (mut begun, mut wrong_proofs, mut setbacks) = (0u32, 0, 0);
     let mut slowest = Duration::ZERO;
+    let mut repeats = match spare {
+        Spare::Time => 0,
+        Spare::Sessions => REPEATS_MAX,
+    };
     loop {
         let outcome = tokio::select! {
             biased;
@@ -123,7 +143,8 @@ pub(super) async fn login(
                         }
                         slowest = slowest.max(took);
                         *pace = Pace(Some(pace.0.unwrap_or_default().max(slowest)));
-                        next = next.max(Instant::now() + pace.pause(begun));
+                        let pauses = if repeats == 0 { 1 } else { repeats + 2 };
+                        next = next.max(Instant::now() + pace.pause(begun) * pauses);
                     }
                     News::PassedOver(ignored) => trouble.passed_over(ignored),
                 }
@@ -131,7 +152,8 @@ pub(super) async fn login(
             }
             outcome = first_to_end(&mut exchanges) => outcome,
             () = time::sleep_until(next) => {
-                exchanges.push((begun, Box::pin(exchange(config, begun, tell.clone()))));
+                let line = Line { number: begun, tell: tell.clone(), previous: None, pace: *pace, repeats, has_repeated: false };
+                exchanges.push((begun, Box::pin(exchange(config, line))));
                 next = Instant::now() + pace.pause(begun);
                 begun = begun.saturating_add(1);
                 continue;
@@ -144,7 +166,7 @@ pub(super) async fn login(
             }
             Err(Setback::Silent) => continue,
             Err(Setback::StartedOver) => {
-                next = Instant::now();
+                (next, repeats) = (Instant::now(), 0);
                 continue;
             }
             Err(Setback::Unreachable(error)) => {
@@ -249,11 +271,7 @@ pub(super) fn privilege_too_low(settings: &Settings, said: &str) -> Failure {
 }
 
 /// One whole exchange, from nothing to keys.
-async fn exchange(
-    config: &IpmiConfig,
-    number: u32,
-    tell: mpsc::UnboundedSender<News>,
-) -> Result<Session, Setback> {
+async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<Session, Setback> {
     let secrets = rakp::random::<21>().map_err(|_| Setback::NoRandomness)?;
     let [tag, i0, i1, i2, i3, console_random @ ..] = *secrets;
     let settings = &config.settings;
@@ -268,7 +286,6 @@ async fn exchange(
         console_random,
     };
     let socket = connected(settings.address).await?;
-    let mut line = Line { number, tell, previous: None };
 
     let request = rmcp::frame_login(Payload::OpenSessionRequest, &login.open_session());
     let parse = |body: &[u8]| login.opened(body);
@@ -294,7 +311,11 @@ async fn exchange(
     let request = rmcp::frame_login(Payload::Rakp3, &login.message_3(bmc_session, &challenge));
     let parse = |body: &[u8]| login.finished(bmc_session, &challenge, body);
     let half_open = HalfOpen { socket: session.socket(), give_up: &give_up };
-    line.ask(session.socket(), At::Message4, &request, Payload::Rakp4, parse).await?;
+    match line.ask(session.socket(), At::Message4, &request, Payload::Rakp4, parse).await {
+        // A BMC that has taken message 3 does not send message 4 again. Its first answer in the session proves the same keys.
+        Err(Setback::Silent) if line.repeats > 0 => {}
+        finished => finished?,
+    }
     half_open.goes_on();
     Ok(session)
 }
@@ -323,10 +344,14 @@ struct Line {
     tell: mpsc::UnboundedSender<News>,
     /// The answer to the step before.
     previous: Option<(Payload, Vec<u8>)>,
+    pace: Pace,
+    /// How often each step of RAKP may be repeated.
+    repeats: u32,
+    has_repeated: bool,
 }
 
 impl Line {
-    /// Sends one request once, and passes over whatever is no answer to it. Nothing vouches for a denial, so it stands only
+    /// Sends one request, and passes over whatever is no answer to it. Nothing vouches for a denial, so it stands only
     /// if nothing better follows.
     async fn ask<T>(
         &mut self,
@@ -336,7 +361,8 @@ impl Line {
         answer: Payload,
         parse: impl Fn(&[u8]) -> Result<T, Step>,
     ) -> Result<T, Setback> {
-        let sent = Instant::now();
+        let mut sent = Instant::now();
+        let mut repeats = if at == At::OpenSession { 0 } else { self.repeats };
         socket.send(request).await?;
         self.tell(News::Asked(at));
         let mut until = sent + STEP_LIMIT;
@@ -344,22 +370,32 @@ impl Line {
         let mut setback = Setback::Silent;
         let mut started_over = false;
         loop {
-            let Ok(received) = time::timeout_at(until, socket.recv(&mut buffer)).await else {
-                return Err(setback);
+            let again = Some(sent + self.pace.pause(0)).filter(|again| repeats > 0 && *again < until);
+            let Ok(received) = time::timeout_at(again.unwrap_or(until), socket.recv(&mut buffer)).await else {
+                if again.is_none() {
+                    return Err(setback);
+                }
+                (sent, repeats, self.has_repeated) = (Instant::now(), repeats - 1, true);
+                socket.send(request).await?;
+                if repeats == 0 && at == At::Message4 {
+                    until = sent + self.pace.pause(0);
+                }
+                continue;
             };
             let datagram = buffer.get(..received?).unwrap_or_default();
             started_over |= self.answers_the_previous_step_anew(datagram);
             let body = rmcp::parse_login(answer, datagram);
             match body.map_err(Step::from).and_then(&parse) {
                 Ok(value) => {
+                    self.pace = Pace(Some(self.pace.0.unwrap_or_default().max(sent.elapsed())));
                     self.tell(News::Answered(at, self.number, sent.elapsed()));
                     self.previous = body.ok().map(|body| (answer, body.to_vec()));
                     return Ok(value);
                 }
                 Err(Step::Ignore(ignored)) => self.tell(News::PassedOver(ignored)),
-                Err(Step::Denied(_)) if started_over => return Err(Setback::StartedOver),
+                Err(Step::Denied(_)) if started_over || self.has_repeated => return Err(Setback::StartedOver),
                 Err(Step::Denied(denied)) => {
-                    setback = Setback::Denied(at, denied);
+                    (setback, repeats) = (Setback::Denied(at, denied), 0);
                     until = until.min(Instant::now() + DENIAL_WAIT);
                 }
             }

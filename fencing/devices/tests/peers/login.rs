@@ -303,6 +303,35 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
     }
 }
 
+/// Each further Open Session is a chance to lose its answer, and with it a slot of the BMC.
+#[tokio::test]
+#[ignore = "needs openipmi"]
+async fn a_check_opens_no_second_session_because_a_later_answer_is_lost() {
+    // The payload types of RAKP messages 2 and 4.
+    for lost in [0x13, 0x15] {
+        let (bmc, mut losses) = (Bmc::sim(), 0..2);
+        let (opens, opened) = std::sync::mpsc::channel();
+        let mut is_open = false;
+        let rule = move |way, datagram: &[u8]| match (way, datagram[5]) {
+            (Direction::FromBmc, kind) if kind == lost && losses.next().is_some() => vec![],
+            (Direction::FromBmc, 0x11) => {
+                is_open = true;
+                vec![datagram.to_vec()]
+            }
+            (Direction::ToBmc, 0x10) => {
+                opens.send(is_open).unwrap();
+                vec![datagram.to_vec()]
+            }
+            (Direction::FromBmc | Direction::ToBmc, _) => vec![datagram.to_vec()],
+        };
+        let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
+        let user = (USER, PASSWORD);
+        let config = config(proxy.address, CipherSuite::Suite3, user, None, Privilege::Operator, GUID);
+        Ipmi::new(config).prove_within(DEADLINE).await.unwrap();
+        assert_eq!(opened.try_iter().filter(|was_open| *was_open).count(), 0, "{lost:#x}");
+    }
+}
+
 /// The login and the three questions after it take longer than one `deadline`.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
