@@ -7,6 +7,7 @@ passed=0 failed=0
 rule() {
     sentence=$1 pattern=$2 except=$3
     shift 3
+    ls -d "$@" >/dev/null || exit 1
     if grep -rnE --include='*.rs' -e "$pattern" "$@" | grep -vE "^[^:]*($except)[^:]*:"; then
         echo "FAIL $sentence"
         failed=$((failed + 1))
@@ -20,6 +21,16 @@ rule "only agent/libvirt names a guest to virsh" '--domain[" ]' "agent/libvirt/|
 rule "only agent/drbd reads the state of DRBD" '"/proc/drbd"' "agent/drbd/|$tests" agent
 rule "only agent/postgres names the files of its configuration" '"(postgresql\.auto\.conf|start\.conf|conf\.d/palisade-slots\.conf)"' \
     "agent/postgres/|$tests" agent
+rule "only agent/libvirt reads the XML of a guest" 'roxmltree' "agent/libvirt/|/import/|/ocf\.rs|guests/src/needs\.rs" agent
+rule "only tasks.rs sends a task to another host" '"remote"' "src/tasks\.rs|$tests" agent/cli
+rule "only UpsStatus reads the status of a UPS" '"(OB|LB|FSD)"' 'probe/upsc\.rs' agent
+rule "no program is run to delete files" '(new\(|\[)"(rm|shred|wipefs|lvremove|pg_dropcluster)"|--remove-all' "/podman\.rs|$tests" agent
+# SAFE-14: agent/DESTROYING.md names each file that has another program destroy something, and each check of ownership.
+listed=$(grep -oE '[a-z_/]+\.rs' agent/DESTROYING.md | sort -u | paste -sd '|')
+rule "DESTROYING.md lists what other programs destroy" \
+    '"(blkdiscard|create-md|invalidate|--discard-my-data|pg_rewind|forget|unlock|expire|undefine|snapshot-delete|checkpoint-delete)"|drop table|select pg_drop_replication_slot\(\$' \
+    "$listed|$tests" agent
+rule "DESTROYING.md lists each check of ownership" 'impl.* (destroy::)?Owner for' "$listed" agent
 rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' agent fencing witness tests
 rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen)\b' "$tests" agent
 rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent

@@ -6,11 +6,13 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, Progress};
+use palisade_client::size;
 use palisade_client::{SOCKET, Status};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
-use palisade_jobs::backup::{BackupHere, size};
+use palisade_jobs::backup::BackupHere;
 use palisade_jobs::start::{start, unit};
 use palisade_jobs::{Job, RunsHere};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::files::{CONFIG, configuration};
@@ -139,9 +141,7 @@ fn wait_for(files: &JobFiles<'_>, state: &str) {
     if files.runs() {
         eprintln!("{} {state}. The command waits for its end", files.0);
     }
-    while files.runs() {
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
+    wait::within(Duration::MAX, POLL_INTERVAL, || !files.runs());
 }
 
 /// Waits while a host saves this workload, because a move would end the backup.
@@ -163,9 +163,7 @@ pub(crate) fn wait_for_backups(workload: &str) {
                 backup.name
             );
         }
-        while runs() {
-            std::thread::park_timeout(POLL_INTERVAL * 5);
-        }
+        wait::within(Duration::MAX, POLL_INTERVAL * 5, || !runs());
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_client::SOCKET;
 use palisade_client::status::Status;
 use palisade_core::record::AlarmCode;
+use palisade_os::wait;
 
 use crate::command::print;
 use crate::socket;
@@ -40,7 +41,7 @@ impl Running {
                     status.workloads.iter().find(|one| names.contains(&one.name) && one.part.is_some());
                 match changing {
                     Some(_) if begun.elapsed() < TIMEOUT => {
-                        std::thread::park_timeout(POLL_INTERVAL);
+                        wait::pause(POLL_INTERVAL);
                         continue;
                     }
                     Some(workload) => print(&format!(

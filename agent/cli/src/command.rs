@@ -15,7 +15,7 @@ pub(crate) use palisade_client::span;
 /// options, whose comment is its help, and `run` is its work.
 macro_rules! commands {
     ($( $name:ident($file:ident), )+) => {
-        $( mod $file; )+
+        $( pub(crate) mod $file; )+
 
         #[derive(Debug, clap::Subcommand)]
         pub(super) enum Command {

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use palisade_client::drills::{Drill, DrillEvent, DrillKind, DrillVerdict, Fault};
 use palisade_client::notes::NoteHead;
+use palisade_client::time::shown_ms;
 use palisade_client::{OrderBody, SOCKET};
 use palisade_jobs::drill::{self, outlook};
 use palisade_jobs::notes;
-use palisade_jobs::time::shown_ms;
+use palisade_os::wait;
 use serde::de::DeserializeOwned;
 
 use crate::command::{Ended, Failure, print, table};
@@ -68,7 +69,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }
     while options.wait && outlook.objections.is_empty() && !outlook.backups.is_empty() {
-        std::thread::park_timeout(POLL_INTERVAL * 10);
+        wait::pause(POLL_INTERVAL * 10);
         outlook = look()?;
     }
     orders::send(socket, kind.verb(), &OrderBody::new(about, options.reason.as_deref().unwrap_or_default()))?;
@@ -108,7 +109,7 @@ pub(crate) fn follow<T: DeserializeOwned>(
             }
             Err(_) => {}
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        wait::pause(POLL_INTERVAL);
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) use palisade_client::effect::Effect;
 use palisade_client::effect::{EFFECT_TIMEOUT, Progress};
 use palisade_client::status::{MigrationStatus, Status};
 use palisade_client::{SOCKET, jobs};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::{socket, terminal};
@@ -68,7 +69,7 @@ impl Waiting {
             if late && !std::mem::replace(&mut told, true) {
                 eprintln!("{last}. The command waits. Ctrl-C ends the command, and not the order");
             }
-            std::thread::park_timeout(if has_bar { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
+            wait::pause(if has_bar { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(Failure::failed(format!(

@@ -7,7 +7,8 @@ use palisade_client::NO_UNIT;
 use serde::{Deserialize, Serialize};
 
 use super::command::Failure;
-use super::hosts::{Hosts, PALISADE, together};
+use super::hosts::{Hosts, together};
+use super::tasks;
 
 /// The facts that a host reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +48,7 @@ pub(crate) fn look_at<'a>(
     hosts: &Hosts,
     units: impl IntoIterator<Item = &'a str>,
 ) -> Result<Vec<HostFacts>, Failure> {
-    let words: Vec<&str> = [PALISADE, "remote", "look", "--"].into_iter().chain(units).collect();
-    let answers = hosts.everywhere(&words, b"")?;
-    answers.iter().map(|answer| serde_json::from_slice(answer).map_err(Failure::unreadable)).collect()
+    hosts.ask_all(&tasks::look(&units.into_iter().collect::<Vec<_>>()))
 }
 
 /// Fails with the hosts on which systemd cannot start an agent. No workload must be stopped for an agent that does not start.

@@ -18,8 +18,10 @@ use palisade_agent::run::in_force;
 use palisade_client::SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
+use palisade_os::destroy::{Owner as _, Private};
 
 use crate::command::Failure;
+use crate::tasks::Task;
 
 /// The program of this release, by its name on every host.
 pub(crate) const PALISADE: &str = "palisade";
@@ -27,8 +29,6 @@ pub(crate) const PALISADE: &str = "palisade";
 const SSH_FAILED: i32 = 255;
 /// The exit status of a shell if there is no such program.
 const NOT_FOUND: i32 = 127;
-/// The beginning of the reason why a host cannot run [`PALISADE`].
-const NOT_INSTALLED: &str = "the package `palisade` is not installed";
 /// An administrator who may not log in as root uses sudo.
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 
@@ -38,6 +38,12 @@ pub(crate) struct Host {
     pub(crate) name: String,
     /// The destination for ssh. `None`: this host.
     pub(crate) at: Option<String>,
+}
+
+impl Host {
+    fn destination(&self) -> &str {
+        self.at.as_deref().unwrap_or(&self.name)
+    }
 }
 
 /// Hosts that answer and have this release.
@@ -100,9 +106,9 @@ impl Hosts {
         if !nix::unistd::geteuid().is_root() {
             return Err(Failure::failed("only root may run this command. Run the same command with sudo"));
         }
-        let sockets = PathBuf::from(format!("/run/palisade-ssh-{}", std::process::id()));
+        let sockets = PathBuf::from(format!("/run/.palisade-ssh-{}", std::process::id()));
         // An interrupted command of the same process number has left its own.
-        drop(std::fs::remove_dir_all(&sockets));
+        drop(Private.remove_all(&sockets));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&sockets);
         made.map_err(|error| Failure::failed(format!("{}: {error}", sockets.display())))?;
         let (mut hosts, mut faults) =
@@ -137,13 +143,16 @@ impl Hosts {
                 Err(why) => by_ssh(self)
                     .map_err(|also| format!("the agents cannot pass the files on ({why}), and {also}")),
             },
-            Purpose::SetUp { yes } => match by_ssh(self) {
-                Err(why) if why.starts_with(NOT_INSTALLED) => {
-                    installing::install(self, host, yes).map_err(|also| format!("{why}. {also}"))?;
-                    by_ssh(self)
-                }
-                version => version,
-            },
+            Purpose::SetUp { yes } => {
+                let output = self.first_output(host, &[PALISADE, "--version"])?;
+                let is_missing = lacks_package(&output);
+                answer(host.destination(), output).or_else(|why| match is_missing {
+                    true => installing::install(self, host, yes)
+                        .map_err(|also| format!("{why}. {also}"))
+                        .and_then(|()| by_ssh(self)),
+                    false => Err(why),
+                })
+            }
         }
     }
 
@@ -164,13 +173,17 @@ impl Hosts {
 
     /// The first command on another host, by which ssh opens its connection.
     pub(crate) fn connect(&self, host: &Host, words: &[&str]) -> Result<Vec<u8>, String> {
-        let at = host.at.as_deref().unwrap_or(&host.name);
+        answer(host.destination(), self.first_output(host, words)?)
+    }
+
+    fn first_output(&self, host: &Host, words: &[&str]) -> Result<Output, String> {
+        let at = host.destination();
         let errors = self.sockets.join("errors");
         // The connection outlives this command and would keep a pipe open.
         let asked = File::create(&errors)
             .and_then(|file| self.ssh(at, words).stdin(Stdio::null()).stderr(file).output())
             .map_err(|error| format!("cannot run ssh: {error}. Install the package openssh-client"))?;
-        answer(at, Output { stderr: std::fs::read(&errors).unwrap_or_default(), ..asked })
+        Ok(Output { stderr: std::fs::read(&errors).unwrap_or_default(), ..asked })
     }
 
     fn ssh(&self, at: &str, words: &[&str]) -> Command {
@@ -209,7 +222,7 @@ impl Hosts {
             let _ = pipe.write_all(input);
         }
         let output = running.wait_with_output().map_err(|error| error.to_string())?;
-        answer(host.at.as_deref().unwrap_or(&host.name), output)
+        answer(host.destination(), output)
     }
 
     /// Runs a command on several hosts at once. The results are in the order of the hosts.
@@ -217,31 +230,56 @@ impl Hosts {
         &self,
         hosts: impl IntoIterator<Item = &'a Host>,
         words: &[&str],
-        input: &[u8],
-    ) -> Vec<(&'a Host, Result<Vec<u8>, String>)> {
-        std::thread::scope(|scope| {
-            let running: Vec<_> = hosts
-                .into_iter()
-                .map(|host| (host, scope.spawn(move || self.run(host, words, input))))
-                .collect();
-            let ended = running.into_iter().map(|(host, thread)| {
-                (host, thread.join().unwrap_or_else(|_| Err("an internal error interrupted the command for this host. Run the command again".to_owned())))
-            });
-            ended.collect()
-        })
+    ) -> Answers<'a, Vec<u8>> {
+        at_once(hosts, |host| self.run(host, words, b""))
     }
 
-    /// Runs a command on all hosts, each of which must succeed.
-    pub(crate) fn everywhere(&self, words: &[&str], input: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
-        let (mut answers, mut faults) = (Vec::new(), Vec::new());
-        for (host, done) in self.each(&self.all, words, input) {
-            match done {
-                Ok(answer) => answers.push(answer),
-                Err(why) => faults.push(format!("{}: {why}", host.name)),
-            }
-        }
-        if faults.is_empty() { Ok(answers) } else { Err(together(&faults)) }
+    /// Has a host carry a task out. The failure names the host.
+    pub(crate) fn ask<A>(&self, host: &Host, task: &Task<A>) -> Result<A, Failure> {
+        let answer = task.by(|words, input| self.run(host, words, input));
+        answer.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))
     }
+
+    /// Has several hosts carry a task out at once. The results are in the order of the hosts.
+    pub(crate) fn ask_each<'a, A: Send>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a Host>,
+        task: &Task<A>,
+    ) -> Answers<'a, A> {
+        at_once(hosts, |host| task.by(|words, input| self.run(host, words, input)))
+    }
+
+    /// Has all hosts carry a task out, each of which must succeed.
+    pub(crate) fn ask_all<A: Send>(&self, task: &Task<A>) -> Result<Vec<A>, Failure> {
+        all_succeed(self.ask_each(&self.all, task))
+    }
+}
+
+/// Each host with its answer, or with the reason why it has none.
+type Answers<'a, A> = Vec<(&'a Host, Result<A, String>)>;
+
+fn at_once<'a, A: Send>(
+    hosts: impl IntoIterator<Item = &'a Host>,
+    work: impl Fn(&Host) -> Result<A, String> + Sync,
+) -> Answers<'a, A> {
+    let interrupted =
+        |_| Err("an internal error interrupted the command for this host. Run the command again".to_owned());
+    std::thread::scope(|scope| {
+        let running: Vec<_> = hosts.into_iter().map(|host| (host, scope.spawn(|| work(host)))).collect();
+        running.into_iter().map(|(host, thread)| (host, thread.join().unwrap_or_else(interrupted))).collect()
+    })
+}
+
+/// Fails with each host that has no answer.
+pub(crate) fn all_succeed<A>(results: Answers<'_, A>) -> Result<Vec<A>, Failure> {
+    let (mut answers, mut faults) = (Vec::new(), Vec::new());
+    for (host, result) in results {
+        match result {
+            Ok(answer) => answers.push(answer),
+            Err(why) => faults.push(format!("{}: {why}", host.name)),
+        }
+    }
+    if faults.is_empty() { Ok(answers) } else { Err(together(&faults)) }
 }
 
 impl Drop for Hosts {
@@ -259,7 +297,7 @@ impl Drop for Hosts {
                     .status(),
             );
         }
-        drop(std::fs::remove_dir_all(&self.sockets));
+        drop(Private.remove_all(&self.sockets));
     }
 }
 
@@ -330,11 +368,9 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
                 "the user of ssh is not root, and sudo is not installed on {host}. Let ssh log in as root"
             )
         }
-        code if (code == Some(NOT_FOUND) && !said.contains("apt-get") && !said.contains("dnf"))
-            || said.contains("palisade: command not found") =>
-        {
+        _ if lacks_package(&output) => {
             format!(
-                "{NOT_INSTALLED} on {host}. Install it with `apt install palisade` or `dnf install palisade`"
+                "the package `palisade` is not installed on {host}. Install it with `apt install palisade` or `dnf install palisade`"
             )
         }
         _ if said.contains("sudo: ") => {
@@ -343,6 +379,14 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
         _ if said.is_empty() => output.status.to_string(),
         _ => said,
     })
+}
+
+/// Whether a shell or sudo has not found [`PALISADE`].
+fn lacks_package(output: &Output) -> bool {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let is_other_program = ["apt-get", "dnf", "sudo: not found"].iter().any(|other| errors.contains(other));
+    (output.status.code() == Some(NOT_FOUND) && !is_other_program)
+        || errors.contains("palisade: command not found")
 }
 
 /// What a command has written to its standard error.

@@ -6,7 +6,6 @@ mod command;
 mod backups;
 mod changed_parts;
 mod commands;
-mod database;
 mod drills;
 mod effect;
 mod facts;
@@ -29,10 +28,10 @@ mod signature;
 mod socket;
 mod staged;
 mod suggestion;
+mod tasks;
 mod terminal;
 mod this_host;
 mod time;
-mod upgrade;
 
 use std::process::ExitCode;
 

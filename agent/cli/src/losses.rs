@@ -8,6 +8,7 @@ use palisade_agent::run::{RUN_DIR, in_force};
 use palisade_agent::workload::{Options, obstacles};
 use palisade_client::Status;
 use palisade_core::config::{Cluster, Device, Host};
+use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Failure;
@@ -119,7 +120,7 @@ pub(crate) fn not_armed(cluster: &Cluster) -> Option<Vec<String>> {
         if said.is_empty() != expected || Instant::now() > end {
             return Some(said);
         }
-        std::thread::park_timeout(LOOK_EVERY);
+        wait::pause(LOOK_EVERY);
     }
 }
 

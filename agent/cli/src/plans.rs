@@ -44,7 +44,10 @@ impl Choice {
     pub(crate) fn point(&self) -> Result<Option<RestorePoint>, Failure> {
         let snapshot = self.snapshot.as_ref().map(|id| format!("{} {id}", RestorePoint::SNAPSHOT));
         let typed = snapshot.as_ref().or(self.at.as_ref());
-        typed.map(|text| plan::point::typed(text, SystemTime::now())).transpose().map_err(Failure::usage)
+        typed
+            .map(|text| palisade_client::time::point::typed(text, SystemTime::now()))
+            .transpose()
+            .map_err(Failure::usage)
     }
 }
 
@@ -82,7 +85,7 @@ fn ask_time(question: &str) -> Result<Option<RestorePoint>, Failure> {
         if typed.is_empty() {
             break;
         }
-        match plan::point::typed(&typed, SystemTime::now()) {
+        match palisade_client::time::point::typed(&typed, SystemTime::now()) {
             Ok(point) if terminal::agrees(&format!("Type yes to restore {}: ", point.words()))? => {
                 return Ok(Some(point));
             }

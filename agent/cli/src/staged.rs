@@ -10,6 +10,8 @@ use palisade_client::guests::is_volume;
 use palisade_core::config::part::{HandOver, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
+use palisade_os::destroy::{Made, Owner as _, free_name};
+use palisade_os::file::{self, Access, Survives};
 use palisade_os::staged::StagedFile;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -35,6 +37,9 @@ pub(crate) struct Staged {
 /// replaced, and what may keep a workload from starting here.
 pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, Failure> {
     let (mut notes, mut lent) = (Vec::new(), Vec::new());
+    let named = in_force().map(|used| parcel::files(used.cluster()));
+    let is_unnamed =
+        |path: &Path| named.as_ref().is_some_and(|named| named.iter().all(|(one, _)| one != path));
     for file in files {
         let staged = StagedFile::of(file.path);
         staged.clear();
@@ -53,6 +58,8 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
                 let new = staged.stage(file.content, mode).map_err(|error| failed(file.path.display(), &error))?;
                 if there.is_none() && file.path != config {
                     lent.push((new, file.path));
+                } else if let Some(there) = there.filter(|_| file.path != config && is_unnamed(file.path)) {
+                    notes.extend(keep_copy(file.path, &there)?);
                 }
             }
         }
@@ -63,8 +70,25 @@ pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, 
     }
     let (doubts, faults) = files.last().map(judged).unwrap_or_default();
     notes.extend(doubts);
-    lent.iter().for_each(|(_, path)| drop(fs::remove_file(path)));
+    lent.iter().for_each(|(new, path)| drop(Made::at(new).and_then(|made| made.remove(path))));
     if faults.is_empty() { Ok(notes) } else { Err(Failure::usage(faults.join("\npalisade: "))) }
+}
+
+/// SAFE-14: a file that the running configuration does not name may be an administrator's. Returns a note, unless a push that was rejected has
+/// kept the file already.
+fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, Failure> {
+    let first = path.with_added_extension("previous");
+    if fs::read(&first).map(Zeroizing::new).is_ok_and(|kept| *kept == content) {
+        return Ok(None);
+    }
+    let kept = free_name(&first);
+    file::replace(&kept, content, Access::Private, Survives::PowerFailure)
+        .map_err(|error| failed(kept.display(), &error))?;
+    Ok(Some(format!(
+        "{} exists already with another content, which is kept as {}",
+        path.display(),
+        kept.display()
+    )))
 }
 
 /// The treatment of a file that another host has sent.

@@ -86,11 +86,14 @@ pub(crate) fn answer_of(program: &str, arguments: &[&str]) -> Result<String, Str
 
 /// A property of a unit, such as `ActiveState`. `None`: systemd does not run on this host.
 pub(crate) fn unit_property(unit: &str, property: &str) -> Result<Option<String>, String> {
-    // `sd_booted(3)`.
-    let has_systemd = Path::new("/run/systemd/system").is_dir();
     answer_of("systemctl", &["show", "-P", property, "--", unit])
         .map(Some)
-        .or_else(|why| if has_systemd { Err(why) } else { Ok(None) })
+        .or_else(|why| if has_systemd() { Err(why) } else { Ok(None) })
+}
+
+/// `sd_booted(3)`.
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
 }
 
 /// The configuration without the parts of workloads that exist only at the other site.
@@ -112,13 +115,19 @@ pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOver)>, S
     Ok(running)
 }
 
-/// Whether a part runs on this host now. Most programs also fail if the part does not exist, so their exit status says nothing.
+/// Whether a part runs on this host now. A program that is not installed runs nothing.
 pub(crate) fn runs(HandOver { what, ask: question, runs, file, .. }: &HandOver) -> Result<bool, String> {
     let question: Vec<&str> = question.iter().map(String::as_str).collect();
     let Some((program, arguments)) = question.split_first() else { return Ok(false) };
     let unknown = |why| format!("this host cannot tell whether {what} runs: {why}");
     let Some(output) = ask(program, arguments).map_err(unknown)? else { return Ok(false) };
-    if output.status.code().is_none() {
+    // `systemctl is-active` also fails for a unit that does not run, but then prints its state.
+    let has_failed = match *program {
+        "systemctl" => output.stdout.trim().is_empty() && has_systemd(),
+        "podman" => !output.status.success(),
+        _ => false,
+    };
+    if has_failed || output.status.code().is_none() {
         return Err(unknown(format!("{program}: {}", output.status)));
     }
     let has_file = || file.as_ref().is_some_and(|file| Path::new(file).exists());

@@ -215,7 +215,7 @@ mod tests {
         fs::write(&path, r#"{"format":2}"#).unwrap();
         let error = read().unwrap_err().to_string();
         assert!(error.starts_with(path.to_str().unwrap()) && error.contains("format 2"), "{error}");
-        fs::remove_file(path).unwrap();
+        palisade_testing::remove_file(path).unwrap();
     }
 
     /// Golden: nothing of such a document is lost, and only the number is added.

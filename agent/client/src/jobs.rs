@@ -13,6 +13,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
 pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -326,7 +327,7 @@ impl JobFiles<'_> {
     /// Whether an operator wants this run. The next run is an ordinary one again.
     #[must_use]
     pub fn take_asked(&self) -> bool {
-        fs::remove_file(self.file(RUNS, "asked")).is_ok()
+        self.is_asked() && Private.remove(&self.file(RUNS, "asked")).is_ok()
     }
 
     /// What a run has noted as to be removed.
@@ -347,7 +348,7 @@ impl JobFiles<'_> {
         make_dir(RESULTS)?;
         match leftovers {
             [] if !path.exists() => return Ok(()),
-            [] => fs::remove_file(&path).map_err(|error| at(&path, error))?,
+            [] => Private.remove(&path).map_err(|error| at(&path, error))?,
             _ => replace(&path, &serde_json::to_vec(leftovers)?, Survives::PowerFailure)?,
         }
         File::open(RESULTS)?.sync_all()
@@ -491,6 +492,6 @@ mod tests {
         assert!(!take(&open()), "only one has it");
         drop(first);
         assert!(!is_locked(&path));
-        fs::remove_file(path).unwrap();
+        palisade_testing::remove_file(path).unwrap();
     }
 }

@@ -24,6 +24,7 @@ pub mod readiness;
 mod restore_point;
 pub mod routes;
 pub mod statement;
+pub mod time;
 pub mod tokens;
 pub mod verdict;
 pub mod versions;
@@ -36,7 +37,7 @@ pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
-pub use words::{all_of, command_line, plain, seconds, span};
+pub use words::{all_of, command_line, one_line, plain, seconds, size, span};
 
 /// The socket on which the agent listens.
 pub const SOCKET: &str = "/run/palisade/agent.sock";

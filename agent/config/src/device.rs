@@ -77,6 +77,20 @@ pub struct Device {
 }
 
 impl Device {
+    /// Whether the fence of a host has come to its isolation: at once in a race, or where its level comes first; else once every level of power
+    /// before it has failed. `devices` are those of the host, and `power_failed` is the last level of power that has failed.
+    #[must_use]
+    pub fn isolation_begins(devices: &[&Self], power_failed: Option<u8>) -> bool {
+        let (power, isolating): (Vec<&Self>, Vec<&Self>) =
+            devices.iter().partition(|device| device.effect == Effect::Power);
+        let Some(first) = isolating.iter().map(|device| device.level).min() else { return false };
+        let is_due = match power.iter().map(|device| device.level).filter(|level| *level < first).max() {
+            Some(last) => power_failed >= Some(last),
+            None => !power.is_empty() || power_failed.is_some(),
+        };
+        is_due || isolating.iter().any(|device| device.race)
+    }
+
     /// This device in the plan of a fence. `read_on`: it has reported `on` when it was last asked.
     #[must_use]
     pub fn planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {

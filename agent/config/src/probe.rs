@@ -37,6 +37,7 @@ use read::At;
 pub(crate) use check::CHECK;
 pub(crate) use read::PROBES_MAX;
 pub(crate) use read::{Has, RawProbe, SETTINGS, TABLE};
+pub use upsc::UpsStatus;
 
 /// A kind: its settings, how they are read and checked, and what a sample means.
 pub(crate) trait Kind: Sized {

@@ -7,6 +7,7 @@ use std::path::Path;
 use palisade_client::copies::COPY_FILE as FILE;
 use palisade_client::format::COPY_FILE;
 use palisade_core::action::CopyReport;
+use palisade_os::destroy::Owner;
 use palisade_proto::copies::{CopyState, SyncSet};
 use palisade_proto::{HostId, Incarnation, LifeName};
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,15 @@ pub(crate) struct CopyFile {
     /// The files are complete, so the data program can start and read the rest of its log. A copy that is being made is not.
     pub(crate) is_made: bool,
     pub(crate) register: SyncSet,
+}
+
+/// Owns the file with this name in a folder of data, also if it is damaged.
+struct OwnCopyFile;
+
+impl Owner for OwnCopyFile {
+    fn owns(&self, path: &Path) -> bool {
+        path.ends_with(FILE)
+    }
 }
 
 impl CopyFile {
@@ -61,9 +71,7 @@ impl CopyFile {
     pub(crate) fn remove(folder: &Path) -> Result<(), String> {
         let path = folder.join(FILE);
         COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
-        if path.exists() {
-            fs::remove_file(&path).map_err(at(&path))?;
-        }
+        OwnCopyFile.remove(&path).map_err(at(&path))?;
         sync_folder(folder)
     }
 

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_drbd::{Connection, Disk, State};
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::HostId;
 
 use crate::copy_file::CopyFile;
@@ -469,7 +470,7 @@ impl Drop for Drbd {
     fn drop(&mut self) {
         if self.is_listening {
             self.peer.close(&self.resource.name);
-            drop(std::fs::remove_file(minors_file(&self.socket())));
+            drop(Private.remove(&minors_file(&self.socket())));
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Files and disks, with errors that name them.
 
+use std::fs;
 use std::path::Path;
-use std::{fs, io};
 
+pub(crate) use palisade_os::file::at;
 use palisade_os::file::{self, Access, Survives};
 
 /// The new content survives a power failure.
@@ -15,11 +16,6 @@ pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32) -> Result<(),
 
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), String> {
     file::sync_folder(folder).map_err(at(folder))
-}
-
-pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> String {
-    let path = path.display().to_string();
-    move |error| format!("{path}: {error}")
 }
 
 /// The room on the disk of this folder.

@@ -1,6 +1,8 @@
 //! Keeps this host's copy of a workload's data, as the agent orders it. The agent starts this program by `palisade keep-copy` for each
 //! database, and by `palisade keep-drbd` for all DRBD resources together. Each kind of data has a module of its own that implements
 //! `Store`. The program and the data go on when the agent ends.
+//!
+//! `setup` and `upgrade` have the work of each host for `palisade copy setup` and `palisade copy upgrade`.
 
 mod copy_file;
 mod drbd;
@@ -9,6 +11,7 @@ mod keeper;
 mod link;
 mod own;
 mod postgres;
+pub mod setup;
 pub mod upgrade;
 
 use std::os::unix::process::CommandExt as _;
@@ -20,6 +23,8 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_core::config::part::OwnCopy;
+use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::wait::pause;
 use palisade_proto::HostId;
 
 use keeper::Store;
@@ -97,6 +102,13 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     command.spawn().map(drop).map_err(|error| error.to_string())
 }
 
+/// Whether a program keeps this database. Its socket stays if it is killed, and its lock does not.
+fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
+    let folder = Path::new(palisade_client::SOCKET).parent().unwrap_or(Path::new("/"));
+    let socket = palisade_client::copies::keeper_socket(folder, "postgres", &cluster.to_string());
+    std::fs::File::open(socket.with_added_extension("lock")).is_ok_and(|lock| lock.try_lock().is_err())
+}
+
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
 fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
     let path = palisade_client::copies::supervisor_lock(socket);
@@ -108,7 +120,7 @@ fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
     loop {
         let ended = keeper.status().map_err(|error| error.to_string())?;
         if ended.success() {
-            drop(std::fs::remove_file(socket));
+            drop(NoData.remove(socket));
             // A program that still copies data ends, too, and so does this process.
             return killpg(getpgrp(), Signal::SIGTERM)
                 .map(|()| ExitCode::SUCCESS)
@@ -174,10 +186,4 @@ pub fn become_user(name: &str) -> Result<(), String> {
 
 fn own_program() -> Result<PathBuf, String> {
     std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))
-}
-
-/// Waits for programs that tell nobody when they have changed.
-#[expect(clippy::disallowed_methods, reason = "no event tells that a data program has changed")]
-fn pause(time: Duration) {
-    std::thread::sleep(time);
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use palisade_client::copies::{CopyCommand, CopyMessage};
 use palisade_core::action::CopyReport;
+use palisade_os::destroy::{NoData, Owner as _};
 
 /// An agent that does not read for so long is gone.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
         return Err(format!("{}: another program already keeps this copy", path.display()));
     }
-    drop(fs::remove_file(path));
+    drop(NoData.remove(path));
     let bind = || -> std::io::Result<UnixListener> {
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
@@ -61,7 +62,7 @@ pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
 /// Removes a socket. The thread that waits at it gets a last connection, so that it can end.
 pub(crate) fn unbind(path: &Path) {
     drop(UnixStream::connect(path));
-    drop(fs::remove_file(path));
+    drop(NoData.remove(path));
 }
 
 /// Accepts agents at this socket, until nobody takes the events any more.

@@ -189,7 +189,7 @@ impl Postgres {
                 eprintln!("{}", done.what);
                 self.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
                 // It is there only after a scrub has found the old copy corrupt.
-                drop(std::fs::remove_file(self.server.config.join(CORRUPT_FILE)));
+                drop(self.server.remove_generated(CORRUPT_FILE));
                 self.details.kept_aside.extend(done.kept_aside);
                 (self.standby, self.problems) = (Standby::new(), Problems::default());
                 Ok(false)

@@ -1,57 +1,220 @@
-//! The file beside the data in a major upgrade of PostgreSQL. The data directory changes, and the history of takeovers goes on (SAFE-13).
+//! The work of each host in a major upgrade of PostgreSQL. `palisade copy upgrade` gives the tasks.
+//!
+//! A host deletes only a cluster that its record names as created by the upgrade, and never one that may have accepted writes.
 
-use std::path::Path;
+mod configuration;
+mod data;
+mod marks;
+mod places;
 
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use palisade_client::format::UPGRADE;
+use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file::{self, Access, Survives, at};
+use palisade_os::wait;
+use palisade_postgres::files::ServerMarks;
+use palisade_postgres::{Cluster, OWNER};
 use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use serde::{Deserialize, Serialize};
 
-use crate::copy_file::CopyFile;
+pub use data::analyze;
+use places::Places;
 
-fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
-    CopyFile::read(data, host, data.join("PG_VERSION").exists())
+/// It has a file for each workload.
+const RECORDS: &str = "/var/lib/palisade/upgrades";
+/// Twice the time in which PostgreSQL has to stop.
+const END_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// One upgrade, as all hosts know it. Each of its steps can be repeated, and may leave this process without the rights of root.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Upgrade {
+    /// Its name in cluster.toml.
+    pub workload: String,
+    /// The previous cluster.
+    pub old: Cluster,
+    /// The cluster with the new major version.
+    pub new: Cluster,
+    /// The host whose data is upgraded.
+    pub origin: String,
+    /// Whether pgBackRest saves the database.
+    pub has_backup: bool,
 }
 
-/// Marks the empty data in `new` as a partial copy. With its register, the host counts as one that has kept its disk, so the upgraded copy
-/// can also start after a reboot.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    CopyFile::new(host, CopyState::Partial, read(old, host)?.register).write(new)
+/// What this host has created for an upgrade. It is on the disk before the things that it names.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Record {
+    /// The upgrade that it is about.
+    pub upgrade: Upgrade,
+    places: Places,
+    /// The configuration names the new cluster, or has named it. So it may have writes.
+    is_reserved: bool,
 }
 
-/// Lets the upgraded data in `new` count as the data in `old` did.
-///
-/// # Errors
-/// The file cannot be written, or `old` is not the usable copy of a primary.
-pub fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    let file = read(old, host)?;
-    if file.state != CopyState::Usable || file.register.by.is_none_or(|by| by.host != host) {
-        return Err(format!("{} is not the data of the last primary", old.display()));
+impl Upgrade {
+    /// Fails if this host lacks the new version.
+    pub fn check_programs(&self) -> Result<(), String> {
+        let version = self.new.version;
+        match self.new.program_file("pg_upgrade").exists() {
+            true => Ok(()),
+            false => {
+                Err(format!("PostgreSQL {version} is not installed. Run `apt install postgresql-{version}`"))
+            }
+        }
     }
-    file.write(new)
+
+    /// Fails if the new cluster has no place on this host.
+    pub fn check_places(&self) -> Result<(), String> {
+        let (new, Cluster { version, name }) = (&self.new, &self.new);
+        if new.exists() {
+            return Err(format!(
+                "a PostgreSQL cluster {new} exists already. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
+            ));
+        }
+        if new.config_folder().exists() {
+            // `pg_dropcluster` leaves the files that it does not know.
+            let folder = new.config_folder();
+            return Err(format!(
+                "the folder {} is left from an earlier cluster. Remove it",
+                folder.display()
+            ));
+        }
+        Places::of(&self.old, new)?.check(&self.old)
+    }
+
+    /// Creates the new cluster, without the data.
+    pub fn create(&self) -> Result<(), String> {
+        let record =
+            Record { places: Places::of(&self.old, &self.new)?, upgrade: self.clone(), is_reserved: false };
+        record.write()?;
+        record.places.make_parents(&self.new)?;
+        become_owner()?;
+        data::initialise(&record, &record.places.data)?;
+        record.places.mark()?;
+        configuration::copy(&record)
+    }
+
+    /// Runs `pg_upgrade --check`. Returns what an operator has to know.
+    pub fn rehearse(&self) -> Result<Option<String>, String> {
+        data::rehearse(&self.record()?)
+    }
+
+    /// Notes that the configuration is about to name the new cluster.
+    pub fn reserve(&self, me: HostId) -> Result<(), String> {
+        let record = Record { upgrade: self.clone(), is_reserved: true, ..self.record()? };
+        record.new_cluster()?;
+        record.write()?;
+        become_owner()?;
+        marks::mark_empty(&self.old.data()?, &record.places.data, me)
+    }
+
+    /// Runs `pg_upgrade`. Returns what is left for an operator.
+    pub fn convert(&self, me: HostId) -> Result<Option<String>, String> {
+        let record = self.record()?;
+        if marks::is_usable(&record.places.data, me)? { Ok(None) } else { data::convert(&record, me) }
+    }
+
+    /// Whether the new cluster may have writes of its own. Fails if the previous cluster is gone.
+    pub fn may_have_writes(&self, me: HostId) -> Result<bool, String> {
+        let old = self.old.data().ok().filter(|data| data.join("PG_VERSION").exists());
+        let old =
+            old.ok_or_else(|| format!("PostgreSQL {} no longer exists, so there is no way back", self.old))?;
+        let record = self.record()?;
+        Ok(record.is_reserved && marks::may_have_writes(&old, &record.places.data, me)?)
+    }
+
+    /// Has the previous data of this host made anew.
+    pub fn outdate(&self, me: HostId) -> Result<(), String> {
+        become_owner().and_then(|()| marks::mark_outdated(&self.old.data()?, me))
+    }
+
+    /// Notes that the new cluster has no writes, and that the configuration no longer names it.
+    pub fn release(&self) -> Result<(), String> {
+        Record { upgrade: self.clone(), is_reserved: false, ..self.record()? }.write()
+    }
+
+    /// Deletes the new cluster.
+    pub fn remove(&self) -> Result<(), String> {
+        let (Self { workload, new, .. }, Some(record)) = (self, self.known()?) else { return Ok(()) };
+        if record.is_reserved {
+            return Err(format!(
+                "PostgreSQL {new} may be in use, so it stays. To return to the previous version, run `palisade copy upgrade back {workload}`"
+            ));
+        }
+        let own = record.new_cluster()?;
+        await_end(new)?;
+        own.remove_data()?;
+        own.remove_all(&new.config_folder()).map_err(at(&new.config_folder()))
+    }
+
+    /// Deletes the record.
+    pub fn forget(&self) -> Result<(), String> {
+        let path = Record::path(&self.workload);
+        Private.remove(&path).map_err(at(&path))
+    }
+
+    fn known(&self) -> Result<Option<Record>, String> {
+        Ok(Record::read(&self.workload)?.filter(|record| record.upgrade.new == self.new))
+    }
+
+    fn record(&self) -> Result<Record, String> {
+        let missing =
+            || format!("this host has not created PostgreSQL {}. Prepare the upgrade again", self.new);
+        self.known()?.ok_or_else(missing)
+    }
 }
 
-/// Lets a copy count as partial, so that it is made anew.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn mark_outdated(data: &Path, host: HostId) -> Result<(), String> {
-    mark_empty(data, data, host)
+/// The newest major version whose server this host has.
+pub fn newest_version() -> Option<u32> {
+    let entries = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let servers = entries.filter(|entry| entry.path().join("bin/postgres").exists());
+    servers.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).max()
 }
 
-/// Whether a host could start this data.
-///
-/// # Errors
-/// A later release has written the file.
-pub fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
-    Ok(read(data, host)?.state == CopyState::Usable)
+impl Record {
+    fn path(workload: &str) -> PathBuf {
+        Path::new(RECORDS).join(format!("{workload}.json"))
+    }
+
+    fn new_cluster(&self) -> Result<places::NewCluster<'_>, String> {
+        self.places.claim(&self.upgrade.new)
+    }
+
+    /// The upgrade of this workload that was prepared last.
+    pub fn read(workload: &str) -> Result<Option<Self>, String> {
+        UPGRADE.read(&Self::path(workload)).map_err(|error| error.to_string())
+    }
+
+    fn write(&self) -> Result<(), String> {
+        let path = Self::path(&self.upgrade.workload);
+        let write = || {
+            fs::create_dir_all(RECORDS)?;
+            file::replace(&path, &UPGRADE.encode(self)?, Access::Umask, Survives::PowerFailure)
+        };
+        write().map_err(at(&path))
+    }
 }
 
-/// Whether the data in `new` may have writes that `old` lacks. A new register is on the disk before each start.
+/// Waits until a cluster has stopped for good.
 ///
-/// # Errors
-/// A later release has written one of the files.
-pub fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
-    Ok(is_usable(new, host)? && read(new, host)?.register != read(old, host)?.register)
+/// The program that keeps a copy ends some time after the configuration has dropped its cluster. Until then, it may start the server.
+/// Afterwards, this process has the rights of the data's owner.
+pub fn await_end(cluster: &Cluster) -> Result<(), String> {
+    if !wait::within(END_TIMEOUT, POLL_INTERVAL, || {
+        !crate::has_keeper(cluster) && cluster.running().is_none()
+    }) {
+        return Err(format!("PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"));
+    }
+    become_owner()?;
+    // A killed server leaves this file. Debian's programs then ask the port, and take the server of the other version for this one.
+    let pid_file = cluster.setting("external_pid_file").ok().filter(|file| !file.is_empty());
+    pid_file.map_or(Ok(()), |file| ServerMarks.remove(file.as_ref()).map_err(at(file.as_ref())))
+}
+
+/// Root follows no link in the folders of PostgreSQL, which their owner can change.
+fn become_owner() -> Result<(), String> {
+    crate::become_user(OWNER)
 }

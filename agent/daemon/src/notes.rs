@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::format::{NOTE, Unreadable};
 use palisade_client::notes::{Note, NoteHead, Stored};
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -98,7 +99,7 @@ impl Notes {
             // A file that stays is found again at the next start, and removed with a later drill.
             heads
                 .extract_if(.., |head| head.drill() == oldest)
-                .for_each(|head| drop(fs::remove_file(self.file(&head.name))));
+                .for_each(|head| drop(Private.remove(&self.file(&head.name))));
         }
         self.publish(heads);
         Ok(Stored::Taken)

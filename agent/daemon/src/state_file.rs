@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use ring::digest;
 
@@ -82,10 +83,7 @@ impl StateFile {
 
     /// Nothing was ever saved.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        Private.remove(&self.path)
     }
 
     /// The file's bytes for this content.
@@ -187,7 +185,7 @@ mod tests {
                 "flipped at {at} (boot id at {boot:?})"
             );
         }
-        std::fs::remove_file(&file.path).unwrap();
+        palisade_testing::remove_file(&file.path).unwrap();
         std::fs::create_dir(&file.path).unwrap();
         assert!(matches!(file.load(), Err(LoadError::Read { .. })));
     }

@@ -238,7 +238,7 @@ mod tests {
             program.display()
         );
         fs::write(format!("/etc/systemd/system/{UNIT}"), text).unwrap();
-        drop(fs::remove_file(SAID));
+        drop(palisade_testing::remove_file(SAID));
         systemctl(&["daemon-reload"]);
         // Returns once the service has said that it is ready.
         systemctl(&["start", UNIT]);

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
 use palisade_libvirt::DomainRef;
+use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use serde::{Deserialize, Serialize};
 
 use crate::custody::Custody;
-use crate::definition::Definition;
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
 use crate::state::{FILE, LocalGuestState};
 use crate::{at, unique};
+use palisade_libvirt::definition::Definition;
 
 /// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
 const MARK: &str = ".palisade-shared-";
@@ -135,9 +136,7 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
 
 /// Removes the files that [`examine`] has made.
 pub fn unmark(candidate: &Candidate) {
-    let is_mark =
-        |path: &&PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(MARK));
-    candidate.marks.iter().filter(is_mark).for_each(|mark| drop(fs::remove_file(mark)));
+    candidate.marks.iter().for_each(|mark| drop(Private.remove(mark)));
 }
 
 /// Whether this host could start the guests that run on other hosts.
@@ -146,7 +145,7 @@ pub fn unmark(candidate: &Candidate) {
 /// A definition cannot be read.
 pub fn judge(candidates: &[Candidate]) -> Result<Vec<Fitness>, String> {
     let (host, has_libvirt) = (Host::default(), libvirt::list(&[]).is_ok());
-    let scratch = PathBuf::from(format!("/run/palisade-guest-{}.xml", std::process::id()));
+    let scratch = crate::scratch_file("xml");
     let judge = |candidate: &Candidate| {
         // NFS lists a folder anew when it is opened.
         let is_seen = |mark: &&PathBuf| fs::read_dir(mark.parent().unwrap_or(mark)).is_ok() && mark.exists();
@@ -163,7 +162,7 @@ pub fn judge(candidates: &[Candidate]) -> Result<Vec<Fitness>, String> {
         })
     };
     let judged = candidates.iter().map(judge).collect();
-    drop(fs::remove_file(scratch));
+    drop(Private.remove(&scratch));
     judged
 }
 
@@ -245,10 +244,10 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
         has_autostart = Some(saved.state.had_autostart);
         let _writing = custody.own.lock_writing()?;
         if !is_volume(&saved.folder) {
-            fs::remove_file(saved.folder.join(FILE)).map_err(at(&saved.folder))?;
+            saved.remove(&saved.folder.join(FILE)).map_err(at(&saved.folder))?;
             // These fail while other files are left.
             let folders = saved.folder.ancestors().take(1 + usize::from(guest.state.is_none()));
-            folders.for_each(|folder| drop(fs::remove_dir(folder)));
+            folders.for_each(|folder| drop(remove_empty_folder(folder)));
         }
     }
     custody.own.forget();

@@ -11,13 +11,14 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::guests::Guest;
 use palisade_core::guest::StatePlace;
+use palisade_os::destroy::Owner;
 
-use crate::definition::Definition;
 use crate::images::{self, Image};
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
 use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State, boot};
 use crate::unique;
+use palisade_libvirt::definition::Definition;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
 const TURNS_MAX: usize = 8;
@@ -36,6 +37,13 @@ pub(crate) struct Custody {
 pub(crate) struct Saved {
     pub(crate) folder: PathBuf,
     pub(crate) state: State,
+}
+
+/// Owns the file that was read as the state of this guest.
+impl Owner for Saved {
+    fn owns(&self, path: &std::path::Path) -> bool {
+        path == self.folder.join(crate::state::FILE)
+    }
 }
 
 impl Custody {

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
 use palisade_core::guest::GuestReading;
+use palisade_os::wait;
 
 use crate::custody::Custody;
 use crate::needs::Host;
@@ -100,7 +101,7 @@ pub fn run() -> Result<(), String> {
     spawn("hosts", move || cluster::follow(&asking))?;
     spawn("poll", move || {
         loop {
-            std::thread::park_timeout(POLL_INTERVAL);
+            wait::pause(POLL_INTERVAL);
             polling.measure_memory(|domain| locked(&polling.threads).contains_key(domain));
             polling.report_hanging();
         }

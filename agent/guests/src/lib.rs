@@ -8,7 +8,6 @@ pub mod adoption;
 pub mod backup;
 pub mod copying;
 mod custody;
-mod definition;
 mod images;
 mod keeper;
 mod libvirt;
@@ -16,18 +15,12 @@ mod memory;
 mod needs;
 mod state;
 
-use std::fmt::Display;
-use std::path::Path;
 use std::process::Command;
 
+use palisade_os::file::at;
 use palisade_os::program::{self, TimeLimit};
 
 pub use keeper::run;
-
-/// Adds the file to an error.
-fn at<E: Display>(path: &Path) -> impl Fn(E) -> String {
-    move |error| format!("{}: {error}", path.display())
-}
 
 /// Runs a program of LVM or DRBD, and returns its output.
 fn tool(program: &str, words: &[&str]) -> Result<String, String> {
@@ -49,4 +42,9 @@ fn hexadecimal(bytes: &[u8]) -> String {
 fn unique() -> Result<String, String> {
     let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     Ok(hexadecimal(&bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
+}
+
+/// A file by which another program gets a text from this process.
+fn scratch_file(extension: &str) -> std::path::PathBuf {
+    format!("/run/.palisade-guest-{}.{extension}", std::process::id()).into()
 }

@@ -11,7 +11,7 @@ use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::at;
-use crate::definition::Definition;
+use palisade_libvirt::definition::Definition;
 
 pub(crate) const DEFINITIONS: &str = "/etc/libvirt/qemu";
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";

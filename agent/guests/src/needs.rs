@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use nix::net::if_::if_nametoindex;
 use roxmltree::Document;
 
-use crate::definition::{Definition, Disk, Need, Source};
 use crate::images::Image;
 use crate::libvirt::{self, Failure, virsh};
+use palisade_libvirt::definition::{Definition, Disk, Need, Source};
 
 /// For so long an answer of libvirt is used for all guests. A refusal is asked again sooner, so that a repair counts soon.
 const ANSWER_LASTS: Duration = Duration::from_secs(30);
@@ -74,7 +74,7 @@ impl Host {
         let files = paths
             .filter(|(disk, path)| !matches!(disk.source, Source::Device(_)) && !path.starts_with("/dev"));
         let images: Vec<_> =
-            files.map(|(disk, path)| (disk, Image { path, is_qcow2: disk.is_qcow2 })).collect();
+            files.map(|(disk, path)| (disk, Image { path, is_qcow2: disk.format == "qcow2" })).collect();
         let raw =
             images.iter().filter(|(_, image)| !image.is_qcow2).map(|(_, image)| image.path.clone()).collect();
         self.raw_images.lock().unwrap_or_else(PoisonError::into_inner).insert(guest.name.clone(), raw);
@@ -174,7 +174,8 @@ impl Host {
                 fs::metadata(path).map(drop)
             }
         };
-        let backing = Image { is_qcow2: disk.is_qcow2 && is_file(&path), path: path.clone() }.chain();
+        let backing =
+            Image { is_qcow2: disk.format == "qcow2" && is_file(&path), path: path.clone() }.chain();
         let own = lacking(read(&path))
             .map(|why| format!("its disk {target}, {}, {why}. {way_out}", path.display()));
         own.or_else(|| {

@@ -13,13 +13,14 @@ use std::time::SystemTime;
 use palisade_client::format::GUEST_STATE;
 use palisade_client::guests::is_volume;
 use palisade_core::guest::StatePlace;
+use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
 use crate::at;
-use crate::definition::Definition;
 use crate::images::Stamp;
 use crate::libvirt::Snapshot;
+use palisade_libvirt::definition::Definition;
 pub(crate) use volume::is_standby;
 
 /// The folder beside the disks, which has a folder for each guest.
@@ -203,12 +204,19 @@ impl LocalGuestState {
         file::replace(&path, content, Access::Private, Survives::PowerFailure).map_err(at(&path))
     }
 
+    /// Where the file with this name was set aside last.
+    pub(crate) fn newest_aside(&self, name: &str) -> PathBuf {
+        Some(self.0.join(format!("last-{name}")))
+            .filter(|last| last.exists())
+            .unwrap_or_else(|| self.0.join(format!("first-{name}")))
+    }
+
     /// Forgets the guest, but not the files that were set aside.
     pub(crate) fn forget(&self) {
         for name in ["place.json", "claim", "scratch.xml", "writing"] {
-            drop(fs::remove_file(self.0.join(name)));
+            drop(Private.remove(&self.0.join(name)));
         }
-        drop(fs::remove_dir(&self.0));
+        drop(remove_empty_folder(&self.0));
     }
 
     /// A file by which `virsh` gets a text.

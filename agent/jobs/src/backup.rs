@@ -33,6 +33,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
+use palisade_client::size;
 use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
 
 use crate::job::{Job, Stopped, Succeeded};
@@ -217,18 +218,4 @@ fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
         }
     }
     paths
-}
-
-/// An amount of data for people, such as `1.5 GiB`.
-#[must_use]
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut tenths = bytes.saturating_mul(10) / 1024;
-    for unit in UNITS {
-        if tenths < 10_240 || unit == "PiB" {
-            return format!("{}.{} {unit}", tenths / 10, tenths % 10);
-        }
-        tenths /= 1024;
-    }
-    unreachable!("the last unit has no limit")
 }

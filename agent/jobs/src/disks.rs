@@ -13,8 +13,8 @@ use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
 
-use crate::backup::size;
 use crate::trouble::Trouble;
+use palisade_client::size;
 
 /// A partition on LVM on a RAID on a partition has some; more is a circle.
 const LAYERS_MAX: usize = 16;

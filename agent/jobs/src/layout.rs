@@ -72,11 +72,6 @@ impl Layout {
         self.point_of(path) == path || is_subvolume()
     }
 
-    /// A mount at or below a path, also one that another mount hides.
-    pub(crate) fn any_within(&self, path: &Path) -> Option<&Path> {
-        self.0.iter().map(|mount| mount.point.as_path()).find(|point| point.starts_with(path))
-    }
-
     /// The mount points of /etc/fstab at which nothing is mounted.
     pub(crate) fn absent(&self) -> Vec<PathBuf> {
         let mut points: Vec<PathBuf> = mounts::wanted().iter().map(|point| resolved(point)).collect();

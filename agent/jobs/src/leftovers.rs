@@ -1,18 +1,18 @@
 //! The things that a run makes for a while. The run notes each on the disk beforehand, so that it is removed also after a kill or a power failure.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::processes;
+use palisade_os::destroy::{Made, Owner as _, Private};
+use palisade_postgres::files::Generated;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::guest;
 use crate::backup::hooks::After;
 use crate::backup::swap::Swap;
-use crate::layout::{Layout, exists, is_directory, resolved};
+use crate::layout::{Layout, exists};
 use crate::{any_path, at, time};
 
 /// A host waits so long for the file system of a stage. The workload may have taken it to another host.
@@ -21,8 +21,10 @@ const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
 /// Something that must not outlast its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Leftover {
-    /// A file, or a folder with all its content.
+    /// A private folder with all its content, or one of Palisade's files in the configuration of PostgreSQL.
     Path(#[serde(with = "any_path")] PathBuf),
+    /// A file that another program has made for the run, in a folder that others use too.
+    File(#[serde(with = "any_path")] PathBuf, Made),
     /// The virtual machine of a proof of release 0.3.0.
     Guest(String),
     /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration, and its frozen file systems.
@@ -49,7 +51,19 @@ impl Leftover {
     /// Removes it, if it is there. Returns what an operator has to know.
     pub(crate) fn remove(&self) -> Result<Option<String>, String> {
         match self {
-            Self::Path(path) => remove(path)?,
+            Self::Path(path) if Private.owns(path) || !exists(path) => remove(path)?,
+            Self::Path(path) => match Generated(path.parent().unwrap_or(path)).claim(path) {
+                Ok(file) => file.remove().map_err(at(path))?,
+                // Release 0.3 has noted paths that anybody may have used since.
+                Err(_) => {
+                    return Ok(Some(format!(
+                        "an interrupted run may have left {}. If so, delete it",
+                        path.display()
+                    )));
+                }
+            },
+            Self::File(path, made) if made.owns(path) => made.remove(path).map_err(at(path))?,
+            Self::File(..) => {}
             Self::Guest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::release(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
@@ -80,21 +94,9 @@ impl Leftover {
     }
 }
 
-/// Removes a file or a whole folder, if it is there. It never removes the files of another file system.
+/// Removes a file or a whole folder from a private place, if it is there.
 pub(crate) fn remove(path: &Path) -> Result<(), String> {
-    if is_directory(path)
-        && let Some(point) = Layout::read()?.any_within(&resolved(path))
-    {
-        let (path, point) = (path.display(), point.display());
-        return Err(format!(
-            "{path} was not removed, because a file system is mounted at {point}. Unmount it"
-        ));
-    }
-    let removed = path.symlink_metadata().and_then(|found| match found.is_dir() {
-        true => fs::remove_dir_all(path),
-        false => fs::remove_file(path),
-    });
-    removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(at(path)(error)) })
+    Private.remove_all(path).map_err(at(path))
 }
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.

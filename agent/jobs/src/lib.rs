@@ -28,14 +28,16 @@ mod sandbox;
 mod scheduler;
 pub mod secrets;
 pub mod start;
-pub mod time;
 mod trouble;
 
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use palisade_client::one_line;
+use palisade_client::time;
 use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
+use palisade_os::file::at;
 
 pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use run::Run;
@@ -93,29 +95,9 @@ fn configuration() -> Result<Cluster, String> {
     palisade_os::config_file::load(Path::new(CONFIG))
 }
 
-/// At most `max` bytes of a text, in one line. Texts of devices, programs and servers go through this before they are stored or sent.
-#[must_use]
-pub fn one_line(text: &str, max: usize) -> String {
-    let words: Vec<&str> = text
-        .split(|letter: char| letter.is_whitespace() || letter.is_control())
-        .filter(|word| !word.is_empty())
-        .collect();
-    let mut line = words.join(" ");
-    if line.len() > max {
-        line.truncate(line.floor_char_boundary(max.saturating_sub(3)));
-        line.push_str("...");
-    }
-    line
-}
-
 /// The command line, which lies beside this program.
 fn palisade() -> Result<std::process::Command, String> {
     Ok(std::process::Command::new(
         std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade"),
     ))
-}
-
-/// An error about a file, with its name.
-fn at(path: &Path) -> impl Fn(std::io::Error) -> String {
-    move |error| format!("{}: {error}", path.display())
 }

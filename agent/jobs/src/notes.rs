@@ -13,6 +13,7 @@ use palisade_client::notes::{Note, NoteHead, NoteWrite};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::{SOCKET, Status};
 use palisade_core::record;
+use palisade_os::wait;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -163,7 +164,7 @@ impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
     }
 
     async fn pause(&self, time: Duration) {
-        std::thread::park_timeout(time);
+        wait::pause(time);
     }
 
     fn elapsed(&self) -> Duration {

@@ -12,7 +12,6 @@ mod ending;
 #[cfg(test)]
 mod histories;
 mod kept;
-pub mod point;
 pub mod power_off;
 mod rules;
 mod runner;
@@ -25,6 +24,7 @@ use std::time::SystemTime;
 use palisade_client::notes::NoteHead;
 use palisade_client::plans::{PlanRun, RunState, StepState};
 use palisade_client::status::NoteState;
+use palisade_client::time::point;
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, nearest};
 use palisade_core::record::AlarmCode;

@@ -15,6 +15,7 @@ use palisade_client::CONFIG;
 use palisade_client::processes::has_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_os::config_file;
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{Access, Survives, replace};
 use palisade_os::staged::StagedFile;
 
@@ -55,7 +56,7 @@ fn admit() -> Result<(), String> {
     let files = fs::create_dir_all(folder).and_then(|()| fs::read_dir(folder)).map_err(at(folder))?;
     let is_removed = |path: &PathBuf| {
         let age = fs::metadata(path).and_then(|file| file.modified()).map(|time| time.elapsed());
-        matches!(age, Ok(Ok(age)) if age > STALE) && fs::remove_file(path).is_ok()
+        matches!(age, Ok(Ok(age)) if age > STALE) && Private.remove(path).is_ok()
     };
     match files.flatten().map(|entry| entry.path()).filter(|path| !is_removed(path)).count() < FILES_MAX {
         true => Ok(()),
@@ -113,7 +114,7 @@ fn end(id: u64) -> Result<PushAnswer, String> {
     let path = file(id, "result");
     match fs::read(&path) {
         Ok(result) => {
-            drop((fs::remove_file(file(id, "words")), fs::remove_file(&path)));
+            drop((Private.remove(&file(id, "words")), Private.remove(&path)));
             serde_json::from_slice(&result).map_err(|error| error.to_string())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound && file(id, "words").exists() => {
@@ -124,7 +125,7 @@ fn end(id: u64) -> Result<PushAnswer, String> {
 }
 
 fn leave(id: u64, result: &PushAnswer) -> io::Result<()> {
-    drop(fs::remove_file(file(id, "input")));
+    drop(Private.remove(&file(id, "input")));
     replace(&file(id, "result"), &serde_json::to_vec(result)?, Access::Private, Survives::Crash)
 }
 

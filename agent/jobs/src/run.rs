@@ -10,6 +10,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::{Cause, JobFiles, JobMemory, Progress};
 use palisade_client::{processes, span};
 use palisade_os::program::Stream;
+use palisade_os::wait;
 
 use crate::disks::Room;
 use crate::job::{Job, RunsHere, Stopped};
@@ -205,7 +206,7 @@ impl<'a> Run<'a> {
 
     /// Waits for something that tells nobody when it happens.
     pub(crate) fn pause(&self, time: Duration) -> Result<(), Stopped> {
-        std::thread::park_timeout(time);
+        wait::pause(time);
         self.may_go_on()
     }
 

@@ -1,9 +1,12 @@
-//! The arguments and the answers of `virsh`. This crate runs no program: each caller does that with its own time limits.
+//! The arguments and the answers of `virsh`, and the XML of libvirt. This crate runs no program: each caller does that with its own time limits.
 
 #![forbid(unsafe_code)]
 
+pub mod definition;
+pub mod description;
 mod domain;
 mod state;
+mod xml;
 
 pub use domain::{DomainRef, LIST_ALL, listed, shutdown_in_shell};
 pub use state::{Pause, State, has_migrated, log_ends_with_migration, was_never_handed_over};

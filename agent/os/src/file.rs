@@ -3,12 +3,15 @@
 //! The content is written to a new file in the same folder, which then takes the name. No symbolic link is followed at either name, so
 //! root may write into the folder of another user. To keep a link, pass the path of its target.
 
+use std::fmt::Display;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+
+use crate::destroy::{Owner as _, Private, overwrite};
 
 /// The beginning of the name of a new file. The rest is different for each call, because several processes may replace a file at once.
 const TEMPORARY: &str = ".palisade-new-";
@@ -55,9 +58,9 @@ pub enum Access {
 pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (temporary, file) = create_in(folder, access)?;
-    let replaced = fill(file, content, access, survives).and_then(|()| fs::rename(&temporary, path));
+    let replaced = fill(file, content, access, survives).and_then(|()| overwrite(&temporary, path));
     // A part of the content would take room on a disk that may be full.
-    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    replaced.inspect_err(|_| drop(Private.remove(&temporary)))?;
     match survives {
         Survives::Crash => Ok(()),
         Survives::PowerFailure => {
@@ -65,6 +68,12 @@ pub fn replace(path: &Path, content: &[u8], access: Access, survives: Survives) 
             sync_folder(folder)
         }
     }
+}
+
+/// Puts the name of a file before an error about it.
+pub fn at<E: Display>(path: &Path) -> impl Fn(E) -> String + use<E> {
+    let path = path.display().to_string();
+    move |error| format!("{path}: {error}")
 }
 
 /// Waits until the names in a folder are on the disk.
@@ -124,7 +133,7 @@ fn remove_abandoned(folder: &Path) {
     };
     for entry in fs::read_dir(folder).into_iter().flatten().take(ENTRIES_MAX).flatten().filter(is_abandoned) {
         // The next call tries again.
-        drop(fs::remove_file(entry.path()));
+        drop(Private.remove(&entry.path()));
     }
 }
 

@@ -1,11 +1,13 @@
-//! What every program of Palisade asks of the operating system: running a program, replacing a file, reading a secret, and loading
-//! `cluster.toml`. All functions block, so the agent's run loop calls none that waits for a disk or a program.
+//! What every program of Palisade asks of the operating system: running a program, replacing or deleting a file, reading a secret, waiting, and
+//! loading `cluster.toml`. All functions block, so the agent's run loop calls none that waits for a disk or a program.
 
 pub mod config_file;
+pub mod destroy;
 pub mod file;
 pub mod program;
 pub mod secret;
 pub mod staged;
+pub mod wait;
 
 /// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the
 /// limit). Programs that it starts have a memory of their own.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
+use crate::destroy::{Owner as _, Private, free_name, overwrite, remove_empty_folder, rename};
 use crate::file::{self, Access, Survives, sync_folder};
 
 /// It exists only while a file beside it is being replaced.
@@ -78,7 +79,7 @@ impl StagedFile {
             Access::Private,
             Survives::PowerFailure,
         )?;
-        fs::rename(new, &self.0)?;
+        overwrite(&new, &self.0)?;
         sync_folder(self.parent())
     }
 
@@ -88,7 +89,7 @@ impl StagedFile {
     /// The error of the system, which does not name the file.
     pub fn back(&self) -> io::Result<()> {
         if let Some(old) = self.previous_version() {
-            fs::rename(old, &self.0)?;
+            overwrite(&old, &self.0)?;
             sync_folder(self.parent())?;
         }
         self.remove(&[NEW, OLD, TAKEN]);
@@ -102,12 +103,10 @@ impl StagedFile {
     pub fn keep_previous(&self) -> io::Result<bool> {
         let Some(old) = self.previous_version() else { return Ok(false) };
         let kept = self.0.with_added_extension("previous");
-        let is_free = |path: &PathBuf| path.symlink_metadata().is_err();
-        let mut numbered = (1..u32::MAX).map(|number| kept.with_added_extension(number.to_string()));
-        if !is_free(&kept) {
-            fs::rename(&kept, numbered.find(is_free).ok_or(io::ErrorKind::AlreadyExists)?)?;
+        if kept.symlink_metadata().is_ok() {
+            rename(&kept, &free_name(&kept))?;
         }
-        fs::rename(old, kept).map(|()| true)
+        rename(&old, &kept).map(|()| true)
     }
 
     /// Drops the new version, which no host is to take.
@@ -121,8 +120,8 @@ impl StagedFile {
     }
 
     fn remove(&self, versions: &[&str]) {
-        versions.iter().for_each(|version| drop(fs::remove_file(self.version(version))));
-        drop(fs::remove_dir(self.folder()));
+        versions.iter().for_each(|version| drop(Private.remove(&self.version(version))));
+        drop(remove_empty_folder(&self.folder()));
     }
 
     fn parent(&self) -> &Path {
@@ -153,7 +152,7 @@ mod tests {
             .collect()
     }
 
-    /// Each sequence of five steps, beside files of an administrator under each name that was ever used for a version.
+    /// Each sequence of three steps after a file was taken, beside files of an administrator under each name that was ever used for a version.
     #[test]
     fn no_sequence_of_steps_harms_or_uses_the_files_of_an_administrator() {
         const STEPS: usize = 6;

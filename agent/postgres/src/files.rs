@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use palisade_os::destroy::{Content, Owner, WORK_MARK};
+
 /// In the data directory: the file that `ALTER SYSTEM` writes.
 pub const AUTO_FILE: &str = "postgresql.auto.conf";
 /// Says whether Debian starts the cluster at boot.
@@ -77,7 +79,7 @@ impl FileKind {
         let has_name = |is_meant: fn(&str) -> bool| path.iter().any(|name| is_meant(&name.to_string_lossy()));
         // Temporary files have such names.
         if GENERATED.iter().any(|generated| path.starts_with(generated))
-            || has_name(|name| name.contains(".palisade-"))
+            || has_name(|name| name.contains(WORK_MARK))
         {
             Self::Generated
         } else if [START_FILE, LOG_LINK].map(Path::new).contains(&path)
@@ -87,6 +89,29 @@ impl FileKind {
         } else {
             Self::Shared
         }
+    }
+}
+
+/// Owns the files in this folder of a configuration that are [`FileKind::Generated`].
+#[derive(Clone, Copy, Debug)]
+pub struct Generated<'a>(pub &'a Path);
+
+impl Owner for Generated<'_> {
+    fn owns(&self, path: &Path) -> bool {
+        path.strip_prefix(self.0).is_ok_and(|inside| FileKind::of(inside) == FileKind::Generated)
+    }
+}
+
+/// Owns the files by which PostgreSQL notes that a server runs, or is a standby.
+#[derive(Clone, Copy, Debug)]
+pub struct ServerMarks;
+
+impl Owner for ServerMarks {
+    fn owns(&self, path: &Path) -> bool {
+        // `external_pid_file` may have any name.
+        let is_number =
+            |content: &[u8]| content.len() < 16 && content.trim_ascii().iter().all(u8::is_ascii_digit);
+        path.ends_with("postmaster.pid") || path.ends_with("standby.signal") || Content(is_number).owns(path)
     }
 }
 

@@ -182,10 +182,17 @@ impl Cluster {
         let running =
             self.running().ok_or_else(|| format!("PostgreSQL {self} is not running on this host"))?;
         let mut psql = self.program("psql")?;
-        psql.args(["--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--dbname", "postgres"]);
-        psql.args(["--port", &running.port.to_string(), "--command", query, "--host"]).arg(running.sockets);
+        psql.args(psql_options(&running.port.to_string()))
+            .args(["--command", query, "--host"])
+            .arg(running.sockets);
         Ok(psql)
     }
+}
+
+/// The options by which `psql` asks the database `postgres`, and prints only rows. Their columns are separated by `|`.
+#[must_use]
+pub fn psql_options(port: &str) -> [&str; 8] {
+    ["--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--dbname", "postgres", "--port", port]
 }
 
 /// A program that runs as PostgreSQL's user, and speaks English.

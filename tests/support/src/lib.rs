@@ -19,13 +19,26 @@ use std::path::Path;
 
 pub use status::status;
 
-/// A directory of one test, gone with it.
+/// Clippy forbids these three in the crates of the product, and so in their tests too.
+pub fn remove_file(path: impl AsRef<Path>) -> std::io::Result<()> {
+    std::fs::remove_file(path)
+}
+
+pub fn remove_dir_all(path: impl AsRef<Path>) -> std::io::Result<()> {
+    std::fs::remove_dir_all(path)
+}
+
+pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> std::io::Result<()> {
+    std::fs::rename(from, to)
+}
+
+/// A directory of one test, gone with it. By its name, it is one of Palisade's private folders.
 pub struct TempDir(tempfile::TempDir);
 
 impl TempDir {
     pub fn new() -> Self {
         let made = tempfile::Builder::new()
-            .prefix("palisade-test-")
+            .prefix(".palisade-test-")
             .permissions(Permissions::from_mode(0o755))
             .tempdir();
         Self(made.expect("cannot make a directory for the test"))

@@ -494,8 +494,8 @@ mod tests {
         assert_eq!(verified(&[&a]).unwrap(), ExitCode::SUCCESS);
         let nothing = exported(&rewritten, "x", &[dead("left", "its own word")]);
         assert_eq!(verified(&[&nothing, &c]).unwrap(), ExitCode::SUCCESS, "of another host");
-        std::fs::remove_dir_all(rewritten.path().join("a")).unwrap();
-        std::fs::remove_file(&a).unwrap();
+        palisade_testing::remove_dir_all(rewritten.path().join("a")).unwrap();
+        palisade_testing::remove_file(&a).unwrap();
         let victim = HostLife { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
         let decided =
             Event::FenceDecided(record::FenceDecided { victim, because: "x".to_owned(), reason: None });

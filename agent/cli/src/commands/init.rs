@@ -13,7 +13,6 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::Cluster;
-use palisade_guests::adoption::Found;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
@@ -21,15 +20,15 @@ use crate::commands::push::{distribute, packed};
 use crate::commands::{copy, keygen};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
-use crate::guests::Task;
 use crate::hosts::{Host, Hosts, Purpose, together};
 use crate::parcel::{self, Made};
+use crate::tasks;
 use crate::this_host;
 use draft::{Draft, DraftWorkload};
 use sites::GivenSite;
 
 pub(crate) use bmc::Given;
-pub(crate) use bmc::{Target, misnamed, redfish::certificate, suite, try_login};
+pub(crate) use bmc::{Target, misnamed, redfish::Shown, redfish::certificate, suite, try_login};
 pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
 
 const KEY: &str = "/etc/palisade/cluster.key";
@@ -194,8 +193,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// How to protect the virtual machines that run on the hosts. Only a running cluster takes them over without a restart.
 fn offer_guests(hosts: &Hosts) -> String {
-    let found =
-        hosts.all().iter().filter_map(|host| Task::Survey.on::<Vec<Found>>(hosts, host).ok()).flatten();
+    let found = hosts.all().iter().filter_map(|host| hosts.ask(host, &tasks::survey_guests()).ok()).flatten();
     let names: Vec<String> = found.filter(|guest| guest.is_active).map(|guest| guest.name).collect();
     match names.as_slice() {
         [] => String::new(),

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_core::config::{Cluster, KeyRef, SecretRef};
+use palisade_os::destroy::{self, Content, Made, Owner as _};
 use palisade_os::secret::{self, KEY_BYTES};
 use palisade_proto::Drift;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -172,10 +173,12 @@ fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, Failure> {
     let path: PathBuf = beside.with_file_name(format!("{name}.witness.toml"));
     let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
     let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-        Ok(()) | Err(_) => write(&path, text.as_bytes()).map_err(failed)?,
+    let first_line = text.split_inclusive('\n').next().unwrap_or_default().as_bytes();
+    match Content(|earlier: &[u8]| earlier.starts_with(first_line)).claim(&path) {
+        Ok(earlier) => earlier.remove().map_err(failed)?,
+        Err(_) => set_aside(&path)?,
     }
+    write(&path, text.as_bytes()).map_err(failed)?;
     let path = path.display();
     Ok(format!(
         "\n{path}: the file for the witness's machine (mode 0600).\n\
@@ -229,6 +232,16 @@ pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret:
     Ok(text)
 }
 
+/// Frees the name of a new file, and tells the operator.
+pub(super) fn set_aside(path: &Path) -> Result<(), Failure> {
+    if let Some(aside) =
+        destroy::set_aside(path).map_err(|error| crate::command::failed(path.display(), &error))?
+    {
+        eprintln!("note: {} existed already, and is kept as {}", path.display(), aside.display());
+    }
+    Ok(())
+}
+
 /// `1%`, `0.5%`.
 fn percent(drift: Drift) -> String {
     let text = format!("{}.{:04}", drift.ppm / 10_000, drift.ppm % 10_000);
@@ -238,10 +251,11 @@ fn percent(drift: Drift) -> String {
 /// Never over a file that is there, never readable by others, and on the disk before we say so.
 fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let made = Made::at(path)?;
     let written = file.write_all(text).and_then(|()| file.sync_all());
     if let Err(error) = written {
-        // Half a key is none; the file is ours, we have just made it.
-        drop(std::fs::remove_file(path));
+        // Half a key is none.
+        drop(made.remove(path));
         return Err(error);
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());

@@ -17,10 +17,11 @@ use crate::command::{Ended, Failure, print};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, configuration};
 use crate::generated_config::is_free;
-use crate::hosts::{Host, Hosts, PALISADE, Purpose, of_cluster, together};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::losses::Losses;
 use crate::parcel::{self, Made, Packed};
 use crate::staged::Staged;
+use crate::tasks::{self, FileStep, on_files};
 use crate::terminal;
 
 /// Copy this host's configuration and the files that it names to every host, and reload all agents.
@@ -163,28 +164,16 @@ pub(crate) fn distribute<'a>(
     edited: &[&Host],
     agree: Agree<'_>,
 ) -> Result<Vec<Reloaded<'a>>, Failure> {
-    let paths: Vec<String> = files.iter().map(|file| file.path.display().to_string()).collect();
-    let on_files = |step: &'static str| -> Vec<&str> {
-        [PALISADE, "remote", step, "--"].into_iter().chain(paths.iter().map(String::as_str)).collect()
-    };
-    let note = |host: &Host, notes: &[u8]| {
-        let notes = String::from_utf8_lossy(notes);
-        notes.lines().for_each(|note| print(&format!("note: {}: {note}\n", host.name)));
-    };
-    let arrived = hosts.everywhere(&[PALISADE, "remote", "stage"], &parcel::pack(files));
-    arrived.and_then(|answers| agree(&reports(hosts, &answers)?)).map_err(|failure| {
-        hosts.each(hosts.all(), &on_files("clear"), b"");
+    let arrived = hosts.ask_all(&tasks::stage(files));
+    arrived.and_then(|answers| agree(&reports(hosts, answers))).map_err(|failure| {
+        hosts.ask_each(hosts.all(), &on_files(FileStep::Clear, files));
         Failure {
             message: format!("{}\npalisade: no file was changed on any host", failure.message),
             ..failure
         }
     })?;
-    let mut words = vec![PALISADE, "remote", "reload"];
-    if let Some(reason) = reason {
-        words.extend(["--reason", reason]);
-    }
     let (mut reloaded, mut faults) = (Vec::new(), Vec::new());
-    if let Err(failure) = hosts.everywhere(&on_files("take"), b"") {
+    if let Err(failure) = hosts.ask_all(&on_files(FileStep::Take, files)) {
         faults.push(failure.message);
     }
     // This host comes last: its file is the one that was edited, so there is no other to go back to.
@@ -193,43 +182,42 @@ pub(crate) fn distribute<'a>(
         if !faults.is_empty() {
             break;
         }
-        for (host, done) in hosts.each(group, &words, b"") {
+        for (host, done) in hosts.ask_each(group, &tasks::reload(reason)) {
             match done {
-                Ok(said) => {
-                    let not_armed = serde_json::from_slice::<Option<Vec<String>>>(&said);
-                    let not_armed = not_armed.unwrap_or_else(|error| Some(vec![error.to_string()]));
-                    reloaded.extend(not_armed.map(|not_armed| (host, not_armed)));
-                }
+                Ok(not_armed) => reloaded.extend(not_armed.map(|not_armed| (host, not_armed))),
                 Err(why) => faults.push(format!("{}: {why}", host.name)),
             }
         }
     }
     if faults.is_empty() {
-        for (host, kept) in hosts.each(edited.iter().copied(), &[PALISADE, "remote", "keep"], b"") {
-            note(host, &kept.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))?);
+        for host in edited {
+            if hosts.ask(host, &tasks::keep_previous())? {
+                print(&format!(
+                    "note: {}: cluster.toml differed from the file on all other hosts and was replaced. The previous file was kept as cluster.toml.previous\n",
+                    host.name
+                ));
+            }
         }
         // A previous file that stays would come back if a later run fails.
-        hosts.everywhere(&on_files("finish"), b"")?;
+        hosts.ask_all(&on_files(FileStep::Finish, files))?;
         return Ok(reloaded.into_iter().map(|(host, not_armed)| (host.name.as_str(), not_armed)).collect());
     }
-    let back = hosts.each(hosts.all(), &on_files("back"), b"");
-    let again = hosts.each(reloaded.into_iter().map(|(host, _)| host), &[PALISADE, "remote", "reload"], b"");
-    faults.push(outcome(
-        back.iter().chain(&again).filter(|(_, done)| done.is_err()).map(|(host, _)| host.name.as_str()),
-    ));
+    let back = hosts.ask_each(hosts.all(), &on_files(FileStep::Back, files));
+    let again = hosts.ask_each(reloaded.into_iter().map(|(host, _)| host), &tasks::reload(None));
+    let both = back.into_iter().chain(again.into_iter().map(|(host, done)| (host, done.map(drop))));
+    faults.push(outcome(both.filter(|(_, done)| done.is_err()).map(|(host, _)| host.name.as_str())));
     Err(together(&faults))
 }
 
 /// Prints what the hosts say of the files that have arrived, and returns what the operator has to know.
-fn reports(hosts: &Hosts, answers: &[Vec<u8>]) -> Result<Reports, Failure> {
+fn reports(hosts: &Hosts, answers: Vec<Staged>) -> Reports {
     let (mut losses, mut running) = (Vec::new(), Vec::new());
-    for (host, answer) in hosts.all().iter().zip(answers) {
-        let staged: Staged = serde_json::from_slice(answer).map_err(Failure::unreadable)?;
+    for (host, staged) in hosts.all().iter().zip(answers) {
         staged.kept.iter().for_each(|note| print(&format!("note: {}: {note}\n", host.name)));
         losses.push((host.name.as_str(), staged.losses));
         running.extend(staged.running.into_iter().map(|workload| (host.name.clone(), workload)));
     }
-    Ok(Reports { losses: Losses::together(losses), running })
+    Reports { losses: Losses::together(losses), running }
 }
 
 /// The result after the previous files were put back, except on the hosts in `missed`.

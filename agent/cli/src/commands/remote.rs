@@ -1,10 +1,9 @@
 //! `palisade remote`: what `init`, `push`, `start` and the Ansible role have each host do. People do not type it.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_agent::health::bmc;
@@ -13,19 +12,20 @@ use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL};
 use palisade_os::staged::StagedFile;
+use palisade_os::wait::{self, Poll, Unreached};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
+use crate::commands::keygen;
 use crate::commands::push::outdated;
-use crate::commands::{init, keygen};
 use crate::facts::{BmcFacts, HostFacts};
 use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
 use crate::this_host::{self, answer_of, unit_property};
-use crate::{database, fence_paths, hand_back, losses, own_data, parcel};
+use crate::{fence_paths, hand_back, losses, own_data, parcel, tasks};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
@@ -55,7 +55,7 @@ enum Step {
     Back { paths: Vec<PathBuf> },
     /// Remove the new version of each of these files.
     Clear { paths: Vec<PathBuf> },
-    /// Keep the previous configuration as cluster.toml.previous.
+    /// Keep the previous configuration as cluster.toml.previous, and print whether there was one.
     Keep,
     /// Remove the previous version of each of these files.
     Finish { paths: Vec<PathBuf> },
@@ -68,20 +68,10 @@ enum Step {
     CatchUp,
     /// Make an account in this host's BMC, and print its password.
     Login,
-    /// Print the certificate of a BMC that its own host cannot reach.
-    Certificate { address: SocketAddr },
     /// Check that this host can fence all other hosts, or one of them.
     Fences { host: Option<String> },
-    /// Print this host's own addresses from which it reaches these addresses of another host.
-    Links { peers: Vec<IpAddr> },
     /// Read a configuration from standard input, and print which of its workloads cannot run on this host, and why.
     Unable,
-    /// Take a step of `palisade copy setup` with a PostgreSQL cluster, such as 15/main.
-    Database {
-        cluster: palisade_postgres::Cluster,
-        #[arg(default_value = "look")]
-        step: database::Step,
-    },
     /// Read the configuration of a PostgreSQL cluster from standard input, and give it to the cluster of this host.
     DatabaseReceive { cluster: palisade_postgres::Cluster },
     /// Print the workloads that already run on this host while its agent is not running.
@@ -90,10 +80,8 @@ enum Step {
     Release,
     /// Print how to return the services of the workloads to this host. The removal of the package runs this.
     Returned,
-    /// Read a task of a major upgrade of PostgreSQL from standard input, and carry it out.
-    Upgrade,
-    /// Read a task of `palisade guest` from standard input, and carry it out.
-    Guests,
+    /// Read the arguments of a task from standard input, carry it out, and print its answer.
+    Task { name: String },
     /// Print this host's files for `palisade report`.
     Report,
     /// Print this cluster's file for the witness's machine. It contains the witness key.
@@ -123,11 +111,9 @@ fn take_step(step: &Step) -> Ended {
         Step::Back { paths } => with_each(paths, StagedFile::back)?,
         Step::Clear { paths } => paths.iter().for_each(|path| StagedFile::of(path).clear()),
         Step::Keep => {
-            if StagedFile::of(Path::new(CONFIG)).keep_previous().map_err(|error| failed(CONFIG, &error))? {
-                print(
-                    "cluster.toml differed from the file on all other hosts and was replaced. The previous file was kept as cluster.toml.previous\n",
-                );
-            }
+            print(&json(
+                &StagedFile::of(Path::new(CONFIG)).keep_previous().map_err(|error| failed(CONFIG, &error))?,
+            )?);
         }
         Step::Finish { paths } => paths.iter().for_each(|path| StagedFile::of(path).finish()),
         Step::Reload { reason } => {
@@ -138,12 +124,6 @@ fn take_step(step: &Step) -> Ended {
         }
         Step::CatchUp => print(&format!("{}\n", outdated::catch_up()?)),
         Step::Login => print(&bmc::make_account().map_err(Failure::failed)?),
-        Step::Certificate { address } => {
-            print(&json(&init::certificate(*address).map_err(Failure::failed)?)?);
-        }
-        Step::Links { peers } => {
-            print(&json(&peers.iter().map(|peer| this_host::towards(*peer).ok()).collect::<Vec<_>>())?);
-        }
         Step::Unable => {
             let text = std::io::read_to_string(std::io::stdin())
                 .map_err(|error| failed("standard input", &error))?;
@@ -160,10 +140,11 @@ fn take_step(step: &Step) -> Ended {
                 return Err(Failure::failed(gaps.join("\npalisade: ")));
             }
         }
-        Step::Database { cluster, step } => print(&database::take_step(cluster, *step, &arrived_parcel()?)?),
         Step::DatabaseReceive { cluster } => {
             let parcel = arrived_parcel()?;
-            database::receive(cluster, &unpacked(&parcel)?).map_err(Failure::failed)?;
+            let files: Vec<_> =
+                unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
+            palisade_copies::setup::receive(cluster, &files).map_err(Failure::failed)?;
         }
         Step::Running => print(&json(&running(&configuration(Path::new(CONFIG))?)?)?),
         Step::Returned => {
@@ -171,15 +152,7 @@ fn take_step(step: &Step) -> Ended {
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
         }
-        Step::Upgrade => {
-            let (task, upgrade) = serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
-            print(&crate::upgrade::carry_out(task, upgrade).map_err(Failure::failed)?);
-        }
-        Step::Guests => {
-            let (me, task): (String, crate::guests::Task) =
-                serde_json::from_slice(&arrived_parcel()?).map_err(Failure::unreadable)?;
-            print(&task.carry_out(&me).map_err(Failure::failed)?);
-        }
+        Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?).map_err(Failure::failed)?),
         Step::Report => {
             let files = crate::report::collect();
             std::io::stdout()
@@ -312,16 +285,16 @@ fn release(cluster: &Cluster) -> Result<(), String> {
             continue;
         }
         quietly("sh", &["-c", &running.end]);
-        let limit = Instant::now() + SHUTDOWN;
-        while this_host::runs(&running)? {
-            if Instant::now() > limit {
-                let HandOver { what, end, .. } = running;
-                return Err(format!(
-                    "{what} is still running after `{end}`. Stop it, then run the same command again"
-                ));
-            }
-            std::thread::park_timeout(Duration::from_millis(500));
-        }
+        let HandOver { what, end, .. } = &running;
+        let read = || match this_host::runs(&running) {
+            Ok(false) => Poll::Done(()),
+            Ok(true) => Poll::Pending(format!(
+                "{what} is still running after `{end}`. Stop it, then run the same command again"
+            )),
+            Err(why) => Poll::Pending(why),
+        };
+        wait::until(SHUTDOWN, Duration::from_millis(500), read)
+            .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| why)?;
     }
     Ok(())
 }

@@ -9,11 +9,13 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::{SOCKET, routes};
+use palisade_os::destroy::{Made, Owner as _};
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::files::{CONFIG, configuration};
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
+use crate::hosts::{Host, Hosts, of_cluster};
 use crate::report::{self, File};
+use crate::tasks;
 use crate::{socket, this_host};
 
 /// Write one archive from all hosts for a person who helps you, without keys, passwords and tokens.
@@ -40,6 +42,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let file = file.map_err(|error| {
         Failure::failed(format!("{}: {error}. Choose another file with --out", path.display()))
     })?;
+    let made = Made::at(&path).map_err(|error| failed(path.display(), &error))?;
     let mut notes = Vec::new();
     let mut hosts =
         configuration(Path::new(CONFIG)).and_then(|cluster| of_cluster(&cluster)).unwrap_or_else(|_| {
@@ -62,7 +65,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         )
     });
     written.map_err(|error| {
-        drop(std::fs::remove_file(&path));
+        drop(made.remove(&path));
         failed(path.display(), &error)
     })?;
     notes.iter().for_each(|note| print(&format!("note: {note}\n")));
@@ -78,10 +81,7 @@ fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
         return report::collect();
     }
     let name = &host.name;
-    let sent = ssh.connect(host, &[PALISADE, "remote", "report"]);
-    let why = match sent.and_then(|sent| {
-        report::unpack(&sent).ok_or_else(|| "its files did not arrive completely".to_owned())
-    }) {
+    let why = match tasks::report().by(|words, _| ssh.connect(host, words)) {
         Ok(files) => return files,
         Err(why) => why,
     };
@@ -123,6 +123,6 @@ fn append(archive: &mut Archive, path: &Path, content: &[u8]) -> io::Result<()> 
     let mut header = tar::Header::new_gnu();
     header.set_size(content.len() as u64);
     header.set_mode(0o600);
-    header.set_mtime(palisade_jobs::time::now_ms() / 1000);
+    header.set_mtime(palisade_client::time::now_ms() / 1000);
     archive.append_data(&mut header, path, content)
 }

@@ -10,9 +10,10 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::JobFiles;
+use palisade_client::time;
+use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
 use palisade_jobs::backup::{BackupHere, Fetched, Snapshot, Which};
-use palisade_jobs::{Run, time};
 
 use crate::backups::{Backups, by_operator, show_progress};
 use crate::command::{Ended, Failure, failed, print};

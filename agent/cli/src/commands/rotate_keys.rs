@@ -9,6 +9,9 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::order::one_line;
 use palisade_core::config::{Cluster, Edit, KeyRef, SecretRef, Written};
+use palisade_os::destroy::{Content, Owner as _};
+use ring::digest::{SHA256, digest};
+use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::commands::init::quoted;
@@ -16,6 +19,7 @@ use crate::commands::keygen;
 use crate::commands::push::{outdated, push};
 use crate::files::{CONFIG, written};
 use crate::hosts::{Host, Hosts, of_cluster};
+use crate::tasks;
 
 /// Change the keys of the cluster and the witness while the cluster keeps running.
 ///
@@ -42,8 +46,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         let keys = keys?;
         let (rounds, new) = rounds(&keys, table).map_err(Failure::usage)?;
         if let Some(path) = new {
-            // An earlier run may have made it, and no host encrypts with it yet.
-            drop(std::fs::remove_file(&path));
+            keygen::set_aside(&path)?;
             keygen::make(&path).map_err(|error| failed(path.display(), &error))?;
         }
         for round in &rounds {
@@ -54,12 +57,17 @@ pub(crate) fn run(options: &Options) -> Ended {
             }
             push(&hosts, now.cluster(), now.text().as_bytes(), Some(&reason), true)?;
         }
-        let old = keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key)));
-        let old: Vec<String> = old.map(|(_, path)| path.display().to_string()).collect();
-        hosts.everywhere(
-            &["rm", "-f", "--"].into_iter().chain(old.iter().map(String::as_str)).collect::<Vec<_>>(),
-            b"",
-        )?;
+        for (_, path) in keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
+            let key = Zeroizing::new(std::fs::read(path).map_err(|error| failed(path.display(), &error))?);
+            let removed = hosts.ask_all(&tasks::remove_key(path, digest(&SHA256, &key).as_ref()))?;
+            for (host, _) in hosts.all().iter().zip(removed).filter(|(_, is_removed)| !is_removed) {
+                print(&format!(
+                    "note: {}: {} is not the previous key, so it stays\n",
+                    host.name,
+                    path.display()
+                ));
+            }
+        }
         print(&format!("the {table} key was changed, and the previous one is deleted\n"));
     }
     outdated::tell(&hosts);
@@ -69,6 +77,14 @@ pub(crate) fn run(options: &Options) -> Ended {
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Removes a key that is no longer in use. False: the file has another content, and stays.
+pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
+    let Ok(key) = Content(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
+        return Ok(false);
+    };
+    key.remove().map(|()| true).map_err(palisade_os::file::at(path))
 }
 
 /// Logs in to all hosts and to the witness's machine, and changes nothing.

@@ -10,14 +10,16 @@ use clap::Args;
 use palisade_client::Status;
 use palisade_client::status::HostState;
 use palisade_core::config::{FencingMode, Written};
+use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Ended, Failure, print};
 use crate::commands::enforce::enforce;
 use crate::commands::status;
 use crate::facts::{have_units, look_at};
 use crate::files::{CONFIG, written};
-use crate::hosts::{Hosts, PALISADE, of_cluster, together};
+use crate::hosts::{Hosts, of_cluster, together};
 use crate::socket;
+use crate::tasks;
 use crate::{fence_paths, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
@@ -69,8 +71,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         return Err(together(&different));
     }
     let mut running = Vec::new();
-    for (name, answer) in names.iter().zip(hosts.everywhere(&[PALISADE, "remote", "running"], b"")?) {
-        let workloads: Vec<String> = serde_json::from_slice(&answer).map_err(Failure::unreadable)?;
+    for (name, workloads) in names.iter().zip(hosts.ask_all(&tasks::running())?) {
         running.extend(workloads.into_iter().map(|workload| ((*name).to_owned(), workload)));
     }
     if !running.is_empty() {
@@ -83,7 +84,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
     // A workload that does not start is shown by the status below.
     let up =
-        wait(WORKLOAD_LIMIT, |status| !status.workloads.iter().any(|workload| workload.is_down()))?.is_ok();
+        wait(WORKLOAD_LIMIT, |status| !status.workloads.iter().any(|workload| workload.is_down())).is_ok();
     if up && !running.is_empty() {
         print(&format!("the workloads are running again after {} s\n", stopped.elapsed().as_secs()));
     }
@@ -95,18 +96,19 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
 
 /// Stops the workloads, and starts the agents. Ends when the agents form a cluster.
 fn take_over(hosts: &Hosts, written: &Written, names: &[&str]) -> Result<(), Failure> {
-    hosts.everywhere(&[PALISADE, "remote", "release"], b"")?;
-    hosts.everywhere(&["systemctl", "enable", "--quiet", "--now", "palisade"], b"").map_err(|failure| {
-        Failure {
-            message: format!(
-                "{}\npalisade: an agent did not start. `journalctl -u palisade` on its host shows why",
-                failure.message
-            ),
-            ..failure
-        }
+    hosts.ask_all(&tasks::release())?;
+    crate::hosts::all_succeed(
+        hosts.each(hosts.all(), &["systemctl", "enable", "--quiet", "--now", "palisade"]),
+    )
+    .map_err(|failure| Failure {
+        message: format!(
+            "{}\npalisade: an agent did not start. `journalctl -u palisade` on its host shows why",
+            failure.message
+        ),
+        ..failure
     })?;
     print(&format!("the agents are running on {}\n", names.join(", ")));
-    wait(QUORUM_LIMIT, is_whole)?.map_err(|seen| {
+    wait(QUORUM_LIMIT, is_whole).map_err(|seen| {
         let links = written.cluster().hosts.iter().flat_map(|host| &host.links);
         Failure::failed(apart(&seen, &links.map(SocketAddr::port).collect()))
     })?;
@@ -138,7 +140,7 @@ fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> R
     let unfenced = fence_paths::unfenced(written.cluster());
     let mut gaps: Vec<String> =
         unfenced.iter().map(|host| format!("{host}: the host has no fence device")).collect();
-    gaps.extend(hosts.everywhere(&[PALISADE, "remote", "fences"], b"").err().map(|failure| failure.message));
+    gaps.extend(hosts.ask_all(&tasks::fences(None)).err().map(|failure| failure.message));
     if !gaps.is_empty() {
         let effect = if in_shadow {
             "the cluster stays in shadow mode, so no lost host is switched off"
@@ -175,20 +177,17 @@ fn is_whole(status: &Status) -> bool {
         && status.hosts.iter().all(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
 }
 
-/// Asks this host's agent until it is so. The inner error is what it said last.
-pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<Result<(), String>, Failure> {
-    let end = Instant::now() + limit;
-    loop {
-        let status = socket::status(Path::new(palisade_client::SOCKET))?;
-        if is_so(&status) {
-            return Ok(Ok(()));
-        }
-        if Instant::now() > end {
+/// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
+pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
+    let read = || match socket::status(Path::new(palisade_client::SOCKET)) {
+        Ok(status) if is_so(&status) => Poll::Done(()),
+        Ok(status) => {
             let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));
-            return Ok(Err(hosts.collect::<Vec<_>>().join(", ")));
+            Poll::Pending(hosts.collect::<Vec<_>>().join(", "))
         }
-        std::thread::park_timeout(LOOK_EVERY);
-    }
+        Err(failure) => Poll::Pending(failure.message),
+    };
+    until(limit, LOOK_EVERY, read).map_err(|(Unreached::Failed(state) | Unreached::Late(state))| state)
 }
 
 #[cfg(test)]

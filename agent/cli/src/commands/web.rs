@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::tokens::Role;
 use palisade_core::config::Web;
+use palisade_os::destroy::{Content, Owner as _};
 use palisade_web::SETTINGS;
 use palisade_web::certificate::{self, CERTIFICATE, Identity, KEY};
 use zeroize::Zeroizing;
@@ -144,6 +145,7 @@ fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Res
         .iter()
         .map(|(path, _)| Ok((*path, Path::new(path).exists().then(|| read(Path::new(path))).transpose()?)));
     let old = old.collect::<Result<Vec<_>, Failure>>()?;
+    let is_written = Content(|present: &[u8]| new.iter().any(|(_, content)| *content == present));
     let mut is_restarted = false;
     let written = new.iter().try_for_each(|(path, content)| write(path, content));
     let started = written.and_then(|()| files::check(needs_broker)).and_then(|()| {
@@ -154,7 +156,7 @@ fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Res
     for (path, content) in old {
         match content {
             Some(content) => write(path, &content)?,
-            None => drop(std::fs::remove_file(path)),
+            None => drop(is_written.remove(path.as_ref())),
         }
     }
     if is_restarted {

@@ -1,29 +1,24 @@
 //! What the commands for guests on DRBD have in common.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use palisade_client::SOCKET;
 use palisade_client::jobs;
+use palisade_client::size;
 use palisade_client::status::WorkloadStatus;
 use palisade_core::config::Cluster;
-use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress, Step};
-use palisade_jobs::backup::size;
-use serde::de::DeserializeOwned;
+use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress};
+use palisade_os::wait::{self, Poll, Unreached};
 
-use super::Task;
 use crate::command::{Failure, print};
 use crate::hosts::{Host, Hosts};
+use crate::tasks;
 use crate::{backups, socket, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For so long a command waits until the hosts or the agents have done their part of a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Has a host take a step.
-pub(crate) fn take<T: DeserializeOwned>(hosts: &Hosts, host: &Host, step: Step) -> Result<T, Failure> {
-    Task::Copying(Box::new(step)).on(hosts, host)
-}
 
 pub(crate) fn host<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Host, Failure> {
     hosts
@@ -35,14 +30,13 @@ pub(crate) fn host<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Host, Failure
 
 /// Waits until `is_done` says so. `what` is the failure otherwise.
 pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
-    let begun = Instant::now();
-    while !is_done()? {
-        if begun.elapsed() > STEP_TIMEOUT {
-            return Err(Failure::failed(format!("{what}. Then run the command again")));
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
-    Ok(())
+    let read = || match is_done() {
+        Ok(true) => Poll::Done(()),
+        Ok(false) => Poll::Pending(format!("{what}. Then run the command again")),
+        Err(failure) => Poll::Failed(failure.message),
+    };
+    wait::until(STEP_TIMEOUT, POLL_INTERVAL, read)
+        .map_err(|(Unreached::Failed(why) | Unreached::Late(why))| Failure::failed(why))
 }
 
 pub(crate) fn status_of(workload: &str) -> Result<Option<WorkloadStatus>, Failure> {
@@ -79,13 +73,13 @@ pub(crate) fn room(layout: &Layout, facts: [&HostFacts; 2]) -> Result<String, St
 /// Makes the volumes on both hosts, waits until DRBD keeps them, and writes the resource into its configuration.
 pub(crate) fn make_volumes(hosts: &Hosts, on: &Host, layout: &Layout) -> Result<(), Failure> {
     for side in &layout.sides {
-        take::<()>(hosts, host(hosts, &side.host)?, Step::MakeVolumes(layout.clone(), side.host.clone()))?;
+        hosts.ask(host(hosts, &side.host)?, &tasks::make_volumes(layout, &side.host))?;
     }
     let what = format!(
         "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and see `cat /proc/drbd`",
         layout.port
     );
-    until(&what, || take(hosts, on, Step::Connect(layout.clone())))?;
+    until(&what, || hosts.ask(on, &tasks::connect_volumes(layout)))?;
     configure(hosts, layout)
 }
 
@@ -93,7 +87,7 @@ pub(crate) fn configure(hosts: &Hosts, layout: &Layout) -> Result<(), Failure> {
     layout
         .sides
         .iter()
-        .try_for_each(|side| take(hosts, host(hosts, &side.host)?, Step::Configure(layout.clone())))
+        .try_for_each(|side| hosts.ask(host(hosts, &side.host)?, &tasks::configure_volumes(layout)))
 }
 
 /// Moves the disks of a running guest to these places, with a bar.
@@ -105,12 +99,8 @@ pub(crate) fn move_disks(
 ) -> Result<(), Failure> {
     let mut begins = true;
     loop {
-        let step = Step::Copy {
-            name: name.to_owned(),
-            places: places.to_vec(),
-            begins: std::mem::take(&mut begins),
-        };
-        let Progress { done, total, has_ended } = take(hosts, on, step)?;
+        let task = tasks::copy_disks(name, places, &std::mem::take(&mut begins));
+        let Progress { done, total, has_ended } = hosts.ask(on, &task)?;
         if let Some((columns, _)) = terminal::size() {
             let progress = jobs::Progress {
                 step: format!("copying the disks of {name}"),
@@ -124,7 +114,7 @@ pub(crate) fn move_disks(
         if has_ended {
             return Ok(());
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        wait::pause(POLL_INTERVAL);
     }
 }
 
@@ -148,11 +138,15 @@ impl<'a> Copied<'a> {
         let status = status_of(&guest.workload)?.ok_or_else(not_ours)?;
         let last = status.copies.as_ref().ok_or_else(not_ours)?.last_primary.as_ref();
         let on = host(hosts, status.runs_on().or(last.map(String::as_str)).ok_or_else(not_ours)?)?;
-        let read = |host| take::<HostFacts>(hosts, host, Step::ReadHost(guest.domain.clone(), None));
+        let read = |host| hosts.ask(host, &tasks::volume_facts(&guest.domain, &None));
         let known = read(on)?.layout.ok_or_else(not_ours)?;
         let [first, second] = known.sides.each_ref().map(|side| read(host(hosts, &side.host)?));
         let facts = [first?, second?];
-        let bytes = |layout: &&Layout| layout.volumes.iter().map(|volume| volume.bytes).sum::<u64>();
+        let bytes = |layout: &&Layout| {
+            // A disk that the guest has got no longer counts as unused.
+            let all: u64 = layout.volumes.iter().map(|volume| volume.bytes).sum();
+            (all, layout.unused.is_none(), layout.zeroed_bytes)
+        };
         let layout = facts
             .iter()
             .filter_map(|facts| facts.layout.as_ref())
@@ -174,12 +168,12 @@ impl<'a> Copied<'a> {
                 "the guest must run, and both hosts must have all its data. See `palisade copy list {name}`"
             )));
         }
-        take(hosts, self.on, Step::ReadGuest(self.layout.name.clone()))
+        hosts.ask(self.on, &tasks::guest_facts(&self.layout.name))
     }
 
     /// Says how much room the changed layout needs, lets the operator `agree`, and gives the guest this disk of it.
     pub(crate) fn offer(
-        &self,
+        &mut self,
         hosts: &Hosts,
         disk: &str,
         agree: impl FnOnce() -> Result<(), Failure>,
@@ -187,7 +181,14 @@ impl<'a> Copied<'a> {
         print(&room(&self.layout, self.facts()).map_err(Failure::failed)?);
         agree()?;
         make_volumes(hosts, self.on, &self.layout)?;
-        take(hosts, self.on, Step::Offer(self.layout.clone(), disk.to_owned()))
+        hosts.ask(self.on, &tasks::zero_new_blocks(&self.layout, disk))?;
+        if self.layout.unused.as_deref() == Some(disk) {
+            // SAFE-14: if the command is interrupted, the next one must not zero what the guest has written meanwhile.
+            let volume = self.layout.volumes.iter().find(|volume| volume.disk == disk);
+            self.layout.zeroed_bytes = volume.map(|volume| volume.bytes);
+            configure(hosts, &self.layout)?;
+        }
+        hosts.ask(self.on, &tasks::offer_disk(&self.layout, disk))
     }
 }
 

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use palisade_client::push::{PIECE_MAX, PushAnswer, PushRequest, PushTask};
 use palisade_client::{SOCKET, routes};
+use palisade_os::wait;
 use ring::rand::{SystemRandom, generate};
 
 /// Longer than the unit of a step may take.
@@ -34,7 +35,7 @@ pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8
     }
     let (begun, mut answered) = (Instant::now(), Instant::now());
     while begun.elapsed() < STEP_TIMEOUT {
-        std::thread::park_timeout(POLL_INTERVAL);
+        wait::pause(POLL_INTERVAL);
         match ask(PushTask::End) {
             Ok(PushAnswer::Succeeded(output)) => return Ok(output.into_bytes()),
             Ok(PushAnswer::Failed(errors)) => return Err(super::sentences(&errors).join("; ")),

@@ -71,7 +71,7 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     other.wait().unwrap();
     // As restic does after 30 min.
     for lock in std::fs::read_dir(repository.join("locks")).unwrap() {
-        std::fs::remove_file(lock.unwrap().path()).unwrap();
+        palisade_testing::remove_file(lock.unwrap().path()).unwrap();
     }
     let said = host.palisade("backup run shop");
     assert!(!said.contains("warning"), "{said}");
@@ -139,10 +139,10 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
          setsid flock lock sh -c 'touch begun; sleep 1000' & wait",
     );
     let mut proof = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "run prove-shop").spawn().unwrap();
-    host.waits("shop", |_| host.path("/run/scratch/prove-shop/ready").exists());
+    host.waits("shop", |_| host.path("/run/scratch/.palisade-prove-shop/ready").exists());
     host.shell("umount /run/old; mount -t tmpfs tmpfs /run/new");
-    host.waits("shop", |_| host.path("/run/scratch/prove-shop/begun").exists());
-    let lock = std::fs::File::open(host.path("/run/scratch/prove-shop/lock")).unwrap();
+    host.waits("shop", |_| host.path("/run/scratch/.palisade-prove-shop/begun").exists());
+    let lock = std::fs::File::open(host.path("/run/scratch/.palisade-prove-shop/lock")).unwrap();
     proof.kill().unwrap();
     proof.wait().unwrap();
     host.waits("shop", |row| {
@@ -151,7 +151,7 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     });
     let mut jobs = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "").spawn().unwrap();
     host.waits("shop", |row| {
-        !host.path("/run/scratch/prove-shop").exists() && row["jobs"][1]["progress"].is_null()
+        !host.path("/run/scratch/.palisade-prove-shop").exists() && row["jobs"][1]["progress"].is_null()
     });
     jobs.kill().unwrap();
     jobs.wait().unwrap();
@@ -167,7 +167,7 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
         said.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
         "{said}"
     );
-    assert!(!host.path("/run/scratch/prove-shop").exists());
+    assert!(!host.path("/run/scratch/.palisade-prove-shop").exists());
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
     let saved = std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in (1..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
-                std::fs::rename(
+                palisade_testing::rename(
                     sessions.join(format!("{number}.a")),
                     sessions.join(format!("{}.a", number + 2000)),
                 )

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_os::wait;
 use serde_json::json;
 
 fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
@@ -15,7 +16,7 @@ fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
             return it;
         }
         assert!(Instant::now() < end, "not so: {what}");
-        std::thread::park_timeout(Duration::from_millis(10));
+        wait::pause(Duration::from_millis(10));
     }
 }
 

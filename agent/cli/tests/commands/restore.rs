@@ -197,20 +197,21 @@ fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
         [format!("{inner}/web/uploads"), "/run/copy/web/uploads"]
     ]);
     let swap = json!({ "Swap": { "moves": moves, "made": [], "workload": null, "database": null } });
-    let left = json!([{ "Path": outer }, { "Path": inner }, { "Path": "/run/scratch" }, swap]);
+    let left = json!([{ "Path": outer }, { "Path": inner }, { "Path": "/run/.palisade-scratch" }, { "Path": "/run/used" }, swap]);
     shell(
         &host,
         &format!(
-            "mkdir -p {outer}/.palisade-restore- copy/web/uploads scratch/mounted && echo since >copy/web/uploads/photo
-            mount --bind shop scratch/mounted && echo '{left}' >var/jobs/restore.left
+            "mkdir -p {outer}/.palisade-restore- copy/web/uploads used/since .palisade-scratch/mounted && echo since >copy/web/uploads/photo
+            mount --bind shop .palisade-scratch/mounted && echo '{left}' >var/jobs/restore.left
             palisade restore shop --as /run/other --yes 2>said
             grep 'a restore to /run/copy/web was interrupted' said
-            grep 'a file system is mounted at /run/scratch/mounted' said
+            grep 'a file system is mounted at /run/.palisade-scratch/mounted' said
+            grep 'an interrupted run may have left /run/used' said
             test -s copy/web/uploads/photo -a ! -e {outer} -a -s shop/orders -a -s other/run/shop/orders
             {0} run clean-up 2>&1 | grep 'the leftovers of restore cannot be removed'
-            umount scratch/mounted
+            umount .palisade-scratch/mounted
             {0} run clean-up
-            test ! -e var/jobs/restore.left -a ! -e scratch",
+            test ! -e var/jobs/restore.left -a ! -e .palisade-scratch -a -e used/since",
             env!("CARGO_BIN_EXE_palisade-jobs")
         ),
     );

@@ -49,12 +49,12 @@ impl Kind for Podman {
 
     fn hand_over(&self) -> Option<HandOver> {
         let container = &self.container;
-        // Podman also takes the beginning of another container's id for a name.
-        let ask = ["podman", "container", "inspect", "--format", "{{.Name}} {{.State.Status}}", container];
+        // Unlike `inspect`, this fails only if Podman cannot tell.
+        let ask = ["podman", "ps", "--format", "{{.Names}}"];
         Some(HandOver {
             what: format!("container {container}"),
             ask: ask.map(str::to_owned).to_vec(),
-            runs: format!("{container} running"),
+            runs: container.clone(),
             file: None,
             end: format!("podman stop {container}"),
         })

@@ -10,12 +10,6 @@ const CUTS_POWER: &str = "the UPS is about to cut the power";
 /// The reasons that tell of a power failure.
 pub(super) const NO_MAINS: [&str; 2] = [ON_BATTERY, CUTS_POWER];
 
-/// The words of `ups.status` that mean a failure (new-drivers, "Status data").
-const FAILED: [(&str, &str); 2] = [("FSD", CUTS_POWER), ("OFF", "the output of the UPS is off")];
-/// So is this, but only on battery: after a power cut, the battery is charged again with mains.
-const LOW: (&str, &str) = ("LB", "the battery of the UPS is low");
-/// The UPS empties its battery to measure it, and returns to mains by itself.
-const CALIBRATES: &str = "CAL";
 /// The values of `ups.status` that only degrade the probe.
 const DEGRADED: [(&str, &str); 5] = [
     ("OB", ON_BATTERY),
@@ -24,6 +18,39 @@ const DEGRADED: [(&str, &str); 5] = [
     ("BYPASS", "the UPS is in bypass mode, so its battery does not protect the host"),
     ("ALARM", "the UPS reports an alarm"),
 ];
+
+/// The value of `ups.status` (NUT's developer guide, "Status data").
+#[derive(Clone, Copy, Debug)]
+pub struct UpsStatus<'a>(pub &'a str);
+
+impl UpsStatus<'_> {
+    fn has(self, word: &str) -> bool {
+        self.0.split_whitespace().any(|one| one == word)
+    }
+
+    /// The UPS empties its battery to measure it, and returns to mains by itself.
+    fn calibrates(self) -> bool {
+        self.has("CAL")
+    }
+
+    /// The reasons why a host cannot count on this UPS any longer.
+    pub fn failures(self) -> impl Iterator<Item = &'static str> {
+        // A low battery counts only without mains: after a power cut, it is charged again.
+        let is_empty = self.has("OB") && self.has("LB") && !self.calibrates();
+        let all = [
+            (self.has("FSD"), CUTS_POWER),
+            (self.has("OFF"), "the output of the UPS is off"),
+            (is_empty, "the battery of the UPS is low"),
+        ];
+        all.into_iter().filter_map(|(is_so, why)| is_so.then_some(why))
+    }
+
+    /// Whether the mains reach its outlets.
+    #[must_use]
+    pub fn has_mains(self) -> bool {
+        self.has("OL") && !self.has("OB") && !self.has("OFF")
+    }
+}
 
 /// A UPS has mains and a charged battery, as `upsc` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,14 +111,10 @@ impl Kind for Upsc {
         let Some(status) = value(STATUS).filter(|_| *code == Some(0)) else {
             return Finding::unknown(format!("upsc did not report the status of the UPS: {said}"));
         };
-        let is_told = |word: &str| status.split(' ').any(|told| told == word);
-        let told = |words: &[(&str, &str)]| -> Vec<String> {
-            words.iter().filter(|(word, _)| is_told(word)).map(|(_, what)| (*what).to_owned()).collect()
-        };
-        let (mut failed, mut degraded) = (told(&FAILED), told(&DEGRADED));
-        if is_told("OB") && !is_told(CALIBRATES) {
-            failed.extend(told(&[LOW]));
-        }
+        let ups = UpsStatus(status);
+        let mut failed: Vec<String> = ups.failures().map(str::to_owned).collect();
+        let degraded = DEGRADED.iter().filter(|(word, _)| ups.has(word));
+        let mut degraded: Vec<String> = degraded.map(|(_, what)| (*what).to_owned()).collect();
         for (variable, least, unit) in [
             (CHARGE, self.charge.map(f64::from), "%"),
             // The cast is exact: a setting has at most a day.
@@ -99,7 +122,7 @@ impl Kind for Upsc {
         ] {
             let Some(least) = least else { continue };
             match value(variable).and_then(|value| value.parse::<f64>().ok()) {
-                Some(now) if now < least && is_told(CALIBRATES) => {}
+                Some(now) if now < least && ups.calibrates() => {}
                 Some(now) if now < least => {
                     failed.push(format!("{variable} is {now} {unit}, less than {least} {unit}"))
                 }
@@ -108,7 +131,7 @@ impl Kind for Upsc {
                     .push(format!("the UPS does not report {variable}, for which the probe has a limit")),
             }
         }
-        if failed.is_empty() && degraded.is_empty() && told(&[("OL", "")]).is_empty() {
+        if failed.is_empty() && degraded.is_empty() && !ups.has_mains() {
             return Finding::unknown(format!("the status of the UPS is `{status}`"));
         }
         Finding::worst(failed, degraded)

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use palisade_drbd::{Disk, State};
+use palisade_os::destroy::{Owner as _, Private, rename};
 use palisade_proto::copies::{CopyState, SyncSet};
 
 use super::{Drbd, TRY_AGAIN};
@@ -25,7 +26,7 @@ impl Drbd {
         let disks = self.resource.disks()?;
         let (folder, before) = (named(&disks), disks.rsplit_once('-').map(|(earlier, _)| named(earlier)));
         if let Some(before) = before.filter(|before| before.exists() && !folder.exists()) {
-            fs::rename(&before, &folder)
+            rename(&before, &folder)
                 .and_then(|()| palisade_os::file::sync_folder(Path::new(FOLDER)))
                 .map_err(at(&before))?;
         }
@@ -159,7 +160,7 @@ impl Drbd {
     /// This host is about to become the primary. The next write of the copy's file makes the change durable.
     pub(super) fn forget_following(&self) -> Result<(), String> {
         let path = self.attached_folder()?.join(HAS_FOLLOWED);
-        if path.exists() { fs::remove_file(&path).map_err(at(&path)) } else { Ok(()) }
+        Private.remove(&path).map_err(at(&path))
     }
 
     /// Whether this disk has taken writes of a primary whose own disk had failed. They were acknowledged, so only an operator may discard them.

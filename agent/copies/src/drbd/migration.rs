@@ -8,6 +8,7 @@ use std::time::Instant;
 use palisade_client::copies::open_mark;
 use palisade_core::action::CopyReport;
 use palisade_drbd::{Connection, State};
+use palisade_os::destroy::{Owner as _, Private};
 
 use super::{Drbd, REPORT_AGAIN};
 use crate::files::at;
@@ -47,7 +48,7 @@ impl Drbd {
             return Ok(false);
         }
         (self.following, self.other.reported, self.other.followed) = (None, None, Instant::now());
-        fs::remove_file(self.mark()).map(|()| true).map_err(at(&self.mark()))
+        Private.remove(&self.mark()).map(|()| true).map_err(at(&self.mark()))
     }
 
     /// Removes the mark, after the resource has become secondary.
@@ -55,7 +56,7 @@ impl Drbd {
         if !self.is_open() {
             return Ok(());
         }
-        fs::remove_file(self.mark()).map_err(at(&self.mark()))
+        Private.remove(&self.mark()).map_err(at(&self.mark()))
     }
 
     /// A kill may end without closing the copy, and the agent's looks take an open copy for stopped. So the engine hears of it again.

@@ -13,6 +13,31 @@ use crate::link::Agent;
 /// DRBD does not tell why it refuses a connection, and the cause may pass.
 const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 
+/// What a standby does without a connection.
+#[derive(Debug, PartialEq, Eq)]
+enum Unconnected {
+    Connect,
+    /// DRBD has refused, so it has found writes on this disk that the primary lacks.
+    AskToDiscard,
+    /// SAFE-14: some of these writes were acknowledged, so only an operator may discard them.
+    WaitForOperator,
+}
+
+impl Unconnected {
+    /// `is_rebuilt`: an operator has ordered a new copy.
+    fn decide(
+        has_tried: bool,
+        is_rebuilt: bool,
+        has_acknowledged: impl FnOnce() -> Result<bool, String>,
+    ) -> Result<Self, String> {
+        Ok(match has_tried {
+            false => Self::Connect,
+            true if !is_rebuilt && has_acknowledged()? => Self::WaitForOperator,
+            true => Self::AskToDiscard,
+        })
+    }
+}
+
 impl Drbd {
     pub(super) fn look_at_standby(
         &mut self,
@@ -47,14 +72,14 @@ impl Drbd {
         }
         self.next_try = now + TRY_AGAIN;
         self.check_address().inspect_err(|_| self.has_tried &= self.is_rebuilt)?;
-        if self.has_tried && !self.is_rebuilt && self.has_written_for_primary()? {
+        let next = Unconnected::decide(self.has_tried, self.is_rebuilt, || self.has_written_for_primary())?;
+        if next == Unconnected::WaitForOperator {
             self.details.problem = Some(format!(
                 "this disk has acknowledged writes that {name} lacks, because the disk of {name} failed just before both hosts went down. Save them if you need them, and then make this copy anew with `palisade copy rebuild`"
             ));
             return Ok(());
         }
-        if self.has_tried {
-            // DRBD has found writes on this disk that the primary lacks.
+        if next == Unconnected::AskToDiscard {
             self.asks_to_reinitialise = true;
             agent.report(CopyReport::CannotFollow);
             return Ok(());
@@ -95,5 +120,23 @@ impl Drbd {
             self.resource.adm(&["invalidate"])?;
         }
         self.resource.adm(&["connect", "--discard-my-data"]).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_14_acknowledged_writes_are_discarded_only_for_an_operator() {
+        for (has_tried, is_rebuilt, has_acknowledged, expected) in [
+            (false, false, Ok(true), Some(Unconnected::Connect)),
+            (true, false, Ok(false), Some(Unconnected::AskToDiscard)),
+            (true, false, Ok(true), Some(Unconnected::WaitForOperator)),
+            (true, true, Ok(true), Some(Unconnected::AskToDiscard)),
+            (true, false, Err("drbdadm has failed".to_owned()), None),
+        ] {
+            assert_eq!(Unconnected::decide(has_tried, is_rebuilt, || has_acknowledged).ok(), expected);
+        }
     }
 }

@@ -8,11 +8,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_client::copies::CopySettings;
 use palisade_client::format::COPY_MARKS;
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::{KEEP_FILE, KEPT_FILE, MIXED_FILE};
+use palisade_postgres::files::{Generated, KEEP_FILE, KEPT_FILE, MIXED_FILE};
 use palisade_postgres::is_used;
 
-use super::old_copy::{self, NEW, OldCopy, remove};
+use super::old_copy::{self, NEW, OldCopy, move_file};
 use super::probe::ROOM;
 use super::reinitialise::{Done, Old};
 use super::server::{Server, standby_name};
@@ -22,6 +23,30 @@ use crate::files::{at, free_bytes, sync_folder, write_if_changed};
 
 /// The tablespaces of the primary by their numbers, each with its size and its location. That of the data directory is empty.
 type Sizes = BTreeMap<String, (u64, PathBuf)>;
+
+/// Shows that the old copy may be deleted: it was a copy of the primary's data, an operator has given it up, or it has been moved away.
+pub(super) struct Outdated(());
+
+impl Outdated {
+    /// Moves the old copy away first, if it has to be kept.
+    fn check(
+        server: &Server,
+        settings: &CopySettings,
+        address: &str,
+        old: Old,
+        old_copy: &OldCopy<'_>,
+    ) -> Result<Self, String> {
+        if old != Old::Remove && is_used(&server.data) && is_other_database(server, settings, address)? {
+            keep_old(server)?;
+        }
+        move_aside(server, old_copy).map(Self)
+    }
+
+    #[cfg(test)]
+    pub(super) fn for_tests() -> Self {
+        Self(())
+    }
+}
 
 /// Decides for good that the old copy is kept.
 pub(super) fn keep_old(server: &Server) -> Result<(), String> {
@@ -49,7 +74,7 @@ pub(super) fn check_marks(server: &Server) -> Result<(), String> {
 /// The new copy has all its files.
 pub(super) fn finish(server: &Server) -> Result<(), String> {
     check_marks(server)?;
-    [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| remove(&server.config.join(name)))
+    [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| server.remove_generated(name))
 }
 
 pub(super) fn begin_to_mix(server: &Server) -> Result<(), String> {
@@ -70,6 +95,7 @@ pub(super) fn copy_all(
     let locations = locations.map(|(oid, (_, location))| (oid.clone(), location.clone())).collect();
     let tablespaces = Tablespaces::new(cluster, old_copy.places(), locations)?;
     let wal = old_copy.wal_apart();
+    let remove = |folder: &Path| Private.remove_all(folder).map_err(at(folder));
     let remove_new = || {
         let mut places = tablespaces.locations().chain(wal.as_deref()).chain([data.as_path()]);
         places.try_for_each(|place| remove(&place.join(NEW)))
@@ -77,13 +103,10 @@ pub(super) fn copy_all(
     remove_new()?;
     // Release 0.3 made the copy there.
     remove(&data.with_extension(NEW))?;
-    if old != Old::Remove && is_used(data) && is_other_database(server, settings, address)? {
-        keep_old(server)?;
-    }
-    move_aside(server, &old_copy)?;
+    let outdated = Outdated::check(server, settings, address, old, &old_copy)?;
     if old == Old::Remove {
         begin_to_mix(server)?;
-        old_copy.remove(&new)?;
+        old_copy.remove(&outdated, &new)?;
     }
     has_room(
         data,
@@ -102,19 +125,32 @@ pub(super) fn copy_all(
     }
     begin_to_mix(server)?;
     tablespaces.link(&new)?;
-    OldCopy::find(cluster, data)?.remove(&new)?;
+    let old_copy = OldCopy::find(cluster, data)?;
+    let other_files = move_other_files(server, &old_copy.in_the_way(&new))?;
+    old_copy.remove(&outdated, &new)?;
     old_copy::move_in(&new, data, || tablespaces.move_in(cluster))?;
     remove_new()?;
-    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok();
+    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok().or(other_files);
     Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
+}
+
+/// Moves these files out of the data directory. Returns their folder, if there are any.
+fn move_other_files(server: &Server, files: &[PathBuf]) -> Result<Option<String>, String> {
+    if files.is_empty() {
+        return Ok(None);
+    }
+    let aside = make_aside(server, "other-files")?;
+    files.iter().try_for_each(|file| move_file(&server.data.join(file), &aside.join(file)))?;
+    eprintln!("files that differ from the primary's are kept in {}", aside.display());
+    Ok(Some(aside.display().to_string()))
 }
 
 /// Whether the data on this host has never been a copy of the primary's, so that it is not ours to delete.
 fn is_other_database(server: &Server, settings: &CopySettings, address: &str) -> Result<bool, String> {
-    let system =
-        ask_there(server, settings, address, "select system_identifier::text from pg_control_system()")?;
+    let system: i64 =
+        ask_there(server, settings, address, "select system_identifier from pg_control_system()")?;
     // SQL shows the number with a sign, and `pg_controldata` without one.
-    let system = system.parse().map_or(system, |number: i64| number.cast_unsigned().to_string());
+    let system = system.cast_unsigned().to_string();
     Ok(server.cluster.control(&server.data).is_ok_and(|own| own.system != system))
 }
 
@@ -131,7 +167,8 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
         .move_to(Path::new(&kept))
         .map_err(|why| format!("{why}. To give up the old copy, delete {}", file.display()))?;
     eprintln!("the old copy is kept in {kept}");
-    fs::rename(&file, server.config.join(KEPT_FILE)).map_err(at(&file))?;
+    let earlier = Generated(&server.config).claim(&server.config.join(KEPT_FILE));
+    earlier.and_then(|earlier| earlier.replace_with(&file)).map_err(at(&file))?;
     sync_folder(&server.config)
 }
 
@@ -150,7 +187,7 @@ pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String>
 
 fn sizes_there(server: &Server, settings: &CopySettings, address: &str) -> Result<Sizes, String> {
     let query = "select json_object_agg(oid, json_build_array(coalesce(pg_tablespace_size(oid), 0), pg_tablespace_location(oid)))::text from pg_tablespace";
-    let all = ask_there(server, settings, address, query)?;
+    let all: String = ask_there(server, settings, address, query)?;
     serde_json::from_str(&all)
         .map_err(|_| format!("PostgreSQL has returned {all:?} instead of its tablespaces"))
 }

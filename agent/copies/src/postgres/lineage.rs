@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use palisade_client::copies::CopySettings;
 use palisade_postgres::Lsn;
@@ -28,7 +29,7 @@ pub(super) fn obstacle(
     end: Lsn,
 ) -> Result<Option<&'static str>, String> {
     let ask = |query: &str| ask_there(server, settings, address, query);
-    let listed = ask(
+    let listed: String = ask(
         "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
     )?;
     // The names go into queries.
@@ -43,19 +44,30 @@ pub(super) fn obstacle(
         );
         Ok(ask(&query)? == hex(own))
     };
-    let folder = server.data.join("pg_wal");
-    let own: Vec<String> = fs::read_dir(&folder)
-        .map_err(at(&folder))?
+    let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
+    compare(&server.data.join("pg_wal"), segment_bytes, end, &theirs, has_the_same)
+}
+
+/// Compares this host's WAL in `folder` with the primary's, which has the files `theirs`, in the order of their names. `has_the_same` says
+/// whether one of them has these bytes at this offset.
+fn compare(
+    folder: &Path,
+    segment_bytes: u64,
+    end: Lsn,
+    theirs: &[&str],
+    has_the_same: impl Fn(&str, u64, &[u8]) -> Result<bool, String>,
+) -> Result<Option<&'static str>, String> {
+    let own: Vec<String> = fs::read_dir(folder)
+        .map_err(at(folder))?
         .flatten()
         .filter_map(|file| file.file_name().into_string().ok())
         .collect();
     if let Some(history) = own.iter().filter(|name| is_history(name)).max() {
-        let text = fs::read(folder.join(history)).map_err(at(&folder))?;
+        let text = fs::read(folder.join(history)).map_err(at(folder))?;
         if !theirs.contains(&history.as_str()) || !has_the_same(history, 0, &text)? {
             return Ok(Some("it is on a timeline that the primary does not have"));
         }
     }
-    let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
     let last = Lsn(end.0.saturating_sub(1));
     let holds =
         |name: &str, position: Lsn| is_segment(name) && name.ends_with(&position.segment(segment_bytes));
@@ -67,8 +79,8 @@ pub(super) fn obstacle(
     let mut differs = false;
     // The file of a new timeline may be only half there.
     for name in own.iter().filter(|name| holds(name, last)) {
-        let file = File::open(folder.join(name)).map_err(at(&folder))?;
-        let Some((offset, bytes)) = last_records(&file, last.0 % segment_bytes + 1).map_err(at(&folder))?
+        let file = File::open(folder.join(name)).map_err(at(folder))?;
+        let Some((offset, bytes)) = last_records(&file, last.0 % segment_bytes + 1).map_err(at(folder))?
         else {
             continue;
         };
@@ -116,4 +128,75 @@ fn hex(bytes: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SEGMENT_BYTES: u64 = 1 << 20;
+    const FIRST: &str = "000000010000000000000003";
+    const PROMOTED: &str = "000000020000000000000003";
+    const HISTORY: &str = "00000002.history";
+    /// As PostgreSQL writes it at a promotion.
+    const FORK: &str = "1\t0/300008\tno recovery target specified\n";
+
+    #[test]
+    fn safe_14_only_the_files_of_the_primary_condemn_a_copy() {
+        type Files<'a> = &'a [(&'a str, &'a str)];
+        let (diverged, lacks, other_timeline) =
+            (Some("it has writes"), Some("does not have the WAL"), Some("timeline"));
+        let cases: [(Files<'_>, u64, Files<'_>, Option<&str>); 8] = [
+            (&[(FIRST, "shared--")], 8, &[(FIRST, "shared--more")], None),
+            (
+                &[(FIRST, "shared--")],
+                8,
+                &[(FIRST, "shared--"), (HISTORY, FORK), (PROMOTED, "shared--more")],
+                None,
+            ),
+            (
+                &[(FIRST, "shared--mine")],
+                12,
+                &[(FIRST, "shared--mine"), (HISTORY, FORK), (PROMOTED, "shared--more")],
+                diverged,
+            ),
+            // The file of the earlier timeline ends before the position, and the other one differs.
+            (&[(FIRST, "shared--"), (PROMOTED, "shared--mine")], 12, &[(PROMOTED, "shared--more")], diverged),
+            (&[(FIRST, "shared--")], 8, &[("000000010000000000000009", "later")], lacks),
+            // It has applied a whole segment, which the primary has recycled.
+            (&[(FIRST, "shared--")], SEGMENT_BYTES, &[("000000010000000000000004", "next")], None),
+            (&[(HISTORY, FORK), (PROMOTED, "shared--")], 8, &[(FIRST, "shared--")], other_timeline),
+            (
+                &[(HISTORY, FORK), (PROMOTED, "shared--")],
+                8,
+                &[(HISTORY, "1\t0/300004\n"), (PROMOTED, "shared--")],
+                other_timeline,
+            ),
+        ];
+        let padded = |text: &str| [text.as_bytes(), &vec![0; SEGMENT_BYTES as usize - text.len()]].concat();
+        for (own, applied, theirs, expected) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            for (name, text) in own {
+                fs::write(
+                    folder.path().join(name),
+                    if is_segment(name) { padded(text) } else { text.as_bytes().into() },
+                )
+                .unwrap();
+            }
+            let has_the_same = |name: &str, offset: u64, bytes: &[u8]| {
+                let (_, text) = theirs.iter().find(|(one, _)| *one == name).unwrap();
+                Ok(padded(text)[offset as usize..].starts_with(bytes))
+            };
+            let (names, end): (Vec<_>, _) =
+                (theirs.iter().map(|(name, _)| *name).collect(), Lsn(3 * SEGMENT_BYTES + applied));
+            let found = compare(folder.path(), SEGMENT_BYTES, end, &names, has_the_same).unwrap();
+            assert!(
+                found.zip(expected).map_or(found == expected, |(found, words)| found.contains(words)),
+                "{own:?} {theirs:?}: {found:?}"
+            );
+            // A primary that does not answer condemns nothing that has to be compared.
+            let silent = compare(folder.path(), SEGMENT_BYTES, end, &names, |_, _, _| Err(String::new()));
+            assert!(silent.is_err() || silent == Ok(found));
+        }
+    }
 }

@@ -151,17 +151,23 @@ impl Reader {
 
     /// The connection is kept only if all questions are answered.
     fn ask(&mut self) -> Result<Reading, String> {
+        #[derive(serde::Deserialize)]
+        struct Row {
+            started_ms: u64,
+            version: String,
+            is_standby: bool,
+            received: Option<String>,
+            applied: Option<String>,
+        }
         let session = self.session.take();
         let Server { cluster, data, .. } = &self.server;
         let pid = self.server.pid().ok_or("PostgreSQL is not running")?;
         let mut session = session.map_or_else(|| Session::open(&self.server, APPLICATION), Ok)?;
-        let row = session.rows(
-            "select (extract(epoch from pg_postmaster_start_time()) * 1000)::bigint, current_setting('server_version'), \
-             pg_is_in_recovery(), pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()",
+        let Row { started_ms, version, is_standby, received, applied } = session.typed_row(
+            "select (extract(epoch from pg_postmaster_start_time()) * 1000)::bigint as started_ms, current_setting('server_version') as version, \
+             pg_is_in_recovery() as is_standby, pg_last_wal_receive_lsn() as received, pg_last_wal_replay_lsn() as applied",
         )?;
-        let [started_ms, version, is_standby, received, applied] = <[String; 5]>::try_from(row.concat())
-            .map_err(|row| format!("PostgreSQL has returned {row:?}"))?;
-        let is_standby = is_standby == "t";
+        let [received, applied] = [received, applied].map(|position| position?.parse().ok());
         let files = pending::judge(&mut session, cluster, self.files.take())?;
         let minimums = || cluster.control(data).ok().filter(|_| is_standby).map(|control| control.minimums);
         let changes = files.changes(minimums);
@@ -170,10 +176,9 @@ impl Reader {
         restart_pending.extend(changes.iter().take(ENTRIES_MAX).map(pending::Change::words));
         let lowered = changes.iter().filter(|change| change.is_lowered());
         let server = ServerStatus {
-            started_ms: started_ms.parse().ok(),
+            started_ms: Some(started_ms),
             version,
-            replay_delay_ms: self
-                .replay_delay_ms(received.parse().ok(), applied.parse().ok().filter(|_| is_standby)),
+            replay_delay_ms: self.replay_delay_ms(received, applied.filter(|_| is_standby)),
             file_errors: files
                 .errors
                 .iter()

@@ -3,6 +3,7 @@
 //! No folder of the cluster is renamed or deleted, only its content: each may be a mount point, lie behind a link, or have a parent in which
 //! PostgreSQL's user cannot write. Files that PostgreSQL has not made stay where they are.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -11,23 +12,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
+use palisade_os::destroy::{CopiedTo, NEW_COPY_FOLDER, Owner, rename};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
 
+use super::full_copy::Outdated;
 use super::probe::ROOM;
 use super::tablespaces::{LINKS, relink};
 use crate::files::{at, free_bytes, sync_folder};
 
 /// The folder in each place of the cluster that gets the new files.
-pub(super) const NEW: &str = "palisade-new";
+pub(super) const NEW: &str = NEW_COPY_FOLDER;
 pub(super) const WAL: &str = "pg_wal";
 /// The folder with the control file. Without that file, no program takes the rest for a copy.
 const GLOBAL: &str = "global";
 /// The folder in a kept copy that has its tablespaces.
 const ENCLOSED: &str = "palisade-tablespaces";
-/// A new copy brings most names of a data directory. These are the other ones, and those that take room (PostgreSQL's manual, "Database File
-/// Layout").
+/// The names in a data directory (PostgreSQL's manual, "Database File Layout").
 const OF_POSTGRES: [&str; 33] = [
     "PG_VERSION",
     "backup_label",
@@ -69,6 +71,26 @@ const SEGMENT_NAME: usize = 24;
 pub(super) struct OldCopy<'a> {
     cluster: &'a Cluster,
     places: Places,
+    /// The name in the data directory below which the server writes its log.
+    log: Option<PathBuf>,
+}
+
+/// The files in a data directory that are not PostgreSQL's, each with its path in that directory and its size.
+type OtherFiles = BTreeMap<PathBuf, u64>;
+
+/// Owns the files of PostgreSQL in an old copy that is outdated.
+struct OutdatedFiles<'a>(&'a OldCopy<'a>);
+
+impl Owner for OutdatedFiles<'_> {
+    fn owns(&self, path: &Path) -> bool {
+        let OldCopy { cluster, places, .. } = self.0;
+        let top = path.strip_prefix(&places.data).ok().and_then(|inside| inside.iter().next());
+        top.is_some_and(|top| self.0.is_of_postgres(Path::new(top)))
+            || places
+                .tablespaces
+                .values()
+                .any(|location| cluster.tablespace_folders(location).iter().any(|own| own == path))
+    }
 }
 
 impl<'a> OldCopy<'a> {
@@ -91,7 +113,9 @@ impl<'a> OldCopy<'a> {
                 ));
             }
         }
-        Ok(Self { cluster, places })
+        let log = PathBuf::from(cluster.setting("log_directory").unwrap_or_else(|_| "log".to_owned()));
+        let log = Some(log.strip_prefix(data).unwrap_or(&log).to_owned()).filter(|log| log.is_relative());
+        Ok(Self { cluster, places, log })
     }
 
     pub(super) fn places(&self) -> &Places {
@@ -104,17 +128,40 @@ impl<'a> OldCopy<'a> {
         (self.places.wal.is_some() || is_mount_point(&wal)).then_some(wal)
     }
 
-    /// A file that `pg_rewind` would delete although it is not PostgreSQL's: that program deletes all that the primary lacks.
-    /// `of_primary` has the names in the primary's data directory.
-    pub(super) fn foreign_file(&self, of_primary: &[&str]) -> Option<PathBuf> {
-        let is_foreign = |file: &PathBuf| {
-            let name = name(file);
-            name == LOST_AND_FOUND
-                || !(OF_POSTGRES.contains(&name)
-                    || of_primary.contains(&name)
-                    || FileKind::of(Path::new(name)) == FileKind::Generated)
-        };
-        let in_data = entries(&self.places.data).into_iter().filter(is_foreign);
+    fn is_of_postgres(&self, file: &Path) -> bool {
+        let name = name(file);
+        OF_POSTGRES.contains(&name)
+            || self.log.as_deref() == Some(Path::new(name))
+            || FileKind::of(Path::new(name)) == FileKind::Generated
+    }
+
+    /// A link counts as a file without content. A folder that cannot be read counts as a file too.
+    fn other_files(&self) -> OtherFiles {
+        let data = &self.places.data;
+        let mut open = self.files(|file| !self.is_of_postgres(file));
+        open.retain(|file| !self.places.tablespaces.values().any(|location| location == file));
+        let mut files = OtherFiles::new();
+        while let Some(file) = open.pop() {
+            let Ok(found) = file.symlink_metadata() else { continue };
+            if found.is_dir() && fs::read_dir(&file).is_ok() {
+                let is_apart =
+                    |one: &PathBuf| self.places.tablespaces.values().any(|location| location == one);
+                open.extend(entries(&file).into_iter().filter(|one| !is_apart(one)));
+            } else {
+                let bytes = if found.is_file() { found.len() } else { 0 };
+                files.extend(file.strip_prefix(data).ok().map(|inside| (inside.to_owned(), bytes)));
+            }
+        }
+        files
+    }
+
+    /// A file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on the primary.
+    /// `is_on_primary` says whether the primary's data directory has a file with this path and this size.
+    pub(super) fn foreign_file(&self, mut is_on_primary: impl FnMut(&Path, u64) -> bool) -> Option<PathBuf> {
+        let data = &self.places.data;
+        let others = self.other_files().into_iter().filter(|(file, bytes)| !is_on_primary(file, *bytes));
+        let lost = Some(data.join(LOST_AND_FOUND)).filter(|folder| folder.exists());
+        let in_data = lost.into_iter().chain(others.map(|(file, _)| data.join(file)));
         let in_wal =
             self.wal_apart().into_iter().flat_map(|wal| entries(&wal)).filter(|file| !is_of_wal(name(file)));
         let in_locations = self.places.tablespaces.values().flat_map(|location| {
@@ -124,9 +171,24 @@ impl<'a> OldCopy<'a> {
         in_data.chain(in_wal).chain(in_locations).find(|file| name(file) != NEW)
     }
 
-    /// Deletes the old copy, with whatever has the name of a file in the `new` one.
-    pub(super) fn remove(&self, new: &Path) -> Result<(), String> {
+    /// The files that are not PostgreSQL's, and that the `new` copy would replace with another content. The paths are within the data.
+    pub(super) fn in_the_way(&self, new: &Path) -> Vec<PathBuf> {
+        let differs = |file: &PathBuf| {
+            let mut compare = Command::new("cmp");
+            compare.args(["--silent", "--"]).arg(self.places.data.join(file)).arg(new.join(file));
+            program::succeeds(&mut compare, TimeLimit::Unlimited).is_err()
+        };
+        let is_taken = |file: &PathBuf| {
+            new.join(file).symlink_metadata().is_ok()
+                || file.ancestors().any(|above| new.join(above).is_file())
+        };
+        self.other_files().into_keys().filter(is_taken).filter(differs).collect()
+    }
+
+    /// SAFE-14: deletes the files of PostgreSQL. Its log stays unless the `new` copy brings one.
+    pub(super) fn remove(&self, _: &Outdated, new: &Path) -> Result<(), String> {
         let data = &self.places.data;
+        let remove = |path: &Path| OutdatedFiles(self).remove_all(path).map_err(at(path));
         remove(&data.join(GLOBAL).join("pg_control"))?;
         remove(&data.join("PG_VERSION"))?;
         sync_folder(data)?;
@@ -134,7 +196,9 @@ impl<'a> OldCopy<'a> {
         for location in self.places.tablespaces.values() {
             self.cluster.tablespace_folders(location).iter().try_for_each(|folder| remove(folder))?;
         }
-        let is_replaced = |file: &Path| OF_POSTGRES.contains(&name(file)) || new.join(name(file)).exists();
+        let is_replaced = |file: &Path| {
+            OF_POSTGRES.contains(&name(file)) || (self.is_of_postgres(file) && new.join(name(file)).exists())
+        };
         let locations: Vec<PathBuf> = [data.as_path(), new]
             .into_iter()
             .flat_map(|data| Places::of(data).tablespaces.into_values())
@@ -224,33 +288,18 @@ pub(super) fn move_in(
 pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().unwrap_or(to);
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
-    match fs::rename(from, to) {
-        Err(error) if [ErrorKind::CrossesDevices, ErrorKind::DirectoryNotEmpty].contains(&error.kind()) => {
+    match rename(from, to) {
+        Err(error) if [ErrorKind::CrossesDevices, ErrorKind::AlreadyExists].contains(&error.kind()) => {
             let mut copy = Command::new("cp");
-            copy.args(["--archive", "--no-target-directory", "--"]).arg(from).arg(to);
+            copy.args(["--archive", "--remove-destination", "--no-target-directory", "--"]).arg(from).arg(to);
             program::succeeds(&mut copy, TimeLimit::Unlimited)?;
             program::succeeds(
                 Command::new("sync").args(["--file-system", "--"]).arg(folder),
                 TimeLimit::Unlimited,
             )?;
-            remove(from)
+            CopiedTo(to).remove_all(from).map_err(at(from))
         }
         moved => moved.map_err(at(from)),
-    }
-}
-
-/// Deletes a file or a folder, and nothing behind a link or on another disk.
-pub(super) fn remove(path: &Path) -> Result<(), String> {
-    match path.symlink_metadata() {
-        Err(_) => Ok(()),
-        Ok(found) if !found.is_dir() => fs::remove_file(path).map_err(at(path)),
-        Ok(_) => {
-            let mut remove = Command::new("rm");
-            program::succeeds(
-                remove.args(["--recursive", "--one-file-system", "--"]).arg(path),
-                TimeLimit::Unlimited,
-            )
-        }
     }
 }
 
@@ -316,13 +365,19 @@ mod tests {
         let (root, data) = (disks.path(), disks.path().join("data"));
         let (new, read) =
             (data.join(NEW), |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default());
-        write(&data, "other", &["dump.sql"]);
-        write(&new, "new", &["PG_VERSION", "global/pg_control", "base/1/5", "lost+found/#12"]);
+        write(&data, "other", &["dump.sql", "dumps/own.sql", "dumps/nightly.sql"]);
+        write(
+            &new,
+            "new",
+            &["PG_VERSION", "global/pg_control", "base/1/5", "lost+found/#12", "dumps/nightly.sql"],
+        );
+        [&data, &new].iter().for_each(|folder| write(folder, "equal", &["dumps/old.sql"]));
         write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
         symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
         let old = OldCopy::find(&cluster, &data).unwrap();
-        assert!(old.foreign_file(&[]).is_some());
-        old.remove(&new).unwrap();
+        assert!(old.foreign_file(|_, _| true).is_some());
+        assert_eq!(old.in_the_way(&new), [Path::new("dumps/nightly.sql")]);
+        old.remove(&Outdated::for_tests(), &new).unwrap();
         // A crash before the last step leaves no control file.
         assert!(move_in(&new, &data, || Err("crash".to_owned())).is_err() && !data.join(GLOBAL).exists());
         move_in(&new, &data, || Ok(())).unwrap();
@@ -333,8 +388,8 @@ mod tests {
         );
         assert_eq!(["data/base/1/2", "fast/PG_15_1/1/3", "wal/00000002.history"].map(read), [""; 3]);
         assert_eq!(
-            (OF_OTHERS.map(read), read("data/dump.sql")),
-            (["other"; 4].map(str::to_owned), "other".to_owned())
+            (OF_OTHERS.map(read), ["data/dump.sql", "data/dumps/own.sql"].map(read)),
+            (["other"; 4].map(str::to_owned), ["other"; 2].map(str::to_owned))
         );
     }
 
@@ -346,10 +401,18 @@ mod tests {
             "",
             &["PG_VERSION", "base/1/2", "log/today", COPY_FILE, ".palisade-new-7-0", "palisade-new/base"],
         );
-        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().foreign_file(&["log"]);
-        assert_eq!(foreign(), None);
-        write(data.path(), "", &["dump.sql"]);
-        assert_eq!(foreign(), Some(data.path().join("dump.sql")));
+        let on_primary = |file: &Path, bytes| file == "dumps/nightly.sql" && bytes == 3;
+        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().foreign_file(on_primary);
+        for (text, file, is_foreign) in [
+            ("abc", "dumps/nightly.sql", false),
+            ("abcd", "dumps/nightly.sql", true),
+            ("abc", "dumps/own.sql", true),
+            ("", "dump.sql", true),
+        ] {
+            write(data.path(), text, &[file]);
+            assert_eq!(foreign(), is_foreign.then(|| data.path().join(file)), "{file}");
+            palisade_testing::remove_file(data.path().join(file)).unwrap();
+        }
     }
 
     #[test]

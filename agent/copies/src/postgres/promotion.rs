@@ -112,7 +112,7 @@ impl Postgres {
         }
         if self.recovery_deadline.take_if(|deadline| Instant::now() > *deadline).is_some() {
             fs::write(&marker, "").map_err(at(&marker))?;
-        } else if fs::remove_file(&marker).is_err() {
+        } else if !marker.exists() || self.server.remove_generated(GIVES_WAY_FILE).is_err() {
             return Ok(());
         }
         Err("PostgreSQL needs longer to recover from its crash than another host needs to take over"
@@ -122,7 +122,7 @@ impl Postgres {
     /// The server has recovered, or another host has taken over.
     pub(super) fn forget_crash(&mut self) {
         self.recovery_deadline = None;
-        drop(fs::remove_file(self.server.config.join(GIVES_WAY_FILE)));
+        drop(self.server.remove_generated(GIVES_WAY_FILE));
     }
 
     fn promote_by(
@@ -145,7 +145,7 @@ impl Postgres {
             }
         }
         session.rows("select pg_promote(false) where pg_is_in_recovery()")?;
-        while session.value("select pg_is_in_recovery()")? == "t" {
+        while session.is("select pg_is_in_recovery()")? {
             if Instant::now() > end {
                 return Err("PostgreSQL does not end its promotion".to_owned());
             }

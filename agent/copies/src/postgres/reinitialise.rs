@@ -1,6 +1,7 @@
 //! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
 
 use std::fs;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -31,8 +32,6 @@ pub(super) enum Old {
 
 /// The longest `checkpoint_timeout` of PostgreSQL.
 const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
-/// The names in the data directory, separated by slashes. The role of the copies may run the function for `pg_rewind`.
-const NAMES_IN_DATA: &str = "select string_agg(name, '/') from pg_ls_dir('.', true, false) name";
 
 /// A copy was made anew.
 pub(super) struct Done {
@@ -88,11 +87,10 @@ pub(super) fn reinitialise(
     let start = start_there(server, settings, &address)?;
     let rewound = match old {
         Old::Rewind if control.exists() && !full_copy::is_needed(server) => {
-            let of_primary = ask_there(server, settings, &address, NAMES_IN_DATA)?;
-            match OldCopy::find(&server.cluster, &server.data)?
-                .foreign_file(&of_primary.split('/').collect::<Vec<_>>())
-            {
-                Some(file) => Err(format!("pg_rewind would delete {}", file.display())),
+            let is_on_primary =
+                |file: &Path, bytes| size_there(server, settings, &address, file) == Some(bytes);
+            match OldCopy::find(&server.cluster, &server.data)?.foreign_file(is_on_primary) {
+                Some(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
                 None => {
                     await_checkpoint(server, settings, &address)?;
                     rewind(server, &login)
@@ -121,6 +119,13 @@ pub(super) fn reinitialise(
     CopyFile { is_made: true, ..file }.write(&server.data)?;
     full_copy::finish(server)?;
     Ok((done, source))
+}
+
+/// The size of a file in the primary's data directory. The role of the copies may run this function for `pg_rewind`.
+fn size_there(server: &Server, settings: &CopySettings, address: &str, file: &Path) -> Option<u64> {
+    let file = postgres_protocol::escape::escape_literal(file.to_str()?);
+    let query = format!("select (pg_stat_file({file}, true)).size");
+    ask_there::<Option<i64>>(server, settings, address, &query).ok()??.try_into().ok()
 }
 
 /// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_postgres::Lsn;
+use serde::Deserialize;
 
 use super::session::Session;
 
@@ -45,20 +46,23 @@ pub(super) struct Reading {
 
 impl Reading {
     pub(super) fn of(session: &mut Session) -> Result<Self, String> {
-        let [received, replayed, pause, waits, is_receiving, is_at_end] = session.polled_row(concat!(
-            "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text, pg_last_wal_replay_lsn()::text, pg_is_wal_replay_paused()::text, ",
+        #[derive(Deserialize)]
+        struct Row {
+            received: String,
+            replayed: String,
+            is_paused: bool,
+            waits: bool,
+            is_receiving: bool,
+            is_at_end: bool,
+        }
+        let Row { received, replayed, is_paused, waits, is_receiving, is_at_end } = session.typed_row(concat!(
+            "select coalesce(pg_last_wal_receive_lsn(), '0/0') as received, pg_last_wal_replay_lsn() as replayed, pg_is_wal_replay_paused() as is_paused, ",
             waits_for_queries!(),
-            "::text, exists (select from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn())::text, ",
-            "exists (select from pg_stat_activity where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval')::text"
+            " as waits, exists (select from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= pg_last_wal_replay_lsn()) as is_receiving, ",
+            "exists (select from pg_stat_activity where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval') as is_at_end"
         ))?;
-        let hold = (pause == "true").then_some(Hold::Paused).or((waits == "true").then_some(Hold::Queries));
-        Ok(Self {
-            received: received.parse()?,
-            replayed: replayed.parse()?,
-            hold,
-            is_receiving: is_receiving == "true",
-            is_at_end: is_at_end == "true",
-        })
+        let hold = is_paused.then_some(Hold::Paused).or(waits.then_some(Hold::Queries));
+        Ok(Self { received: received.parse()?, replayed: replayed.parse()?, hold, is_receiving, is_at_end })
     }
 
     pub(super) fn behind_bytes(self) -> u64 {

@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::copies::COPY_FILE;
+use palisade_os::destroy::Owner as _;
 use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::files::{Generated, ServerMarks};
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
 
@@ -109,13 +111,19 @@ impl Server {
             .map_or_else(|| state.to_owned(), |error| format!("{state}: {error}"))
     }
 
+    /// Removes one of Palisade's files from the folder of the configuration.
+    pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
+        let path = self.config.join(name);
+        Generated(&self.config).remove(&path).map_err(at(&path))
+    }
+
     /// Kills what a server has left that was killed itself. PostgreSQL does not start beside these processes.
     pub(crate) fn end_orphans(&self) {
         if self.pid().is_none() {
             self.kill();
             // Another process can have the number in these files by now. PostgreSQL or `pg_ctlcluster` would take it for a server.
-            drop(fs::remove_file(self.data.join("postmaster.pid")));
-            drop(self.cluster.setting("external_pid_file").map(fs::remove_file));
+            drop(ServerMarks.remove(&self.data.join("postmaster.pid")));
+            drop(self.cluster.setting("external_pid_file").map(|file| ServerMarks.remove(file.as_ref())));
         }
     }
 
@@ -195,9 +203,7 @@ impl Server {
         if !self.is_stopped_primary() || !self.holds_commits_back()? {
             return Ok(false);
         }
-        if self.standby_signal().exists() {
-            fs::remove_file(self.standby_signal()).map_err(at(&self.standby_signal()))?;
-        }
+        ServerMarks.remove(&self.standby_signal()).map_err(at(&self.standby_signal()))?;
         self.launch(&[]).map(|()| true)
     }
 

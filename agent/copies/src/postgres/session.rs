@@ -9,8 +9,10 @@ use std::time::Duration;
 use palisade_client::copies::CopySettings;
 use palisade_postgres::{Lsn, OWNER};
 use postgres::error::SqlState;
+use postgres::types::FromSqlOwned;
 use postgres::{Client, Config, NoTls, SimpleQueryMessage, Statement};
 use postgres_protocol::password::scram_sha_256;
+use serde::de::DeserializeOwned;
 
 use super::server::{ROLE, Server};
 
@@ -93,10 +95,38 @@ impl Session {
 
     /// The rows of a query that comes again and again. All its columns are texts.
     pub(super) fn polled(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
+        self.polled_as(query, || query.to_owned())
+    }
+
+    /// The rows of a query that comes again and again, by the names of its columns.
+    pub(super) fn typed<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<Vec<T>, String> {
+        let rows = self.polled_as(query, || format!("select to_json(one)::text from ({query}) one"))?;
+        let read = |row: &String| {
+            serde_json::from_str(row)
+                .map_err(|error| format!("PostgreSQL has returned an unexpected row: {error}"))
+        };
+        rows.iter().flatten().map(read).collect()
+    }
+
+    /// The only row of such a query.
+    pub(super) fn typed_row<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<T, String> {
+        self.typed(query)?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+    }
+
+    /// The answer to a query with one row and one column of the type `boolean`.
+    pub(super) fn is(&mut self, query: &str) -> Result<bool, String> {
+        self.client.query_one(query, &[]).and_then(|row| row.try_get(0)).map_err(|error| in_words(&error))
+    }
+
+    fn polled_as(
+        &mut self,
+        query: &'static str,
+        text: impl Fn() -> String,
+    ) -> Result<Vec<Vec<String>>, String> {
         let mut ask = || -> Result<_, postgres::Error> {
             let statement = match self.prepared.get(query) {
                 Some(statement) => statement.clone(),
-                None => self.client.prepare(query)?,
+                None => self.client.prepare(&text())?,
             };
             let rows = self.client.query(&statement, &[])?;
             self.prepared.insert(query, statement);
@@ -157,7 +187,7 @@ impl Session {
         ))?;
         // For the size of the databases.
         self.rows(&format!("grant pg_read_all_stats to {ROLE}"))?;
-        // What `pg_rewind` reads (PostgreSQL's manual, "pg_rewind").
+        // What `pg_rewind` reads (its page in PostgreSQL's manual).
         for function in [
             "pg_ls_dir(text, boolean, boolean)",
             "pg_stat_file(text, boolean)",
@@ -198,8 +228,7 @@ impl Session {
 
     /// Whether this server has to start again before it archives its log.
     pub(crate) fn lacks_archiver(&mut self) -> Result<bool, String> {
-        Ok(self.value("show archive_mode")? == "off"
-            && self.value("select pending_restart from pg_settings where name = 'archive_mode'")? == "t")
+        self.is("select setting = 'off' and pending_restart from pg_settings where name = 'archive_mode'")
     }
 
     /// How many milliseconds ago this standby had every write of the primary, if it has those of the primary's last message.
@@ -227,17 +256,17 @@ pub(crate) fn has_checkpoint_there(
     settings: &CopySettings,
     address: &str,
 ) -> Result<bool, String> {
-    let query = "select (left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8))::text from pg_control_checkpoint()";
-    Ok(ask_there(server, settings, address, query)? == "true")
+    let query = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
+    ask_there(server, settings, address, query)
 }
 
-/// The one text with which the server on another host answers a query.
-pub(super) fn ask_there(
+/// The one value with which the server on another host answers a query.
+pub(super) fn ask_there<T: FromSqlOwned>(
     server: &Server,
     settings: &CopySettings,
     address: &str,
     query: &str,
-) -> Result<String, String> {
+) -> Result<T, String> {
     let mut config = Config::new();
     config.host(address).port(server.port).user(ROLE).password(&settings.password).dbname("postgres");
     config.application_name("palisade").connect_timeout(LOGIN_TIMEOUT);

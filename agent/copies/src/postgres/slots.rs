@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use nix::sys::signal::{Signal, kill};
+use palisade_os::destroy::{Owner as _, rename};
+use palisade_postgres::files::Generated;
 use palisade_postgres::files::SLOTS_FILE;
 use palisade_postgres::{Lsn, Running};
 use serde::Deserialize;
@@ -120,7 +122,7 @@ pub(super) fn end_copying(site: &Instance) {
     if site.cluster.version < FAILOVER_SLOTS {
         return;
     }
-    if fs::remove_file(site.cluster.config_folder().join(SLOTS_FILE)).is_ok() {
+    if site.cluster.config_folder().join(SLOTS_FILE).exists() && remove_settings(site).is_ok() {
         site.reload();
     }
     for pid in Running::processes(&site.data) {
@@ -137,12 +139,12 @@ pub(super) fn forget_own(site: &Instance) {
     if site.running().is_some() {
         return;
     }
-    drop(fs::remove_file(site.cluster.config_folder().join(SLOTS_FILE)));
+    drop(remove_settings(site));
     for entry in fs::read_dir(site.data.join("pg_replslot")).into_iter().flatten().flatten() {
         let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
         // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
         if slot.is_own() {
-            drop(fs::rename(entry.path(), entry.path().with_added_extension("tmp")));
+            drop(rename(&entry.path(), &entry.path().with_added_extension("tmp")));
         }
     }
 }
@@ -159,10 +161,16 @@ fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), Str
     let _permit = shared.permit()?;
     match wanted {
         Some(text) => write_if_changed(&path, &text, 0o600)?,
-        None => fs::remove_file(&path).map_err(at(&path))?,
+        None => remove_settings(site)?,
     }
     site.reload();
     Ok(())
+}
+
+fn remove_settings(site: &Instance) -> Result<(), String> {
+    let config = site.cluster.config_folder();
+    let path = config.join(SLOTS_FILE);
+    Generated(&config).remove(&path).map_err(at(&path))
 }
 
 fn drop_slot(server: &mut Connection, name: &str) -> Result<(), String> {

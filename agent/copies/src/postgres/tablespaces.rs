@@ -6,9 +6,10 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use palisade_os::destroy::{NoData, Owner as _};
 use palisade_postgres::{Cluster, Places};
 
-use super::old_copy::{NEW, move_file, remove};
+use super::old_copy::{NEW, move_file};
 use crate::files::{at, sync_folder};
 
 pub(super) const LINKS: &str = "pg_tblspc";
@@ -75,7 +76,7 @@ impl Tablespaces {
 pub(super) fn relink(data: &Path, oid: &str, target: &Path) -> Result<(), String> {
     let links = data.join(LINKS);
     let link = links.join(oid);
-    remove(&link)?;
+    NoData.remove(&link).map_err(at(&link))?;
     fs::create_dir_all(&links).and_then(|()| symlink(target, &link)).map_err(at(&link))?;
     sync_folder(&links)
 }

@@ -112,7 +112,7 @@ fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
 fn a_missing_password_names_the_device_and_the_file() {
     let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let cluster = cluster(&dir, &bmc);
-    std::fs::remove_file(dir.path().join("password")).unwrap();
+    palisade_testing::remove_file(dir.path().join("password")).unwrap();
     let said = known(&cluster, host(0)).unwrap_err();
     assert!(said.contains("device `bmc-b`") && said.contains("password"), "{said}");
 }

@@ -1,12 +1,13 @@
 //! Whether a storage takes a write: a small file, written and synced.
 
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::libc;
 use nix::sys::statvfs::fstatvfs;
+use palisade_os::destroy::{Owner as _, Private};
 
 use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
 use crate::identity::boottime_ms;
@@ -41,14 +42,11 @@ fn write_and_sync(path: &Path) -> io::Result<()> {
     name.push(".new");
     let new = PathBuf::from(name);
     // Left behind by a look that was cut off.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
-    let written = write_new(&new).and_then(|()| fs::rename(&new, path));
+    Private.remove(&new)?;
+    let written = write_new(&new).and_then(|()| Private.claim(path)?.replace_with(&new));
     if written.is_err() {
         // It may not even have come to be.
-        drop(fs::remove_file(&new));
+        drop(Private.remove(&new));
     }
     written
 }

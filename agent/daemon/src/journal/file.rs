@@ -11,6 +11,7 @@ use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::libc::off_t;
 use palisade_journal::files::{lines, list, name};
 use palisade_journal::line::{self, LineHash, Links};
+use palisade_os::destroy::{Made, NoData, Owner as _, Private, rename};
 
 use crate::files::at;
 
@@ -95,7 +96,7 @@ pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<Found> {
                 return Ok(Found { end, current: Some(Current { path, file, len }), torn });
             }
             // Made just before a crash: nothing in it. The chain's end is in the file before, or nowhere.
-            None => fs::remove_file(&path).map_err(at(&dir.join(name(first_n))))?,
+            None => NoData.remove(&path).map_err(at(&dir.join(name(first_n))))?,
         }
     }
     Ok(Found { end: End { n: 0, hash: LineHash::NONE }, current: None, torn })
@@ -125,7 +126,7 @@ fn move_aside(dir: &Path, path: &Path, file: &File, len: u64) -> io::Result<Opti
         Ok(aside) => Some(aside),
         Err(error) => {
             // It may never have been made.
-            drop(fs::remove_file(&part));
+            drop(Made::at(&part).and_then(|made| made.remove(&part)));
             // SAFE-12: a disk filled by others must not keep the journal shut, and with it fencing, for the sake of a copy.
             if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
                 return Err(error);
@@ -153,7 +154,7 @@ fn copy_aside(dir: &Path, path: &Path, file: &File, len: u64, part: &Path) -> io
         }
         aside = path.with_extension(format!("{again}.torn"));
     }
-    fs::rename(part, &aside)?;
+    rename(part, &aside)?;
     File::open(dir)?.sync_all()?;
     Ok(aside)
 }
@@ -162,13 +163,15 @@ fn keep_newest_torn(dir: &Path) -> io::Result<()> {
     let mut torn = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.path().extension().is_some_and(|extension| extension == "torn") {
+        if entry.path().extension().is_some_and(|extension| extension == "torn")
+            && Private.owns(&entry.path())
+        {
             torn.push((entry.metadata()?.modified()?, entry.path()));
         }
     }
     torn.sort();
     let too_many = torn.len().saturating_sub(MAX_TORN_FILES);
-    torn.iter().take(too_many).try_for_each(|(_, path)| fs::remove_file(path))
+    torn.iter().take(too_many).try_for_each(|(_, path)| Private.remove(path))
 }
 
 /// Makes the file whose first line will be `first_n`, and deletes the oldest ones so that all stay within `total_bytes`.
@@ -177,8 +180,9 @@ pub(super) fn begin(dir: &Path, first_n: u64, file_bytes: u64, total_bytes: u64)
     let files = list(dir).map_err(at(dir))?;
     let path = dir.join(name(first_n));
     let too_many = files.len().saturating_sub(keep);
-    for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path) {
-        fs::remove_file(old).map_err(at(old))?;
+    // In a folder that an operator has named for a fence by hand, all files stay.
+    for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && Private.owns(old)) {
+        Private.remove(old).map_err(at(old))?;
     }
     // Truncated: if it is there, it is left from a try that failed before its first line was durable.
     let mut options = OpenOptions::new();

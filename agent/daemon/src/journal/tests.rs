@@ -225,7 +225,7 @@ fn rotation_carries_the_chain_and_drops_the_oldest() {
     assert_eq!(summary.first_n, files[0].0);
     assert!(summary.first_n > 100);
     // A file missing in the middle is a break.
-    fs::remove_file(&files[2].1).unwrap();
+    palisade_testing::remove_file(&files[2].1).unwrap();
     let error = verify(dir.path()).unwrap_err();
     assert!(matches!(error.what, Broken::Number { .. }) && error.file == files[3].1, "{error}");
 }
@@ -258,7 +258,7 @@ fn records_are_found_by_their_numbers_without_reading_the_others() {
     let files = files::list(dir.path()).unwrap();
     assert!(files.len() > 5, "{}", files.len());
     // Files that are not needed are not even opened.
-    fs::remove_file(&files[0].1).unwrap();
+    palisade_testing::remove_file(&files[0].1).unwrap();
     fs::create_dir(&files[0].1).unwrap();
     let found = |before, count| {
         let page = page(dir.path(), before, count).unwrap();
@@ -294,7 +294,7 @@ fn safe_5_a_full_disk_shows_and_recovers_by_itself() {
     let early = std::iter::from_fn(|| answers.try_recv().ok()).count() as u64;
     assert!(early < RECORDS);
     journal.try_append(&step("while the disk is full"), Some(RECORDS)).unwrap();
-    fs::remove_file(&ballast).unwrap();
+    palisade_testing::remove_file(&ballast).unwrap();
     durable(&mut answers, early..=RECORDS);
     until(|| journal.health() == JournalHealth::Ok);
     close(journal);

@@ -145,6 +145,7 @@ impl<S: Storage> Writer<S> {
             if self.shared.closing.load(Ordering::Acquire) {
                 return None;
             }
+            #[expect(clippy::disallowed_methods, reason = "closing the journal wakes this thread")]
             std::thread::park_timeout(RETRY);
         }
     }

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, mpsc};
 use std::time::Instant;
 
+use palisade_os::destroy::{Owner as _, Private};
+
 use super::format::{InputBytes, MAGIC, Mark, difference};
 use super::{Options, Pending, SYNC, Shared, frame, segments};
 use crate::counters::Counters;
@@ -150,7 +152,7 @@ impl<S: Storage> Writer<S> {
         }
         if let Err(error) = self.disk.write(&mut file, &bytes) {
             // A segment without its head tells nothing.
-            drop(std::fs::remove_file(&path));
+            drop(Private.remove(&path));
             return Err(error);
         }
         self.count(bytes.len());

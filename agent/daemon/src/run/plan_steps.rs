@@ -13,6 +13,7 @@ use palisade_client::jobs::{JobFiles, plans_of_this_boot};
 use palisade_client::processes;
 use palisade_core::Engine;
 use palisade_core::action::Action;
+use palisade_os::wait;
 use tokio::sync::oneshot;
 
 /// The most actions that wait (SAFE-12): more than all parting words of a life. Later heartbeats are dropped, as a network may drop them.
@@ -134,7 +135,7 @@ fn end_all(gone: oneshot::Sender<()>) {
                 "the step of a plan cannot be ended ({left}). Until it has ended, this host neither leaves nor joins the cluster, so the other hosts may fence it"
             );
         }
-        std::thread::park_timeout(if hangs { HANG_INTERVAL } else { POLL_INTERVAL });
+        wait::pause(if hangs { HANG_INTERVAL } else { POLL_INTERVAL });
     }
 }
 

@@ -5,13 +5,14 @@
 //! journal has, and which is a smaller evil than a second sync a record. A line that a crash tore is cut off, one that was damaged
 //! is passed over and told as a gap.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::SPOOL;
 use palisade_journal::files::{Lines, numbered};
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use ring::digest;
 
@@ -181,10 +182,7 @@ impl Store for Disk {
         self.written.take_if(|(number, _)| *number == segment);
         self.reading.take_if(|(number, ..)| *number == segment);
         let path = self.path(segment);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(at(&path)),
-        }
+        Private.remove(&path).map_err(at(&path))
     }
 
     fn read(&mut self, segment: u64, from: u64) -> io::Result<Read> {

@@ -1,5 +1,7 @@
 //! Against a device that answers as the kernel does, and in a guest with real ones.
 
+use palisade_os::wait;
+
 use super::*;
 use crate::testing::TempDir;
 use std::cell::RefCell;
@@ -217,7 +219,7 @@ mod in_a_guest {
     fn pass(time: Duration) {
         let end = std::time::Instant::now() + time;
         while let Some(left) = end.checked_duration_since(std::time::Instant::now()) {
-            std::thread::park_timeout(left);
+            wait::pause(left);
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::{AccessFlags, Pid, access};
+use palisade_os::destroy::remove_empty_folder;
 
 /// The time between two checks whether a killed cgroup is empty. It usually is after some milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -89,7 +90,7 @@ impl Cgroup {
     /// Removes the cgroup if it has no processes and no cgroups below. Use it only for cgroups that the agent has created, because systemd
     /// would wait forever for the end of a cgroup that another program has removed.
     pub(super) fn remove(&self) {
-        match fs::remove_dir(&self.0) {
+        match remove_empty_folder(&self.0) {
             Ok(()) => {}
             Err(error) if gone(&error) => {}
             Err(error) => tracing::debug!(path = %self.0.display(), %error, "cannot remove an empty cgroup"),

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use palisade_core::config::part;
+use palisade_os::destroy::{Owner as _, Private};
 
 use super::cgroup::{Cgroup, kill_marked, mount};
 use super::driver::{Connect, Drive, Driver, Host, Limits, Of, ProcessPlace, SWEEP, StartError, done};
@@ -110,7 +111,7 @@ impl Drive for Command {
             },
             Err(error @ RunError::Spawn { .. }) => {
                 // If the file stayed, the workload would count as started on this host.
-                drop(std::fs::remove_file(self.output_file()));
+                drop(Private.remove(&self.output_file()));
                 self.has_ended();
                 Err(StartError::NotBegun(error.to_string()))
             }
@@ -324,11 +325,8 @@ impl Command {
     }
 
     fn has_ended(&self) {
-        match std::fs::remove_file(self.mark()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(path = %self.mark().display(), %error, "cannot record that a workload has stopped");
-            }
-            Ok(()) | Err(_) => {}
+        if let Err(error) = Private.remove(&self.mark()) {
+            tracing::warn!(path = %self.mark().display(), %error, "cannot record that a workload has stopped");
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod drbd;
 mod link;
+mod orders;
 mod silence;
 
 use std::collections::BTreeMap;

@@ -394,7 +394,7 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
             assert!(read("environment").contains("PALISADE_WORKLOAD=db\n"));
             assert_eq!(workload.status().await, Observed::Running);
             // A start after a kill clears the killed unit away, which asks its stop program: that one does not count.
-            drop(fs::remove_file(dir.path().join("stops")));
+            drop(palisade_testing::remove_file(dir.path().join("stops")));
             assert_eq!(workload.stop().await, Ok(Observed::Stopped));
             assert_eq!(read("stops"), "asked\n", "the workload's own stop program ended the workload");
             assert_eq!(start(&workload).await, Ok(Observed::Running));
@@ -491,16 +491,16 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
         fs::write(file("stubborn"), "").unwrap();
         let TaskError { why, after } = resource.stop().await.unwrap_err();
         assert!(why.contains("/service: failed") && after != Observed::Stopped, "{why}: {after:?}");
-        fs::remove_file(file("stubborn")).unwrap();
+        palisade_testing::remove_file(file("stubborn")).unwrap();
         assert_eq!(resource.kill().await, Ok(Observed::Stopped));
         // A file that it needs is missing on this host.
         fs::write(file("unable"), "").unwrap();
-        fs::remove_file(file("record")).unwrap();
+        palisade_testing::remove_file(file("record")).unwrap();
         let TaskError { why, after } = resource.start().await.unwrap_err();
         assert!(why.contains("/service: exit status 5") && after == Observed::Stopped, "{why}: {after:?}");
         assert_eq!(resource.status().await, Observed::Stopped);
         // It is not installed on this host itself.
-        fs::remove_file(file("service")).unwrap();
+        palisade_testing::remove_file(file("service")).unwrap();
         let TaskError { why, after } = resource.start().await.unwrap_err();
         assert!(why.contains("/service. Check") && after == Observed::Stopped, "{why}: {after:?}");
         assert_eq!(resource.status().await, Observed::Stopped);

@@ -420,7 +420,7 @@ mod tests {
     }
 
     fn says(file: &str) -> bool {
-        fs::remove_file(Path::new("/srv/palisade-test/data").join(file)).is_ok()
+        palisade_testing::remove_file(Path::new("/srv/palisade-test/data").join(file)).is_ok()
     }
 
     #[test]
@@ -455,11 +455,11 @@ mod tests {
             // Podman hangs: the container ends all the same.
             assert_eq!(web.start().await, Ok(Observed::Running));
             let cgroup = web.of::<Container>().seen().expect("it was not looked at");
-            fs::rename(PODMAN, "/usr/bin/podman.away").unwrap();
+            palisade_testing::rename(PODMAN, "/usr/bin/podman.away").unwrap();
             fs::write(PODMAN, "#!/bin/sh\nexec sleep 1000\n").unwrap();
             fs::set_permissions(PODMAN, fs::Permissions::from_mode(0o755)).unwrap();
             let killed = web.kill().await;
-            fs::rename("/usr/bin/podman.away", PODMAN).unwrap();
+            palisade_testing::rename("/usr/bin/podman.away", PODMAN).unwrap();
             assert!(matches!(killed, Err(TaskError { after: Observed::Unknown { .. }, .. })), "{killed:?}");
             assert!(!cgroup.populated().unwrap());
             // The rest of the container is left, because that Podman could not remove it.

@@ -114,7 +114,7 @@ impl Drop for TestCgroup {
         let below = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in below.filter(|path| path.is_dir()).chain([self.0.clone()]) {
             for _ in 0..1_000_000 {
-                if fs::remove_dir(&path).is_ok() || !path.exists() {
+                if palisade_os::destroy::remove_empty_folder(&path).is_ok() || !path.exists() {
                     break;
                 }
                 std::thread::yield_now();
@@ -169,7 +169,7 @@ fn several_parts_start_in_order_and_end_together() {
         assert_eq!(start(&workload).await, Ok(Observed::Running));
         let pid = bench.read("pid");
         assert!(alive(&pid) && state_file.exists());
-        fs::remove_file(&state_file).unwrap();
+        palisade_testing::remove_file(&state_file).unwrap();
         let seen = workload.status().await;
         let what = "part 1 (ocf heartbeat:Dummy) has stopped".to_owned();
         assert_eq!(seen, Observed::Partly { what });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use palisade_core::config::part;
+use palisade_os::destroy::{Owner as _, Private};
 
 mod autostart;
 
@@ -219,7 +220,7 @@ impl Drive for Unit {
         }
         let read = with_parts(own, state == ActiveState::Active, parts_read);
         if read == Observed::Running {
-            drop(std::fs::remove_file(&self.cut_short));
+            drop(Private.remove(&self.cut_short));
         } else if read == Observed::Stopped && self.cut_short.exists() {
             return Observed::Unknown { why: self.runs_on() };
         }

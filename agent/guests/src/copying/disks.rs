@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Layout, host};
-use crate::definition::{Definition, Disk, Source};
+use super::{Layout, Volume, host};
 use crate::libvirt::{self, Domain};
 use crate::{at, tool};
+use palisade_libvirt::definition::{Definition, Disk, Source};
 
 /// A running guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,8 @@ fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
 }
 
-pub(super) fn read(name: &str) -> Result<GuestFacts, String> {
+/// Reads the running guest with this name.
+pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
     let (domain, guest) = running(name)?;
     let written = || guest.disks.iter().filter(|disk| disk.is_written && disk.source != Source::Empty);
     let facts = |disk: &Disk| {
@@ -125,8 +126,11 @@ fn elsewhere<'a>(
     )
 }
 
+/// Goes on copying the guest's disks to these places, and lets the guest use them when all are complete. With `begins`, a disk without a job
+/// gets one. Otherwise its job has failed.
+///
 /// libvirt does the work, and goes on with it if the command ends. Until the switch, the guest does not wait for the new disks.
-pub(super) fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Progress, String> {
+pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Progress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     if domain.lasting.as_ref().is_some_and(|_| {
         domain.lasting.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
@@ -181,49 +185,64 @@ pub(super) fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Re
     Ok(progress)
 }
 
-pub(super) fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
-    let (domain, guest) = running(&layout.name)?;
-    let (number, volume) = layout
-        .volumes
-        .iter()
-        .enumerate()
-        .find(|(_, volume)| volume.disk == disk)
-        .ok_or("the layout has no such disk")?;
-    let device = volume.device();
-    let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
-    let own = number_of(&device).map_err(at(&device))?;
-    let is_unused = layout.unused.as_deref() == Some(disk);
-    let attached = attached_as(disk, is_unused, &guest, domain.lasting.as_ref(), |path| {
-        number_of(path).is_ok_and(|other| other == own)
-    })?;
-    let (has_it, disk) = (attached.is_some(), attached.unwrap_or(disk));
-    let (path, seen) = (device.display().to_string(), if has_it { capacity(&domain, disk)? } else { 0 });
-    if seen < volume.bytes {
-        host::adm(layout, &["primary"], Some(number))?;
-        if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(&device))?
-            < volume.bytes
-        {
-            host::adm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
-        }
-        // This makes the new blocks equal on both hosts, and keeps the data of earlier volumes from the guest.
-        tool("blkdiscard", &["--force", "--zeroout", &format!("--offset={seen}"), &path])?;
-        match has_it {
-            true => {
-                domain.order(&["blockresize", "--path", disk, "--size", &format!("{}B", volume.bytes)])?
-            }
-            false => domain.order(&[
-                "attach-disk",
-                "--persistent",
-                "--sourcetype=block",
-                "--subdriver=raw",
-                "--cache=none",
-                "--source",
-                &path,
-                "--target",
-                disk,
-            ])?,
-        };
+/// A volume of the layout, as the running guest has it.
+struct Offered<'a> {
+    domain: Domain,
+    number: usize,
+    volume: &'a Volume,
+    /// The guest's name for the disk, and the size that it sees. `None`: the disk is not attached.
+    attached: Option<(String, u64)>,
+}
+
+impl<'a> Offered<'a> {
+    fn read(layout: &'a Layout, disk: &str) -> Result<Self, String> {
+        let (domain, guest) = running(&layout.name)?;
+        let mut volumes = layout.volumes.iter().enumerate();
+        let (number, volume) =
+            volumes.find(|(_, volume)| volume.disk == disk).ok_or("the layout has no such disk")?;
+        let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
+        let own = number_of(&volume.device()).map_err(at(&volume.device()))?;
+        let is_unused = layout.unused.as_deref() == Some(disk);
+        let is_volume = |path: &Path| number_of(path).is_ok_and(|other| other == own);
+        let name = attached_as(disk, is_unused, &guest, domain.lasting.as_ref(), is_volume)?;
+        let attached =
+            name.map(|name| capacity(&domain, name).map(|seen| (name.to_owned(), seen))).transpose()?;
+        Ok(Self { domain, number, volume, attached })
     }
+}
+
+/// Zeroes the blocks of a disk that the guest is about to get. That makes them equal on both hosts, and keeps the data of earlier volumes from
+/// the guest.
+pub fn zero_new_blocks(layout: &Layout, disk: &str) -> Result<(), String> {
+    let Offered { number, volume, attached, .. } = Offered::read(layout, disk)?;
+    let (device, first) = (volume.device(), layout.first_new_byte(disk, attached.map(|(_, seen)| seen)));
+    host::adm(layout, &["primary"], Some(number))?;
+    if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(&device))?
+        < volume.bytes
+    {
+        host::adm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
+    }
+    if first < volume.bytes {
+        // SAFE-14: no guest has ever been offered a block from there on.
+        tool(
+            "blkdiscard",
+            &["--force", "--zeroout", &format!("--offset={first}"), &device.display().to_string()],
+        )?;
+    }
+    Ok(())
+}
+
+/// Gives the running guest the size of this disk in the layout, or the whole disk if it is new.
+pub fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
+    let Offered { domain, volume, attached, .. } = Offered::read(layout, disk)?;
+    let (path, size) = (volume.device().display().to_string(), format!("{}B", volume.bytes));
+    let attach = ["attach-disk", "--persistent", "--sourcetype=block", "--subdriver=raw", "--cache=none"];
+    match &attached {
+        Some((_, seen)) if *seen >= volume.bytes => {}
+        Some((name, _)) => drop(domain.order(&["blockresize", "--path", name, "--size", &size])?),
+        None => drop(domain.order(&[&attach[..], &["--source", &path, "--target", disk]].concat())?),
+    }
+    let disk = attached.as_ref().map_or(disk, |(name, _)| name);
     match capacity(&domain, disk)? {
         bytes if bytes == volume.bytes => Ok(()),
         bytes => Err(format!("the guest sees {bytes} bytes of disk {disk}, instead of {}", volume.bytes)),
@@ -231,7 +250,7 @@ pub(super) fn offer(layout: &Layout, disk: &str) -> Result<(), String> {
 }
 
 /// The name under which a running guest has a volume. The name changes with the disk's bus, so only `is_volume` tells which disk that is.
-/// `None`: the volume has never had data of the guest, and may be zeroed and attached as `disk`.
+/// `None`: the volume is new, and may be attached as `disk`.
 fn attached_as<'a>(
     disk: &str,
     is_unused: bool,
@@ -262,7 +281,8 @@ fn attached_as<'a>(
     }
 }
 
-pub(super) fn start(name: &str) -> Result<(), String> {
+/// Starts the guest with this name in libvirt.
+pub fn start(name: &str) -> Result<(), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     if domain.running.is_none() {
         domain.order(&["start"])?;
@@ -275,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_volume_that_the_guest_has_never_had_is_zeroed() {
+    fn a_volume_is_found_by_its_device_and_only_a_new_one_is_attached() {
         let guest = |disks: &[(&str, &str)]| {
             let disk = |(target, device): &(&str, &str)| {
                 format!("<disk><source dev='{device}'/><target dev='{target}'/></disk>")

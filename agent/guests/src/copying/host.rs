@@ -6,14 +6,15 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use palisade_drbd::{Connection, Disk, Error, State, Volumes};
+use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program;
 use serde::{Deserialize, Serialize};
 
 use super::{Layout, Volume};
-use crate::definition::Definition;
 use crate::needs::Host;
-use crate::{at, libvirt, tool};
+use crate::{at, libvirt, scratch_file, tool};
+use palisade_libvirt::definition::Definition;
 
 const RESOURCES: &str = "/etc/drbd.d";
 const MODULES: &str = "/etc/modules-load.d/palisade-drbd.conf";
@@ -70,7 +71,8 @@ fn logical_volumes() -> Result<Vec<Logical>, String> {
     })
 }
 
-pub(super) fn read(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
+/// What this host has for the guest with this name. `xml` is its definition, if the host is to run it.
+pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
     for (program, package) in [("drbdadm", "drbd-utils"), ("lvcreate", "lvm2")] {
         program::find(program)
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
@@ -122,22 +124,22 @@ fn lacks(xml: &str) -> Result<Option<String>, String> {
     libvirt::list(&[])?;
     let mut guest = Definition::parse(xml)?;
     guest.disks.retain(|disk| !disk.is_written);
-    let scratch = PathBuf::from(format!("/run/palisade-guest-{}.xml", std::process::id()));
+    let scratch = scratch_file("xml");
     let obstacle = Host::default().obstacle(&guest, false, &scratch);
-    drop(fs::remove_file(scratch));
+    drop(Private.remove(&scratch));
     Ok(obstacle.map(|obstacle| obstacle.why))
 }
 
 /// Runs `drbdadm` for the volume with this number. A new volume is not in the configuration until it works, because the program that keeps the
 /// copy would take it for a failed disk.
 pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Result<String, String> {
-    let path = PathBuf::from(format!("/run/palisade-guest-{}.conf", std::process::id()));
+    let path = scratch_file("conf");
     let text = format!("global {{ usage-count no; }}\n{}", layout.text());
     file::replace(&path, text.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))?;
     let object = volume.map_or_else(|| layout.name.clone(), |number| format!("{}/{number}", layout.name));
     let said =
         tool("drbdadm", &[&["--config-file", &path.display().to_string()], words, &[&object]].concat());
-    drop(fs::remove_file(path));
+    drop(Private.remove(&path));
     // SAFE-6: `drbdadm` repeats a command that has failed, with all its settings.
     said.map_err(|why| why.replace(&layout.secret, "(secret)"))
 }
@@ -151,7 +153,8 @@ fn has_device(volume: &Volume) -> Result<bool, String> {
     Ok(Volumes::read()?.minors().any(|minor| minor == volume.minor))
 }
 
-pub(super) fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
+/// Makes the logical volumes of the host `me`, or enlarges them, and attaches the new ones to DRBD.
+pub fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
     let group =
         &layout.sides.iter().find(|side| side.host == me).ok_or("this host has no copy of the guest")?.group;
     let (present, tag) = (logical_volumes()?, layout.tag());
@@ -217,7 +220,8 @@ fn attach(layout: &Layout) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn connect(layout: &Layout) -> Result<bool, String> {
+/// Declares the volumes as equal that have no data on either host. Returns whether both hosts then have all volumes.
+pub fn connect(layout: &Layout) -> Result<bool, String> {
     let is_new = |state: State| {
         state.is_settled && (state.disk, state.peer_disk) == (Disk::Inconsistent, Disk::Inconsistent)
     };
@@ -233,16 +237,28 @@ fn state_of_all(layout: &Layout) -> Result<Option<State>, String> {
     Ok(Volumes::read()?.together(&layout.volumes.iter().map(|volume| volume.minor).collect::<Vec<_>>()))
 }
 
-pub(super) fn configure(layout: &Layout) -> Result<(), String> {
+/// Writes the resource into the configuration of DRBD.
+pub fn configure(layout: &Layout) -> Result<(), String> {
     let modules = Path::new(MODULES);
     fs::create_dir_all(modules.parent().unwrap_or(modules))
         .and_then(|()| fs::write(modules, "drbd\n"))
         .map_err(at(modules))?;
     let path = file_of(&layout.name);
+    drop(own_file(layout)?);
     file::replace(&path, layout.text().as_bytes(), Access::Private, Survives::PowerFailure).map_err(at(&path))
 }
 
-pub(super) fn retire(layout: &Layout) -> Result<(), String> {
+/// Takes the resource out of DRBD. Its logical volumes stay.
+pub fn retire(layout: &Layout) -> Result<(), String> {
+    let file = own_file(layout)?;
     adm(layout, &["down"], None)?;
-    fs::remove_file(file_of(&layout.name)).map_err(at(&file_of(&layout.name)))
+    file.remove().map_err(at(&file_of(&layout.name)))
+}
+
+/// The file of the resource, unless an administrator's file or that of another guest has its name.
+fn own_file(layout: &Layout) -> Result<Owned, String> {
+    let path = file_of(&layout.name);
+    let is_own =
+        |text: &[u8]| Layout::read(&String::from_utf8_lossy(text)).is_some_and(|its| its.uuid == layout.uuid);
+    Content(is_own).claim(&path).map_err(at(&path))
 }

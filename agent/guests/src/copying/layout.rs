@@ -37,6 +37,9 @@ pub struct Layout {
     pub volumes: Vec<Volume>,
     /// The last disk, while the guest has not got it yet.
     pub unused: Option<String>,
+    /// So many bytes of that disk were zeroed. Both hosts have this on their disks before the guest gets it, so it may have written them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zeroed_bytes: Option<u64>,
 }
 
 /// One host of a resource.
@@ -92,6 +95,12 @@ impl Side {
 }
 
 impl Layout {
+    /// Where the part of a disk begins that the guest has never had. `seen` is its size in the guest, if it is attached.
+    pub(super) fn first_new_byte(&self, disk: &str, seen: Option<u64>) -> u64 {
+        let zeroed = self.zeroed_bytes.filter(|_| self.unused.as_deref() == Some(disk));
+        seen.max(zeroed).unwrap_or(0)
+    }
+
     /// The layout for a guest that has none yet.
     ///
     /// # Errors
@@ -115,8 +124,16 @@ impl Layout {
         let is_free = |port: &u16| facts.iter().all(|facts| !facts.ports.contains(port));
         let port = (FIRST_PORT..=u16::MAX).find(is_free).ok_or("no TCP port is free on both hosts")?;
         let (uuid, secret) = (guest.uuid.clone(), crate::unique()? + &crate::unique()?);
-        let mut layout =
-            Self { name: name.to_owned(), uuid, port, secret, sides, volumes: Vec::new(), unused: None };
+        let mut layout = Self {
+            name: name.to_owned(),
+            uuid,
+            port,
+            secret,
+            sides,
+            volumes: Vec::new(),
+            unused: None,
+            zeroed_bytes: None,
+        };
         // Two states, in which the UEFI variables are written in Base64.
         layout.add(STATE, (guest.variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB), facts)?;
         guest.disks.iter().try_for_each(|disk| layout.add(&disk.name, disk.bytes, facts))?;
@@ -310,6 +327,25 @@ mod tests {
         assert!(text.contains("volume 1 { device minor 103; disk /dev/data/erp-vda; meta-disk /dev/data/erp-vda-meta; disk { size 67585s; } }"), "{text}");
         assert_eq!(Layout::read(&text.replace('\n', "\r\n")), Some(layout));
         assert_eq!(Layout::read("resource erp {}"), None);
+    }
+
+    #[test]
+    fn safe_14_no_block_that_the_guest_may_have_written_is_zeroed() {
+        let (a, b) = (host("a", &[], &[]), host("b", &[], &[]));
+        for (unused, zeroed_bytes, seen, first) in [
+            (Some("vdb"), None, None, 0),
+            // The command was interrupted after the guest had got the disk, which was detached later.
+            (Some("vdb"), Some(8), None, 8),
+            (Some("vdb"), Some(8), Some(16), 16),
+            (Some("vdc"), Some(32), Some(16), 16),
+        ] {
+            let layout = Layout {
+                unused: unused.map(str::to_owned),
+                zeroed_bytes,
+                ..layout("erp", [&a, &b]).unwrap()
+            };
+            assert_eq!(layout.first_new_byte("vdb", seen), first, "{unused:?} {zeroed_bytes:?} {seen:?}");
+        }
     }
 
     #[test]

@@ -8,11 +8,11 @@ use palisade_client::guests::Start;
 use ring::digest::{SHA256, digest};
 
 use super::{Custody, Saved};
-use crate::definition::{Definition, XML_MAX};
 use crate::images;
 use crate::libvirt::{self, Domain};
 use crate::state::State;
 use crate::{at, hexadecimal};
+use palisade_libvirt::definition::{Definition, XML_MAX};
 
 impl Custody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.

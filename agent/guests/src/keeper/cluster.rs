@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use palisade_client::status::{LocalState, WorkloadStatus};
 use palisade_client::{SOCKET, Status, routes};
 use palisade_core::guest::StatePlace;
+use palisade_os::wait;
 
 use super::guest::Message;
 use super::{Keeper, POLL_INTERVAL, locked};
@@ -61,7 +62,7 @@ pub(super) fn follow(keeper: &Keeper) {
             }
             *locked(&keeper.cluster) = Cluster { elsewhere, places: places.clone() };
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        wait::pause(POLL_INTERVAL);
     }
 }
 

@@ -13,10 +13,10 @@ use palisade_libvirt::RUNNING;
 
 use super::{Keeper, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
-use crate::definition::Definition;
 use crate::images::Stamp;
 use crate::libvirt::{self, DEFINITIONS, SNAPSHOTS};
 use crate::state::{State, is_standby};
+use palisade_libvirt::definition::Definition;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the guest is read while something is wrong, so that a repair counts soon.

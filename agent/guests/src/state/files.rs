@@ -9,11 +9,12 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::statfs::statfs;
+use palisade_os::destroy::{CopiedTo, Owner as _};
 use palisade_os::file::{self, Access, Survives};
 
 use super::{LocalGuestState, Reader, State};
-use crate::definition::Definition;
 use crate::{at, libvirt};
+use palisade_libvirt::definition::Definition;
 
 /// NFS, SMB 2, CIFS, Ceph, GFS2, OCFS2 and FUSE (as for Gluster), by their numbers in `man 2 statfs`.
 const SHARED: [u32; 7] =
@@ -107,7 +108,12 @@ impl State {
             tpm.filter(|_| !self.tpm.is_empty()).map(|folder| files_in(&folder)).unwrap_or_default();
         let mut outdated =
             present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
-        outdated.try_for_each(|(_, path)| fs::remove_file(&path).map_err(at(&path)))
+        outdated.try_for_each(|(name, path)| {
+            // A TPM of a guest with this UUID may have been here before Palisade.
+            let content = fs::read(&path).map_err(at(&path))?;
+            own.set_aside(&name, &content)?;
+            CopiedTo(&own.newest_aside(&name)).remove(&path).map_err(at(&path))
+        })
     }
 }
 

@@ -17,9 +17,11 @@ use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
 use palisade_client::copies::COPY_FILE;
 use palisade_core::config::part::Postgres;
+use palisade_os::destroy::Owner as _;
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
+use palisade_postgres::files::Generated;
 use palisade_postgres::files::RESTORING_FILE;
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +62,11 @@ impl Database {
         self.cluster().config_folder().join(name)
     }
 
+    pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
+        let path = self.config(name);
+        Generated(&self.cluster().config_folder()).remove(&path).map_err(at(&path))
+    }
+
     /// Its data directory.
     pub(super) fn data(&self) -> Result<PathBuf, String> {
         self.cluster().data()
@@ -78,8 +85,7 @@ impl Database {
     /// Prints the answer of a server to a query. Its columns are separated by `|`.
     fn psql(&self, sockets: &Path, port: &str, query: &str) -> Result<Command, String> {
         let mut psql = self.program("psql")?;
-        psql.args(["--no-psqlrc", "--tuples-only", "--no-align", "--port", port]);
-        psql.args(["--command", query, "--host"]).arg(sockets);
+        psql.args(palisade_postgres::psql_options(port)).args(["--command", query, "--host"]).arg(sockets);
         Ok(psql)
     }
 

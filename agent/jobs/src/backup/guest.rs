@@ -1,7 +1,6 @@
 //! The virtual machines of libvirt: the one that is saved, and the one that a proof starts.
 
 pub(super) mod bitmaps;
-pub(super) mod description;
 pub(super) mod export;
 pub(super) mod guard;
 pub(super) mod image;
@@ -14,6 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::jobs::Cause;
+use palisade_libvirt::description;
 use palisade_libvirt::{DomainRef, Pause, SYSTEM, State, connect};
 use serde_json::Value;
 

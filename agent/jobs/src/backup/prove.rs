@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use palisade_client::jobs::{Proof, ms};
 use palisade_client::{CONFIG, span};
 use palisade_core::config::{Cluster, Prove};
+use palisade_os::destroy::{Owner as _, Private, WORK_MARK};
 
 use super::ledger::Ledger;
 use super::tool::{Fetch, Tool, below};
@@ -57,7 +58,9 @@ fn prove(
     repository::open(backup, tool, ledger, run)?;
     let snapshot = choice::for_proof(backup, tool, ledger, run)?;
     let bytes = tool.room(&snapshot, run).unwrap_or(0);
-    let scratch = settings.folder.join(run.files.0);
+    // Others may have files in a folder that an administrator has chosen.
+    let scratch = Some(settings.folder.join(run.files.0)).filter(|usual| Private.owns(usual));
+    let scratch = scratch.unwrap_or_else(|| settings.folder.join(format!("{WORK_MARK}{}", run.files.0)));
     if !settings.folder.exists() {
         fs::create_dir_all(&settings.folder).map_err(at(&settings.folder))?;
         let_pass(&settings.folder)?;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use palisade_client::jobs::ms;
 use palisade_client::status::CheckState;
 use palisade_os::program::{TimeLimit, of_words, output};
+use palisade_os::wait;
 
 use super::attempts::Attempts;
 use super::entrance::Entrance;
@@ -137,7 +138,7 @@ impl Notes {
                 if !notes.add([ended(began, is_answered && !has_waited)].into_iter().chain(late).collect()) {
                     return;
                 }
-                std::thread::park_timeout(REST);
+                wait::pause(REST);
             }
         });
     }

@@ -11,6 +11,7 @@ use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillKind, Stage};
 use palisade_core::config::Cluster;
 use palisade_os::program::{TimeLimit, output};
+use palisade_os::wait;
 
 use super::{abort, add_event, change, event, outlook, read};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -242,9 +243,7 @@ impl Fault {
             &site_rules(&far.flat_map(|host| &host.links).map(SocketAddr::ip).collect::<Vec<_>>(), length),
             run,
         )?;
-        while begun.elapsed() < length {
-            std::thread::park_timeout(length.saturating_sub(begun.elapsed()));
-        }
+        wait::pause(length.saturating_sub(begun.elapsed()));
         Ok("the fault has ended".to_owned().into())
     }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::ms;
+use palisade_os::wait;
 
 use super::attempts::Attempts;
 use super::client::{self, Shared, lock};
@@ -116,7 +117,7 @@ pub(crate) fn serve() -> Result<(), String> {
         let new = lock(&all).iter_mut().map(|attempts| std::mem::take(&mut attempts.ended)).collect();
         let news: News = (ms(begun.elapsed()), new);
         writeln!(std::io::stdout(), "{}", serde_json::json!(news)).map_err(|error| error.to_string())?;
-        std::thread::park_timeout(EVERY);
+        wait::pause(EVERY);
     }
     Ok(())
 }

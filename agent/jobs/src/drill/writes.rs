@@ -14,6 +14,7 @@ use palisade_client::drills::{Counted, Drill, WritesStage};
 use palisade_client::jobs::ms;
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
+use palisade_os::wait;
 use palisade_postgres::files::COPY_PASSWORD_FILE;
 use palisade_postgres::{COPY_ROLE, Cluster as Database};
 
@@ -170,7 +171,7 @@ impl Writer {
                     break;
                 }
             }
-            std::thread::park_timeout(EVERY);
+            wait::pause(EVERY);
         }
         drop(session);
         let (end_ms, there) = (ms(begun.elapsed()), primary().ok_or("the database runs nowhere")?);
@@ -195,15 +196,8 @@ impl Writer {
     fn psql(&self, database: &Database, host: &str, is_here: bool) -> Result<Command, String> {
         let (sockets, port) = database.socket()?;
         let mut psql = database.program("psql")?;
-        psql.args([
-            "--no-psqlrc",
-            "--no-password",
-            "--quiet",
-            "--tuples-only",
-            "--no-align",
-            "--set=ON_ERROR_STOP=1",
-        ]);
-        psql.args(["--dbname", "postgres", "--port", &port.to_string()]);
+        psql.args(palisade_postgres::psql_options(&port.to_string()))
+            .args(["--quiet", "--set=ON_ERROR_STOP=1"]);
         psql.env("PGAPPNAME", "palisade-drill").env("PGCONNECT_TIMEOUT", "3");
         if is_here {
             psql.arg("--host").arg(sockets);

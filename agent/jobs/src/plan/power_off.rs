@@ -10,6 +10,7 @@ use palisade_client::jobs::ms;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, POWER_DOWN, Verb};
+use palisade_os::wait;
 
 use super::{note, rules, ups};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -121,9 +122,7 @@ pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> 
     let run = loop {
         match Run::begin(JOB) {
             Ok(Some(run)) => break run,
-            Ok(None) if shutdown.begun.elapsed() < within + MARGIN => {
-                std::thread::park_timeout(POLL_INTERVAL)
-            }
+            Ok(None) if shutdown.begun.elapsed() < within + MARGIN => wait::pause(POLL_INTERVAL),
             Ok(None) | Err(_) => break Run::for_questions(),
         }
     };

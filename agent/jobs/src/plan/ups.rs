@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_core::config::probe::UpsStatus;
 use palisade_os::program::{TimeLimit, output};
 
 /// Debian's place, and Red Hat's.
@@ -36,13 +37,11 @@ fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Opti
             ["MINSUPPLIES", number, ..] => needed = number.parse().unwrap_or(needed),
             ["MONITOR", ups, supplies, ..] if let Ok(supplies @ 1..) = supplies.parse() => {
                 let status = status_of(ups);
-                let has = |flag: &str| {
-                    status.iter().flat_map(|text| text.split_whitespace()).any(|one| one == flag)
-                };
-                let is_empty = has("OB") && has("LB") && !has("CAL");
                 is_known |= status.is_some();
-                lasting = lasting.saturating_add(if has("FSD") || is_empty { 0 } else { supplies });
-                on_mains = on_mains.saturating_add(if has("OL") && !has("OB") { supplies } else { 0 });
+                let status = UpsStatus(status.as_deref().unwrap_or_default());
+                lasting =
+                    lasting.saturating_add(if status.failures().next().is_some() { 0 } else { supplies });
+                on_mains = on_mains.saturating_add(if status.has_mains() { supplies } else { 0 });
             }
             _ => {}
         }
@@ -65,6 +64,7 @@ mod tests {
             (one, "OB LB CAL", "", Some((false, false))),
             (one, "OL LB CHRG", "", Some((false, true))),
             (one, "FSD OL", "", Some((true, true))),
+            (one, "OL OFF", "", Some((true, false))),
             (one, "", "", None),
             (watched, "OB LB", "", None),
             (two, "FSD OB LB", "OL", Some((false, true))),

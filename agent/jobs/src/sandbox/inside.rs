@@ -213,13 +213,13 @@ fn by_descriptor(file: &File) -> PathBuf {
 /// The new mounts have the flags of those that they show.
 fn bind(from: &Path, to: &Path) -> Result<(), String> {
     mount(Some(from), to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|error| at(to)(error.into()))
+        .map_err(|error| at(to)(std::io::Error::from(error)))
 }
 
 fn in_memory(folder: &Path, options: &str) -> Result<(), String> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), folder, Some("tmpfs"), flags, Some(options))
-        .map_err(|error| at(folder)(error.into()))
+        .map_err(|error| at(folder)(std::io::Error::from(error)))
 }
 
 /// Sets and clears flags of a mount.

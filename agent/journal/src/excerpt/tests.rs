@@ -98,7 +98,7 @@ fn files_that_are_gone_cut_or_damaged_hide_only_their_own_records() {
     three().idles(GAP).then(fenced(silent_b())).idles(120).write(dir.path(), 30);
     let path = |first| dir.path().join(files::name(first));
     // The agent deletes the oldest file after the reader has listed it.
-    fs::remove_file(path(1)).unwrap();
+    palisade_testing::remove_file(path(1)).unwrap();
     std::os::unix::fs::symlink("deleted", path(1)).unwrap();
     fs::write(path(61), &fs::read(path(61)).unwrap()[..1_000]).unwrap();
     fs::write(path(91), [0, 0xff].repeat(100_000)).unwrap();

@@ -9,9 +9,9 @@ use palisade_client::order::signed::{Written, split};
 use palisade_client::order::waiting::{Act, Held, WaitingRequest};
 use palisade_client::plans::Question;
 use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::time::point;
 use palisade_client::{OrderBody, Outcome};
 use palisade_core::config::Verb;
-use palisade_jobs::plan::point;
 use serde::Deserialize;
 use zeroize::Zeroize as _;
 

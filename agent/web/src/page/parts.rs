@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use maud::{Markup, html};
+use palisade_client::size;
 use palisade_client::span;
-use palisade_jobs::backup::size;
 
 use crate::orders::Share;
 use crate::view::State;

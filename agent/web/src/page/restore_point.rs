@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use maud::{Markup, html};
 use palisade_client::RestorePoint;
 use palisade_client::plans::{PlanRun, Question};
+use palisade_client::time::point;
 use palisade_core::config::Verb;
-use palisade_jobs::plan::point;
 
 use super::Visit;
 use super::parts::{label, prose};

@@ -237,8 +237,9 @@ impl Ipmi {
             let session = match &mut self.logged_in {
                 Some(session) => session,
                 none => {
-                    let session =
-                        none.insert(login::login(&self.config, self.spare, &mut self.pace, &mut self.trouble).await?);
+                    let session = none.insert(
+                        login::login(&self.config, self.spare, &mut self.pace, &mut self.trouble).await?,
+                    );
                     self.steps += 1;
                     session
                 }

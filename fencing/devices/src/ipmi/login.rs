@@ -314,7 +314,7 @@ async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<Session, Setbac
     match line.ask(session.socket(), At::Message4, &request, Payload::Rakp4, parse).await {
         // A BMC that has taken message 3 does not send message 4 again. Its first answer in the session proves the same keys.
         Err(Setback::Silent) if line.repeats > 0 => {}
-        finished => finished?,
+        finished => drop(finished?),
     }
     half_open.goes_on();
     Ok(session)
@@ -371,7 +371,8 @@ impl Line {
         let mut started_over = false;
         loop {
             let again = Some(sent + self.pace.pause(0)).filter(|again| repeats > 0 && *again < until);
-            let Ok(received) = time::timeout_at(again.unwrap_or(until), socket.recv(&mut buffer)).await else {
+            let Ok(received) = time::timeout_at(again.unwrap_or(until), socket.recv(&mut buffer)).await
+            else {
                 if again.is_none() {
                     return Err(setback);
                 }
@@ -393,7 +394,9 @@ impl Line {
                     return Ok(value);
                 }
                 Err(Step::Ignore(ignored)) => self.tell(News::PassedOver(ignored)),
-                Err(Step::Denied(_)) if started_over || self.has_repeated => return Err(Setback::StartedOver),
+                Err(Step::Denied(_)) if started_over || self.has_repeated => {
+                    return Err(Setback::StartedOver);
+                }
                 Err(Step::Denied(denied)) => {
                     (setback, repeats) = (Setback::Denied(at, denied), 0);
                     until = until.min(Instant::now() + DENIAL_WAIT);

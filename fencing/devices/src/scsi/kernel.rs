@@ -164,6 +164,7 @@ mod tests {
         let opened = |lun: &str| place.kernel.paths(lun).map(|ways| ways.len()).unwrap_err().to_string();
         assert!(opened(head).contains("nvme0n1: NVMe passthrough"), "{}", opened(head));
         assert!(opened(apart).contains("nvme1n1: NVMe passthrough"), "{}", opened(apart));
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         fs::remove_dir_all(place.kernel.sysfs.join("nvme0n1")).unwrap();
         assert!(
             place.kernel.paths(head).unwrap().is_empty(),

@@ -69,6 +69,7 @@ fn script_at(folder: &Path, name: &str, script: &str) -> PathBuf {
     let written = folder.join(format!("{name}.new"));
     fs::write(&written, script).unwrap();
     fs::set_permissions(&written, fs::Permissions::from_mode(0o700)).unwrap();
+    #[expect(clippy::disallowed_methods, reason = "the test has made it")]
     fs::rename(&written, &path).unwrap();
     path
 }

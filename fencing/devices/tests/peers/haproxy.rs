@@ -204,6 +204,7 @@ async fn silence_a_closed_port_garbage_and_half_an_answer_are_told_apart() {
         (Some(state), "is incomplete"),
         (Some(""), "is incomplete"),
     ] {
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         drop(std::fs::remove_file(&path));
         let listener = UnixListener::bind(&path).unwrap();
         let peer = tokio::spawn(async move {
@@ -224,6 +225,7 @@ async fn silence_a_closed_port_garbage_and_half_an_answer_are_told_apart() {
         assert!(failure.to_string().contains(means), "{says:?}: {failure}");
         peer.abort();
     }
+    #[expect(clippy::disallowed_methods, reason = "the test has made it")]
     drop(std::fs::remove_file(&path));
     for socket in [path.display().to_string(), free_port().await.to_string()] {
         let failure = run(&mut device(socket, "b", HOST_B), Command::Off).await.unwrap_err();

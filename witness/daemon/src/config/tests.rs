@@ -37,6 +37,7 @@ impl Directory {
 
 impl std::ops::Drop for Directory {
     fn drop(&mut self) {
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         let _ = fs::remove_dir_all(&self.0);
     }
 }

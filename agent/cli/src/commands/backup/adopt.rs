@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::time;
 use palisade_jobs::backup::Adoption;
-use palisade_jobs::time;
 
 use crate::backups::{Backups, by_operator};
 use crate::command::{Ended, Failure, print};

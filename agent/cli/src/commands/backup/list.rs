@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
+use palisade_client::size;
+use palisade_client::time;
 use palisade_core::config::{Backup, BackupTask, READY_FOR_BACKUPS};
-use palisade_jobs::backup::{BackupHere, Owner, Snapshot, size};
-use palisade_jobs::time;
+use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
 use serde::Serialize;
 
 use crate::backups::{Backups, bar};

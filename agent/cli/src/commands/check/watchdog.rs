@@ -8,7 +8,9 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Watchdog};
 use palisade_client::format::WATCHDOG_TEST;
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Ended, Failure, failed, print};
@@ -53,7 +55,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .read_if_intact::<Test>(Path::new(NOTE))
         .map_err(|error| Failure::failed(error.to_string()))?;
     if let Some(last) = last.filter(|last| last.boot != boot) {
-        std::fs::remove_file(NOTE).map_err(|error| failed(NOTE, &error))?;
+        Private.remove(NOTE.as_ref()).map_err(|error| failed(NOTE, &error))?;
         return last.result().map(|result| {
             print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
             ExitCode::SUCCESS
@@ -104,11 +106,11 @@ fn bite(test: &mut Test) -> Ended {
         "the watchdog was started. After the reset, run `palisade check watchdog` again to see the result\n",
     );
     while start.elapsed() < limit {
-        std::thread::park_timeout(NOTE_EVERY);
+        wait::pause(NOTE_EVERY);
         test.ran_ms = millis(start.elapsed());
         note(test)?;
     }
-    drop(std::fs::remove_file(NOTE));
+    drop(Private.remove(NOTE.as_ref()));
     let stopped = match watchdog.disarm() {
         Ok(()) => String::new(),
         Err((_, error)) => {

@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use palisade_client::status::Status;
 use palisade_client::versions::{VERSION, in_words, outdated_keepers};
 use palisade_client::{SOCKET, all_of};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::socket;
@@ -58,7 +59,7 @@ pub(crate) fn run(_: &Options) -> Ended {
             let remaining = remaining.join(". ");
             return Err(Failure::failed(format!("{remaining}. Run `palisade copy restart-keepers` later")));
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        wait::pause(POLL_INTERVAL);
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use palisade_client::status::{CopyRole, CopyStatus, ServerStatus, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{Part, PartKind, Verb};
+use palisade_os::wait::{self, Poll, Unreached};
 
 use super::ask_others;
 use crate::command::Failure;
@@ -34,16 +35,6 @@ pub(super) struct Servers<'a> {
 
 /// The workload as all of its hosts report it.
 pub(super) struct Reading(pub(super) WorkloadStatus);
-
-/// What a reading says about a step.
-pub(super) enum Poll<T> {
-    Done(T),
-    /// With the state so far.
-    NotYet(String),
-    /// With the state so far, and the bytes that are still to be applied. A step goes on while they become fewer.
-    Behind(String, u64),
-    Failed(String),
-}
 
 impl Reading {
     /// The primary first.
@@ -95,7 +86,7 @@ impl Servers<'_> {
                 numbers.is_some_and(|(first, now)| (first.reading..first.reading + 2).contains(&now.reading))
             };
             match now.copies().into_iter().find(is_old) {
-                Some(copy) => Poll::NotYet(format!("{} has no new reading of PostgreSQL", copy.host)),
+                Some(copy) => Poll::Pending(format!("{} has no new reading of PostgreSQL", copy.host)),
                 None => Poll::Done(()),
             }
         })?;
@@ -124,15 +115,10 @@ impl Servers<'_> {
     /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
     pub(super) fn takes_over(&self, host: &str) -> bool {
         let (interval, limit) = SWITCHOVER_POLL;
-        let end = Instant::now() + limit;
-        while Instant::now() < end {
+        wait::within(limit, interval, || {
             let mut effect = Effect::RunsOn { workload: self.name, host };
-            if socket::status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done()) {
-                return true;
-            }
-            std::thread::park_timeout(interval);
-        }
-        false
+            socket::status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
+        })
     }
 
     /// Has the server on `host` read its files. Returns the first reading after that.
@@ -160,7 +146,7 @@ impl Servers<'_> {
             None if now.copy(host).is_none_or(|copy| copy.state == CopyRole::Unknown) => {
                 Poll::Failed(format!("{host} was lost during {what}"))
             }
-            Some(_) | None => Poll::NotYet(format!("PostgreSQL on {host} has not ended {what}")),
+            Some(_) | None => Poll::Pending(format!("PostgreSQL on {host} has not ended {what}")),
         })
     }
 
@@ -170,32 +156,23 @@ impl Servers<'_> {
         limit: Duration,
         mut judge: impl FnMut(&Reading) -> Poll<T>,
     ) -> Result<T, Failure> {
-        let begun = Instant::now();
-        let (mut progressed, mut least, mut is_told) = (begun, u64::MAX, false);
-        loop {
+        let (begun, mut is_told) = (Instant::now(), false);
+        let read = || {
             // The agent of this host may be restarting.
-            let state =
-                match self.read().map_or_else(|failure| Poll::NotYet(failure.message), |now| judge(&now)) {
-                    Poll::Done(done) => return Ok(done),
-                    Poll::Failed(why) => return Err(Failure::failed(why)),
-                    Poll::NotYet(state) => state,
-                    Poll::Behind(state, bytes) => {
-                        if bytes < least {
-                            (least, progressed) = (bytes, Instant::now());
-                        }
-                        state
-                    }
-                };
-            if progressed.elapsed() > limit {
-                return Err(Failure::failed(format!(
-                    "after {} s without progress, {state}",
-                    limit.as_secs()
-                )));
-            }
-            if begun.elapsed() > SILENT && !std::mem::replace(&mut is_told, true) {
+            let poll = self.read().map_or_else(|failure| Poll::Pending(failure.message), |now| judge(&now));
+            if let Poll::Pending(state) | Poll::Behind(state, _) = &poll
+                && begun.elapsed() > SILENT
+                && !std::mem::replace(&mut is_told, true)
+            {
                 eprintln!("{state}. The command waits. It is safe to end it with Ctrl-C");
             }
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
+            poll
+        };
+        wait::until(limit, POLL_INTERVAL, read).map_err(|unreached| match unreached {
+            Unreached::Failed(why) => Failure::failed(why),
+            Unreached::Late(state) => {
+                Failure::failed(format!("after {} s without progress, {state}", limit.as_secs()))
+            }
+        })
     }
 }

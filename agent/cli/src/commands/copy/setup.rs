@@ -9,12 +9,14 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
+use palisade_client::size;
 use palisade_client::{SOCKET, is_absent};
+use palisade_copies::setup::{DatabaseFacts, Origin};
 
 use crate::command::{Ended, Failure, print, span};
-use crate::database::{self, DatabaseFacts, Origin, size};
 use crate::files::written;
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
+use crate::hosts::{Host, Hosts, of_cluster};
+use crate::tasks;
 use crate::{socket, terminal};
 use plan::Plan;
 pub(crate) use plan::is_database;
@@ -49,8 +51,6 @@ struct Copies<'a> {
     hosts: &'a Hosts,
     here: &'a Host,
     others: Vec<&'a Host>,
-    /// Such as `15/main`.
-    database: String,
 }
 
 /// Their clusters before anything changes.
@@ -62,17 +62,6 @@ struct InitialState<'a> {
 impl<'a> Copies<'a> {
     fn all(&self) -> impl Iterator<Item = &'a Host> {
         [self.here].into_iter().chain(self.others.iter().copied())
-    }
-
-    /// Has a host take a [`database::Step`].
-    fn step(&self, host: &Host, step: &str, input: &str) -> Result<Vec<u8>, Failure> {
-        let answer =
-            self.hosts.run(host, &[PALISADE, "remote", "database", &self.database, step], input.as_bytes());
-        answer.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))
-    }
-
-    fn look(&self, host: &Host) -> Result<DatabaseFacts, Failure> {
-        database::read(&self.step(host, "look", "")?)
     }
 }
 
@@ -92,9 +81,12 @@ pub(crate) fn run(options: &Options) -> Ended {
     let ids = cluster.workload_named(&plan.workload).map(|one| one.hosts.as_slice()).unwrap_or_default();
     let has_copy = |host: &&Host| cluster.host_named(&host.name).is_some_and(|host| ids.contains(&host.id));
     let others = hosts.all().iter().filter(|host| **host != here).filter(has_copy).collect();
-    let copies = Copies { hosts: &hosts, here: &here, others, database: plan.database.to_string() };
+    let copies = Copies { hosts: &hosts, here: &here, others };
 
-    let others = copies.others.iter().map(|host| Ok((*host, copies.look(host)?)));
+    let others = copies
+        .others
+        .iter()
+        .map(|host| Ok((*host, hosts.ask(host, &tasks::database_facts(&plan.database))?)));
     let seen = InitialState {
         own: DatabaseFacts::of(&plan.database).map_err(Failure::failed)?,
         others: others.collect::<Result<_, Failure>>()?,

@@ -7,7 +7,7 @@ use clap::Args;
 use palisade_client::SOCKET;
 use palisade_client::drills::Drill;
 use palisade_client::notes::NoteHead;
-use palisade_jobs::time::{now_ms, shown_ms};
+use palisade_client::time::{now_ms, shown_ms};
 use palisade_jobs::{drill, notes};
 
 use crate::command::{Ended, Failure, print, table, write_new};

@@ -81,14 +81,12 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
     table(&rows)
 }
 
-/// Power begins with its first level; isolation in a race, or once no level of power is left before it.
 fn begins(devices: &[&Device], device: &Device) -> &'static str {
     let same = |other: &&&Device| (other.effect == Effect::Power) == (device.effect == Effect::Power);
     let first = devices.iter().filter(same).map(|other| other.level).min() == Some(device.level);
-    let power_before =
-        devices.iter().any(|other| other.effect == Effect::Power && other.level < device.level);
-    let races = devices.iter().filter(same).any(|other| other.race);
-    match (first, device.effect == Effect::Power || races || !power_before) {
+    // Without a device for the power, that part of a fence has failed from the beginning.
+    let power_failed = devices.iter().all(|other| other.effect != Effect::Power).then_some(0);
+    match (first, device.effect == Effect::Power || Device::isolation_begins(devices, power_failed)) {
         (true, true) => "at once",
         (true, false) => "if the power devices fail",
         (false, _) => "if the previous level fails",

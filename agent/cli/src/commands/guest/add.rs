@@ -5,7 +5,7 @@ mod plan;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use palisade_client::SOCKET;
@@ -13,14 +13,16 @@ use palisade_client::guests::Guest;
 use palisade_client::status::Status;
 use palisade_core::config::Written;
 use palisade_core::guest::StatePlace;
-use palisade_guests::adoption::{Candidate, Fitness, Found};
+use palisade_guests::adoption::{Candidate, Fitness};
+use palisade_os::wait;
 
 use super::{ask, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
-use crate::guests::{Task, configured};
+use crate::guests::configured;
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::socket;
+use crate::tasks;
 use plan::{Plan, SurveyedGuest};
 
 /// For so long the command waits until the hosts have checked the new guests.
@@ -73,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
     complete_push(&hosts, &before, &status, options)?;
-    let found = hosts.all().iter().map(|host| Ok((host, Task::Survey.on::<Vec<Found>>(&hosts, host)?)));
+    let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &tasks::survey_guests())?)));
     let found = found.collect::<Result<Vec<_>, Failure>>()?;
     let mut plan = Plan::new(before);
     let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
@@ -84,9 +86,9 @@ pub(crate) fn run(options: &Options) -> Ended {
         let guests: Vec<_> =
             chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
         if !guests.is_empty() {
-            let candidates: Vec<Candidate> = Task::Examine(guests.clone()).on(&hosts, host)?;
+            let candidates = hosts.ask(host, &tasks::examine_guests(&guests))?;
             let judged = judge(&hosts, host, &candidates);
-            Task::Unmark(candidates.clone()).on::<()>(&hosts, host)?;
+            hosts.ask(host, &tasks::unmark_guests(&candidates))?;
             for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
                 plan.add(SurveyedGuest { guest, candidate, on: host, others });
             }
@@ -138,7 +140,7 @@ fn judge<'a>(
 ) -> Result<Vec<Vec<(&'a Host, Fitness)>>, Failure> {
     let mut judged = vec![Vec::new(); candidates.len()];
     for other in hosts.all().iter().filter(|other| *other != on) {
-        let fitness: Vec<Fitness> = Task::Judge(candidates.to_vec()).on(hosts, other)?;
+        let fitness = hosts.ask(other, &tasks::judge_guests(candidates))?;
         judged.iter_mut().zip(fitness).for_each(|(all, one)| all.push((other, one)));
     }
     Ok(judged)
@@ -148,13 +150,13 @@ fn adopt(hosts: &Hosts, plan: &Plan<'_>) -> Result<(), Failure> {
     let mut places: Vec<(&SurveyedGuest<'_>, StatePlace)> = Vec::new();
     for host in hosts.all() {
         let its = || plan.guests.iter().filter(|seen| seen.on == host);
-        let saved: Vec<StatePlace> =
-            Task::Adopt(its().map(|seen| seen.guest.clone()).collect()).on(hosts, host)?;
+        let guests: Vec<_> = its().map(|seen| seen.guest.clone()).collect();
+        let saved = hosts.ask(host, &tasks::adopt_guests(&host.name, &guests))?;
         places.extend(its().zip(saved));
     }
     for host in hosts.all() {
         let shared = places.iter().filter(|(seen, _)| seen.sharing().any(|other| other == host));
-        Task::Learn(shared.map(|(_, place)| place.clone()).collect()).on::<()>(hosts, host)?;
+        hosts.ask(host, &tasks::learn_places(&shared.map(|(_, place)| place.clone()).collect::<Vec<_>>()))?;
     }
     push(hosts, &plan.new)
 }
@@ -168,7 +170,7 @@ fn undo(hosts: &Hosts, plan: &Plan<'_>) {
         .map(|seen| seen.guest.clone())
         .collect();
     for host in hosts.all() {
-        if let Err(failure) = Task::HandBack(new.clone()).on::<Vec<Option<bool>>>(hosts, host) {
+        if let Err(failure) = hosts.ask(host, &tasks::hand_guests_back(&host.name, &new)) {
             eprintln!(
                 "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
                 failure.message
@@ -186,20 +188,17 @@ struct Added<'a> {
 
 /// Reads from the agents that each guest runs as before, and that the hosts which were fit could start it.
 fn await_protection(guests: &[Added<'_>]) -> Ended {
-    let begun = Instant::now();
     let is_protected = |status: &Status, seen: &Added<'_>| {
         status.workload_named(&seen.workload).is_some_and(|one| {
             one.runs_on() == Some(&seen.on.name)
                 && (!seen.has_fit_host || one.can_run_on.iter().flatten().next().is_some())
         })
     };
-    let status = loop {
-        let status = socket::status(Path::new(SOCKET))?;
-        if guests.iter().all(|seen| is_protected(&status, seen)) || begun.elapsed() > CHECKED_WITHIN {
-            break status;
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    };
+    let read = || socket::status(Path::new(SOCKET));
+    wait::within(CHECKED_WITHIN, POLL_INTERVAL, || {
+        read().is_ok_and(|status| guests.iter().all(|seen| is_protected(&status, seen)))
+    });
+    let status = read()?;
     for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.workload)) {
         let name = &workload.name;
         print(&match (workload.runs_on(), workload.can_run_on.as_deref().unwrap_or_default()) {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_jobs::backup::size;
+use palisade_client::size;
 
 use super::ask;
 use crate::command::{Ended, Failure, print};
@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     copied.layout = layout;
     print(&format!("{name} gets the empty disk {disk} with {}.\n", size(bytes)));
     copied.offer(&hosts, &disk, || ask(*yes))?;
-    copied.layout.unused = None;
+    (copied.layout.unused, copied.layout.zeroed_bytes) = (None, None);
     crate::guests::copied::configure(&hosts, &copied.layout)?;
     print(&format!("{name} has the disk {disk} now\n"));
     Ok(ExitCode::SUCCESS)

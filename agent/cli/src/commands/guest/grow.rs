@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_jobs::backup::size;
+use palisade_client::size;
 
 use super::ask;
 use crate::command::{Ended, Failure, print};

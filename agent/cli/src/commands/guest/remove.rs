@@ -13,8 +13,9 @@ use palisade_guests::adoption::Found;
 use super::{ask, changed, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
-use crate::guests::{self, Task};
+use crate::guests::{self};
 use crate::hosts::{Hosts, of_cluster};
+use crate::tasks;
 
 /// Hand guests back to libvirt, without a restart.
 ///
@@ -88,8 +89,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
     let mut kept = Vec::new();
     for host in hosts.all() {
-        let held: Vec<Option<bool>> = Task::HandBack(removed.clone()).on(&hosts, host)?;
-        let found: Vec<Found> = Task::Survey.on(&hosts, host)?;
+        let held = hosts.ask(host, &tasks::hand_guests_back(&host.name, &removed))?;
+        let found = hosts.ask(host, &tasks::survey_guests())?;
         let is_held = |one: &&Found| {
             removed.iter().zip(&held).any(|(guest, held)| guest.domain == one.name && held.is_some())
         };

@@ -12,8 +12,9 @@ use crate::commands::init::{self, DraftHost, Target, misnamed};
 use crate::commands::push::{outdated, push_with};
 use crate::facts::{HostFacts, have_units, look_at};
 use crate::files::written;
-use crate::hosts::{Host, Hosts, PALISADE, Purpose, of_cluster, together};
+use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
 use crate::parcel::Made;
+use crate::tasks;
 
 /// The witness has memory for so many hosts, and for more once it gets the new number.
 const WITNESS_SIZES: [usize; 2] = [4, 8];
@@ -145,8 +146,7 @@ impl New<'_> {
         let mut workloads: Vec<&str> = on_all.map(|workload| workload.name.as_str()).collect();
         // Mistakes in the arguments show before the command asks for a password.
         let first = with(before, &draft, &workloads)?;
-        let unable = self.run(&["remote", "unable"], first.written.text().as_bytes())?;
-        let unable: Vec<(String, String)> = serde_json::from_slice(&unable).map_err(Failure::unreadable)?;
+        let unable = self.hosts.ask(self.host, &tasks::unable(first.written.text()))?;
         workloads.retain(|workload| unable.iter().all(|(other, _)| other != workload));
         effects.extend(unable.iter().map(|(workload, why)| {
             format!(
@@ -178,23 +178,13 @@ impl New<'_> {
         Ok(Plan { changed, made, effects })
     }
 
-    fn run(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>, Failure> {
-        let words: Vec<&str> = [PALISADE].into_iter().chain(words.iter().copied()).collect();
-        self.hosts
-            .run(self.host, &words, input)
-            .map_err(|why| Failure::failed(format!("{}: {why}", self.name)))
-    }
-
     /// Its addresses, one for each link of this host: hosts send from the first link to the first, from the second to the second. And what it
     /// lacks.
     fn links(&self, cluster: &Cluster) -> Result<(Vec<SocketAddr>, Vec<String>), Failure> {
         let me =
             palisade_agent::identity::host_in(cluster).map(|host| host.links.as_slice()).unwrap_or_default();
-        let peers: Vec<String> = me.iter().map(|link| link.ip().to_string()).collect();
-        let words: Vec<&str> =
-            ["remote", "links", "--"].into_iter().chain(peers.iter().map(String::as_str)).collect();
-        let own = self.run(&words, b"")?;
-        let own: Vec<Option<std::net::IpAddr>> = serde_json::from_slice(&own).map_err(Failure::unreadable)?;
+        let peers: Vec<_> = me.iter().map(SocketAddr::ip).collect();
+        let own = self.hosts.ask(self.host, &tasks::links(&peers))?;
         let mut links: Vec<SocketAddr> = Vec::new();
         for (peer, own) in me.iter().zip(own) {
             let link = own.map(|own| SocketAddr::new(own, peer.port()));

@@ -14,7 +14,8 @@ use crate::commands::start::{QUORUM_LIMIT, wait};
 use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::generated_config::is_free;
-use crate::hosts::{Host, Hosts, PALISADE};
+use crate::hosts::{Host, Hosts};
+use crate::tasks;
 use crate::{socket, terminal};
 
 /// A new `cluster.toml`, and the lines by which it differs from the present one.
@@ -131,7 +132,7 @@ pub(super) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
 /// Starts the agent of a host that has its configuration, waits until the host is a member, and checks that the others can fence it.
 pub(super) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure> {
     let failed = |why: String| Failure::failed(format!("{name}: {why}"));
-    hosts.run(host, &[PALISADE, "remote", "release"], b"").map_err(failed)?;
+    hosts.ask(host, &tasks::release())?;
     hosts.run(host, &["systemctl", "enable", "--quiet", "--now", "palisade"], b"").map_err(|why| {
         failed(format!("the agent did not start: {why}. `journalctl -u palisade` on {name} shows the reason"))
     })?;
@@ -139,14 +140,14 @@ pub(super) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.state == HostState::Member || host.maintenance_ms.is_some())
     };
-    wait(QUORUM_LIMIT, is_in)?.map_err(|states| {
+    wait(QUORUM_LIMIT, is_in).map_err(|states| {
         failed(format!(
             "the agent runs, but has not joined the cluster: {states}. `palisade status` on {name} shows what it waits for"
         ))
     })?;
     print(&format!("{name} is a member of the cluster\n"));
     let others = hosts.all().iter().filter(|other| other.name != host.name);
-    let checked = hosts.each(others, &[PALISADE, "remote", "fences", name], b"");
+    let checked = hosts.ask_each(others, &tasks::fences(Some(name)));
     let gaps: Vec<String> = checked
         .into_iter()
         .filter_map(|(other, done)| Some(format!("{}: {}", other.name, done.err()?)))

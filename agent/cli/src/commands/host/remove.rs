@@ -224,7 +224,7 @@ fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
     order_all(Verb::Drain)?;
     for name in &names {
         let runs = |workload: &WorkloadStatus| workload.on.contains(name);
-        if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs))?.is_err() {
+        if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
             order_all(Verb::Undrain)?;
             return Err(Failure::failed(format!(
                 "{name}: its workloads have not moved away. `palisade status` shows why they stay"
@@ -244,7 +244,7 @@ fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.is_out())
     };
-    wait(LEAVE_LIMIT, is_out)?.map_err(|states| {
+    wait(LEAVE_LIMIT, is_out).map_err(|states| {
         failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
     })
 }

@@ -17,7 +17,8 @@ use super::draft::{self, Bmc, Draft, DraftHost, Login};
 use crate::command::{Failure, print};
 use crate::facts::HostFacts;
 use crate::fence_paths::hint;
-use crate::hosts::{Host, Hosts, PALISADE, together};
+use crate::hosts::{Host, Hosts, together};
+use crate::tasks;
 use crate::terminal;
 use crate::this_host::{BMC_PORT, PORT};
 
@@ -195,8 +196,8 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>) -> Result<Found, String> 
     };
     let attempt = Attempt { host: target.draft, told: guid.is_some(), own: target.host.at.is_none() };
     let make: Make<'_> = &|| {
-        let made = target.hosts.run(target.host, &[PALISADE, "remote", "login"], b"");
-        made.map(Zeroizing::new).map_err(|why| {
+        let made = tasks::login().by(|words, input| target.hosts.run(target.host, words, input));
+        made.map_err(|why| {
             format!(
                 "{why}. To use an existing account of the BMC instead, run the same command again with --bmc {name}=USER"
             )

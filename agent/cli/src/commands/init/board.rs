@@ -62,7 +62,7 @@ pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -
     };
     let broker = broker::find(&told, user).map_err(failed)?;
     if let Some(name) = broker.name() {
-        let asked = hosts.each(hosts.all(), &["getent", "ahosts", &name], b"");
+        let asked = hosts.each(hosts.all(), &["getent", "ahosts", &name]);
         let unknown = asked.into_iter().filter(|(_, found)| found.is_err());
         let unknown: Vec<String> = unknown
             .map(|(host, _)| {

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::notices::{NOTICES, Notices};
+use palisade_client::time::{now_ms, shown_ms};
 use palisade_jobs::notes;
-use palisade_jobs::time::{now_ms, shown_ms};
 
 use crate::command::{Ended, Failure, print};
 

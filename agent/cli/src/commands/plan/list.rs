@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::SOCKET;
-use palisade_jobs::time::shown_ms;
+use palisade_client::time::shown_ms;
 
 use crate::command::{Ended, print, table};
 use crate::files::{CONFIG, configuration};

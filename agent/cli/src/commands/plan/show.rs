@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::plans::{PlanRun, PlanText};
-use palisade_jobs::time::{now_ms, shown_ms};
+use palisade_client::time::{now_ms, shown_ms};
 use palisade_jobs::{notes, plan};
 
 use crate::command::{Ended, Failure, print, write_new};

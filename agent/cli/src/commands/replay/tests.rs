@@ -111,7 +111,7 @@ fn other_settings_are_told_beside_what_was() {
 #[test]
 fn a_journal_without_a_recording_says_what_can_be_done() {
     let dir = journal(None);
-    fs::remove_dir_all(dir.path().join(DIR)).unwrap();
+    palisade_testing::remove_dir_all(dir.path().join(DIR)).unwrap();
     let failure = run(&options(dir.path().join("journal-000000000001.jsonl"), &[])).unwrap_err();
     assert!(failure.message.contains("`palisade why` still explains"), "{}", failure.message);
     let failure = run(&options(dir.path().to_owned(), &[])).unwrap_err();

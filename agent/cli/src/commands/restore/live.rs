@@ -11,6 +11,7 @@ use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
+use palisade_os::wait;
 
 use super::unmounts;
 use crate::backups::{Backups, for_journal};
@@ -209,16 +210,13 @@ impl<'a> LiveWorkload<'a> {
     /// Starts the workload, and waits until its `check` has passed.
     fn start_and_ask(&self) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
-        let begun = Instant::now();
         if self.is_origin {
             let is_noticed = |state: WorkloadStatus| {
                 state
                     .copies
                     .is_some_and(|copies| copies.of(here).is_some_and(|own| own.state == CopyRole::Standby))
             };
-            while !is_noticed(self.state()?) && begun.elapsed() < NOTICED {
-                std::thread::park_timeout(POLL_INTERVAL);
-            }
+            wait::within(NOTICED, POLL_INTERVAL, || self.state().is_ok_and(is_noticed));
             // The agents may remember copies that are gone. If they do not, they reject this order.
             drop(self.order(Verb::AcceptLoss));
         }
@@ -265,7 +263,7 @@ impl<'a> LiveWorkload<'a> {
                         "workload {name} does not answer with the restored data"
                     )));
                 }
-                Some(_) | None => std::thread::park_timeout(POLL_INTERVAL),
+                Some(_) | None => wait::pause(POLL_INTERVAL),
             }
         }
         Ok(())

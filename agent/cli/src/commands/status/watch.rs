@@ -15,6 +15,7 @@ use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tc
 use palisade_client::status::{Prediction, Status, WitnessStatus};
 use palisade_client::verdict::{Condition, Verdict};
 use palisade_client::{plain, routes};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, ago, span, table};
 use crate::commands::status::{self, here, on};
@@ -116,7 +117,7 @@ impl Asking {
                 {
                     return;
                 }
-                std::thread::park_timeout(interval.saturating_sub(asked.elapsed()));
+                wait::pause(interval.saturating_sub(asked.elapsed()));
             }
         });
         thread.map_err(|error| no_thread(error.to_string()))?;

@@ -8,6 +8,7 @@ use clap::Args;
 use palisade_client::home::{Away, away};
 use palisade_client::{SOCKET, Status, all_of};
 use palisade_core::config::{Cluster, Verb};
+use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
 use crate::effect::{self, Effect, Waiting};
@@ -105,9 +106,7 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
     let home = loop {
         match way(&socket::status(Path::new(SOCKET))?) {
             Some((home, true)) => break home,
-            Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => {
-                std::thread::park_timeout(SETTLE_TIMEOUT / 25)
-            }
+            Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => wait::pause(SETTLE_TIMEOUT / 25),
             Some((_, false)) | None => return Ok(()),
         }
     };

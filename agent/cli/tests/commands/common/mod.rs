@@ -187,6 +187,6 @@ impl Agent {
         self.stop.store(true, Ordering::Release);
         drop(std::os::unix::net::UnixStream::connect(&self.socket));
         self.thread.take().unwrap().join().unwrap();
-        std::fs::remove_file(&self.socket).unwrap();
+        palisade_testing::remove_file(&self.socket).unwrap();
     }
 }

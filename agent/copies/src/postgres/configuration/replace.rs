@@ -6,8 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use palisade_os::destroy::{Made, NoData, Owner as _, Private, rename};
 use palisade_os::file::{self, Access, Survives};
-use palisade_postgres::files::{HOST_FILE, REPLACED_FOLDER};
+use palisade_postgres::files::{Generated, HOST_FILE, REPLACED_FOLDER};
 
 use super::collect::entries;
 use crate::files::at;
@@ -31,6 +32,8 @@ struct Change {
     /// The previous file, under a name that PostgreSQL does not read.
     previous: Option<PathBuf>,
     keeps_previous: bool,
+    /// The file that has taken its place.
+    written: Option<Made>,
 }
 
 impl Changes {
@@ -52,15 +55,17 @@ impl Changes {
     ) -> io::Result<()> {
         let previous = path.symlink_metadata().is_ok().then(|| path.with_added_extension("palisade-old"));
         if let Some(previous) = &previous {
-            drop(fs::remove_file(previous));
+            Private.remove(previous)?;
             // With a link, the file is never missing. Linux may forbid a link to a file of another user.
             if new.is_none() || fs::hard_link(path, previous).is_err() {
-                fs::rename(path, previous)?;
+                rename(path, previous)?;
             }
         }
-        let change = Change { path: path.to_owned(), previous, keeps_previous };
+        let mut change = Change { path: path.to_owned(), previous, keeps_previous, written: None };
         if let Some((content, mode)) = new {
-            write(path, content, mode).inspect_err(|_| drop(change.take_back()))?;
+            let written = write(path, content, mode);
+            change.written = Made::at(path).ok();
+            written.inspect_err(|_| drop(change.take_back()))?;
         }
         self.files.push(change);
         Ok(())
@@ -73,7 +78,7 @@ impl Changes {
     pub(super) fn keep(self, site: &Instance) -> Result<(), String> {
         let finish = |change: &Change| match &change.previous {
             Some(previous) if change.keeps_previous => put_aside(site, &change.path, previous),
-            Some(previous) => fs::remove_file(previous).map_err(at(previous)),
+            Some(previous) => Private.remove(previous).map_err(at(previous)),
             None => Ok(()),
         };
         self.files.iter().map(finish).fold(Ok(()), Result::and)
@@ -82,11 +87,12 @@ impl Changes {
 
 impl Change {
     fn take_back(&self) -> io::Result<()> {
-        let Some(previous) = &self.previous else { return fs::remove_file(&self.path) };
-        fs::rename(previous, &self.path)?;
+        // An editor may have replaced the file meanwhile.
+        let present = self.written.map_or_else(|| NoData.claim(&self.path), |made| made.claim(&self.path))?;
+        let Some(previous) = &self.previous else { return present.remove() };
+        present.replace_with(previous)?;
         // A rename leaves both names if they are links to the same file.
-        drop(fs::remove_file(previous));
-        Ok(())
+        Private.remove(previous)
     }
 }
 
@@ -106,8 +112,10 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
     let kept = free.filter(|_| entries(&folder).count() < ASIDE_MAX);
     let kept = kept.unwrap_or_else(|| folder.join(format!("{name}.last")));
     // The data directory may be on another disk.
-    fs::rename(previous, &kept)
-        .or_else(|_| fs::copy(previous, &kept).and_then(|_| fs::remove_file(previous)))
+    Generated(&site.cluster.config_folder())
+        .claim(&kept)
+        .and_then(|earlier| earlier.replace_with(previous))
+        .or_else(|_| fs::copy(previous, &kept).and_then(|_| Private.remove(previous)))
         .map_err(at(&kept))?;
     eprintln!(
         "{} differed from the primary's configuration, and is kept as {}",
@@ -131,4 +139,31 @@ pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
             names.join(", ")
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_14_a_change_is_taken_back_unless_an_editor_has_replaced_the_file_since() {
+        for before in [None, Some("before")] {
+            for (new, edited) in
+                [(Some("new"), None), (None, None), (Some("new"), Some("edited")), (None, Some("edited"))]
+            {
+                let folder = tempfile::tempdir().unwrap();
+                let (path, mut changes) = (folder.path().join("pg_hba.conf"), Changes::default());
+                before.iter().for_each(|text| fs::write(&path, text).unwrap());
+                changes.make(&path, new.map(|text| (text.as_bytes(), 0o600)), false).unwrap();
+                assert_eq!(fs::read_to_string(&path).ok().as_deref(), new);
+                edited.iter().for_each(|text| write(&path, text.as_bytes(), 0o600).unwrap());
+                assert_eq!(changes.take_back().is_ok(), edited.is_none());
+                assert_eq!(
+                    fs::read_to_string(&path).ok().as_deref(),
+                    edited.or(before),
+                    "{before:?} {new:?}"
+                );
+            }
+        }
+    }
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::as_owner;
 
@@ -68,7 +69,7 @@ pub(super) fn access(here: &mut Connection) -> Result<Option<String>, String> {
 fn load(site: &Instance) -> Result<u64, String> {
     let name = format!("{}-{}.palisade-trial", site.cluster.version, site.cluster.name);
     let scratch = Path::new("/var/run/postgresql").join(name);
-    drop(fs::remove_dir_all(&scratch));
+    drop(Private.remove_all(&scratch));
     lay_out(&site.data, &scratch).map_err(at(&scratch))?;
     let mut postgres = as_owner("timeout")?;
     postgres.args(["--signal=KILL", TIMEOUT]).arg(site.cluster.program_file("postgres"));
@@ -76,7 +77,7 @@ fn load(site: &Instance) -> Result<u64, String> {
     postgres.args(["-c", "log_destination=stderr", "-c", &format!("data_directory={}", scratch.display())]);
     // `timeout` also ends an `ssl_passphrase_command`, and does so even if the keeper has ended.
     let ended = program::output(postgres.arg("-D").arg(site.cluster.config_folder()), TimeLimit::QUESTION);
-    drop(fs::remove_dir_all(&scratch));
+    drop(Private.remove_all(&scratch));
     let ended = ended?;
     if ended.status.success() {
         return Ok(ended.stdout.trim().parse().unwrap_or_default());

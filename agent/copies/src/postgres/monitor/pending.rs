@@ -13,14 +13,23 @@ const ERROR_MAX: usize = 400;
 /// `pending_restart` in its own session, also for changes that no reload has read yet.
 const REJECTED: &str = "select lower(name), setting, sourcefile, sourceline, error from pg_file_settings where error is not null";
 /// `pending_restart` stays set after a line was added and removed again. It is not set for a value from the command line that no file names.
-const CANDIDATES: &str = "select s.name, s.setting, s.source = 'command line', \
-     (select max(f.setting) from pg_file_settings f where lower(f.name) = lower(s.name)) \
+const CANDIDATES: &str = "select s.name, s.setting, s.source = 'command line' as is_from_command_line, \
+     (select max(f.setting) from pg_file_settings f where lower(f.name) = lower(s.name)) as in_files \
      from pg_settings s where s.pending_restart or s.source = 'command line' order by s.name";
+
+/// A row of [`CANDIDATES`].
+#[derive(PartialEq, serde::Deserialize)]
+struct Candidate {
+    name: String,
+    setting: Option<String>,
+    is_from_command_line: bool,
+    in_files: Option<String>,
+}
 
 /// What the files mean for the running server.
 pub(super) struct Verdict {
     /// The answers from which the rest follows. While they stay the same, no program has to be started.
-    basis: [Vec<Vec<String>>; 2],
+    basis: (Vec<Vec<String>>, Vec<Candidate>),
     /// The faults that would make a start fail.
     pub(super) errors: Vec<String>,
     differences: Vec<Change>,
@@ -74,28 +83,29 @@ pub(super) fn judge(
     cluster: &Cluster,
     last: Option<Verdict>,
 ) -> Result<Verdict, String> {
-    let basis = [session.rows(REJECTED)?, session.rows(CANDIDATES)?];
+    let basis = (session.rows(REJECTED)?, session.typed::<Candidate>(CANDIDATES)?);
     // The cause of an error may lie outside the files, such as a missing time zone.
     if let Some(last) = last.filter(|last| last.basis == basis && last.errors.is_empty()) {
         return Ok(last);
     }
-    let [rejected, candidates] = &basis;
+    let (rejected, candidates) = &basis;
     let fault = if rejected.is_empty() { None } else { cluster.setting("port").err() };
     let (mut errors, mut differences) = (Vec::from_iter(fault), Vec::new());
-    for row in candidates.iter().filter(|_| errors.is_empty()) {
-        let [name, in_use, is_from_command_line, _] = row.as_slice() else { continue };
+    for Candidate { name, setting, is_from_command_line, .. } in
+        candidates.iter().filter(|_| errors.is_empty())
+    {
         // Each start repeats the other values of the command line.
-        if is_from_command_line != "t" || is_minimum(name) {
+        if !is_from_command_line || is_minimum(name) {
             differences.push(Change {
                 name: name.clone(),
-                in_use: in_use.clone(),
+                in_use: setting.clone().unwrap_or_default(),
                 wanted: cluster.setting(name)?,
             });
         }
     }
     differences.retain(|change| change.wanted != change.in_use);
     if !errors.is_empty() {
-        let needs_restart = |name: &String| candidates.iter().any(|row| row.first() == Some(name));
+        let needs_restart = |name: &String| candidates.iter().any(|one| one.name == *name);
         errors.extend(rejected.iter().filter_map(|row| {
             let [name, _, file, line, error] = row.as_slice() else { return None };
             (!file.is_empty() && !needs_restart(name))

@@ -46,8 +46,7 @@ impl Engine {
         self.fences.restores.entry((host, effect)).or_insert_with(|| Restore::new(self.me, self.now));
     }
 
-    /// Begins it once the ladder has come to it: at once in a race, or where its level comes first; else once every level of
-    /// power before it has failed.
+    /// Begins it once the ladder has come to it.
     pub(super) fn begin_isolation(&mut self, who: Incarnation) {
         let Some(effect) = self.isolation_of(who.host) else { return };
         let Some(running) = self.fences.running.get(&who) else { return };
@@ -63,16 +62,10 @@ impl Engine {
         if may_open && self.opens_itself(who.host) {
             return;
         }
-        let levels = |effect| self.devices_of(who.host, effect).map(|(_, device)| device.level);
-        let Some(first) = levels(effect).min() else { return };
-        let races = self.devices_of(who.host, effect).any(|(_, device)| device.race);
-        let power_before = levels(Effect::Power).filter(|level| *level < first).max();
-        let has_power = levels(Effect::Power).next().is_some();
-        let begins = match power_before {
-            Some(last) => running.power_failed >= Some(last),
-            None => has_power || running.power_failed.is_some(),
-        };
-        if !races && !begins {
+        let devices =
+            [Effect::Power, effect].into_iter().flat_map(|effect| self.devices_of(who.host, effect));
+        let devices: Vec<_> = devices.map(|(_, device)| device).collect();
+        if !crate::config::Device::isolation_begins(&devices, running.power_failed) {
             return;
         }
         let plan = self.plan(who.host, effect, running.opening);

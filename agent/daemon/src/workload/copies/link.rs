@@ -1,15 +1,14 @@
-//! The connection to one program that keeps a copy.
+//! The connection to one program that keeps a copy. [`Orders`] decides what is sent.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palisade_client::copies::{
     CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
 };
-use palisade_core::action::{CopyOrder, CopyReport};
+use palisade_core::action::CopyOrder;
 use palisade_proto::WorkloadId;
 use serde::Serialize;
 use tokio::net::UnixStream;
@@ -18,6 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::MissedTickBehavior;
 
 use super::drbd::SharedKeeper;
+use super::orders::Orders;
 use super::silence::Silence;
 use crate::workload::command::Command;
 use crate::workload::driver::{Drive as _, StartError};
@@ -68,7 +68,6 @@ pub(super) struct Link {
     /// Locked by the task that keeps the connection.
     received: tokio::sync::Mutex<mpsc::UnboundedReceiver<CopyCommand>>,
     state: Mutex<State>,
-    numbers: AtomicU64,
     /// Tells the executor that a workload may have ended.
     ended: Arc<Notify>,
 }
@@ -79,57 +78,25 @@ struct Asked {
     done: oneshot::Sender<Done>,
 }
 
-#[derive(Default)]
 struct State {
     keeper: Option<Keeper>,
     settings: Option<CopySettings>,
     /// The workload, and the task that keeps the connection for it.
     task: Option<(WorkloadId, AbortHandle)>,
     asked: BTreeMap<u64, Asked>,
-    /// The program may still make the data accept writes, until a command with this number or a later one has succeeded.
-    may_promote_until: Option<u64>,
-    /// The last order of each kind that the program has not carried out yet, as far as the agent knows. A program that starts again gets
-    /// them once more.
-    open: Vec<CopyOrder>,
+    orders: Orders,
     /// What the program has told last.
     details: CopyDetails,
     /// The program is reported as hanging.
     hangs: bool,
 }
 
-impl State {
-    fn is_awaited(&self, number: u64) -> bool {
-        self.asked.get(&number).is_some_and(|asked| !asked.done.is_closed())
-    }
+/// Withdraws a command when the start or stop that waits for it ends, also by a kill.
+struct Awaited<'a>(&'a Link, u64);
 
-    fn begin(&mut self, order: &CopyOrder) {
-        let kind = std::mem::discriminant(order);
-        // A host that waits for other copies follows none any more. SAFE-13: a standby must never be told again to wait for nobody.
-        let is_over = |open: &CopyOrder| {
-            matches!(
-                (open, order),
-                (CopyOrder::Follow(_), CopyOrder::WaitFor { .. })
-                    | (CopyOrder::WaitFor { .. }, CopyOrder::Follow(_) | CopyOrder::Open)
-            )
-        };
-        self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
-        // A kill may have closed the copy before the program starts again.
-        self.open.extend((*order != CopyOrder::Open).then(|| order.clone()));
-    }
-
-    fn end(&mut self, report: &CopyReport) {
-        self.open.retain(|open| match (open, report) {
-            (CopyOrder::Store(register), CopyReport::Stored(stored)) => register != stored,
-            (CopyOrder::CatchUp { order, .. }, CopyReport::CaughtUp { order: done, .. }) => order != done,
-            (CopyOrder::Rebuild, report) => *report != CopyReport::CannotFollow,
-            // The program reports that the copy has to be made anew, and the engine orders it again.
-            (CopyOrder::Reinitialise { .. } | CopyOrder::End | CopyOrder::Task(_) | CopyOrder::Open, _) => {
-                false
-            }
-            // These orders say how things are to be from now on.
-            (CopyOrder::WaitFor { .. } | CopyOrder::Follow(_), _) => true,
-            (CopyOrder::Store(_) | CopyOrder::CatchUp { .. }, _) => true,
-        });
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.0.state().orders.give_up(self.1);
     }
 }
 
@@ -138,9 +105,16 @@ impl Link {
         // The engine gives a few orders at each change, and waits for the answers.
         let (commands, received) = mpsc::unbounded_channel();
         let received = tokio::sync::Mutex::new(received);
-        // An earlier agent may have given any order.
-        let state = Mutex::new(State { may_promote_until: socket.exists().then_some(0), ..State::default() });
-        Self { socket, commands, received, state, numbers: AtomicU64::new(0), ended }
+        let state = Mutex::new(State {
+            keeper: None,
+            settings: None,
+            task: None,
+            asked: BTreeMap::new(),
+            orders: Orders::new(socket.exists()),
+            details: CopyDetails::default(),
+            hangs: false,
+        });
+        Self { socket, commands, received, state, ended }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -166,7 +140,7 @@ impl Link {
         // The part may have been given to another workload.
         if let Some((_, task)) = state.task.take_if(|(old, _)| *old != id) {
             task.abort();
-            state.open.clear();
+            state.orders.forget_open();
         }
         if state.task.is_none() {
             state.task = Some((id, tokio::spawn(self.clone().run(id, reports)).abort_handle()));
@@ -179,7 +153,8 @@ impl Link {
         if let Some((_, task)) = state.task.take() {
             task.abort();
         }
-        state.open.clear();
+        state.orders.forget_open();
+        state.orders.disconnect();
         state.asked.clear();
         let socket = self.socket.clone();
         tokio::spawn(async move {
@@ -192,13 +167,7 @@ impl Link {
     }
 
     pub(super) fn order(&self, order: CopyOrder) {
-        if order == CopyOrder::Open {
-            self.state().may_promote_until = Some(self.numbers.load(Ordering::Relaxed));
-        }
-        // A restart must not be repeated.
-        if !matches!(order, CopyOrder::Task(_)) {
-            self.state().begin(&order);
-        }
+        self.state().orders.give(&order);
         self.send(CopyCommand::Order(order));
     }
 
@@ -209,12 +178,12 @@ impl Link {
 
     /// Whether the program has an order that could still make the data accept writes.
     pub(super) fn may_promote(&self) -> bool {
-        self.state().may_promote_until.is_some()
+        self.state().orders.may_promote()
     }
 
     /// The program has been killed with all its children.
     pub(super) fn has_been_killed(&self) {
-        self.state().may_promote_until = None;
+        self.state().orders.has_been_killed();
     }
 
     /// Gives a command and waits for its result. The program has to begin within `prompt`.
@@ -224,12 +193,10 @@ impl Link {
         prompt: Duration,
         limit: Duration,
     ) -> Result<Done, NoAnswer> {
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let number = self.state().orders.ask(command);
+        let _awaited = Awaited(self, number);
         let ((begun, begins), (done, ends)) = (oneshot::channel(), oneshot::channel());
         self.state().asked.insert(number, Asked { begun: Some(begun), done });
-        if matches!(command(number), CopyCommand::Promote(_)) {
-            self.state().may_promote_until = Some(number);
-        }
         self.send(command(number));
         let result = match tokio::time::timeout(prompt, begins).await {
             Ok(_) => match tokio::time::timeout(limit, ends).await {
@@ -256,6 +223,7 @@ impl Link {
                         tracing::warn!(socket = %self.socket.display(), %error, "the program that keeps a copy has ended");
                     }
                     // Nobody answers what was asked before.
+                    self.state().orders.disconnect();
                     self.state().asked.clear();
                     connected = tokio::time::Instant::now();
                     (next_start, patience) = (connected, RETRY_DELAY);
@@ -294,14 +262,15 @@ impl Link {
         commands: &mut mpsc::UnboundedReceiver<CopyCommand>,
         reports: &mpsc::Sender<Report>,
     ) -> std::io::Result<()> {
-        let (settings, open) = {
+        let first = {
             let state = self.state();
-            (state.settings.clone(), state.open.clone())
+            let settings = state.settings.clone().map(CopyCommand::Configure);
+            settings
+                .into_iter()
+                .chain(state.orders.on_connecting(std::iter::from_fn(|| commands.try_recv().ok())))
         };
-        for command in
-            settings.map(CopyCommand::Configure).into_iter().chain(open.into_iter().map(CopyCommand::Order))
-        {
-            send(stream, &command).await?;
+        for command in first {
+            self.pass_on(stream, &command).await?;
         }
         let pid = stream.peer_cred()?.pid();
         let (mut read, mut silence) = (Vec::new(), Silence::default());
@@ -314,9 +283,7 @@ impl Link {
                     self.watch(id, &silence, reports).await;
                 }
                 command = commands.recv() => match command {
-                    // SAFE-1: a kill may have ended the start while the program was away.
-                    Some(CopyCommand::Promote(number)) if !self.state().is_awaited(number) => {}
-                    Some(command) => send(stream, &command).await?,
+                    Some(command) => self.pass_on(stream, &command).await?,
                     None => return Ok(()),
                 },
                 ready = stream.readable() => {
@@ -345,6 +312,11 @@ impl Link {
         }
     }
 
+    async fn pass_on(&self, stream: &UnixStream, command: &CopyCommand) -> std::io::Result<()> {
+        let is_to_send = self.state().orders.is_to_send(command);
+        if is_to_send { send(stream, command).await } else { Ok(()) }
+    }
+
     /// Reports a program that hangs, and its return. A program of one part is not killed, because its database would end with it.
     async fn watch(&self, id: WorkloadId, silence: &Silence, reports: &mpsc::Sender<Report>) {
         let (hangs, news, keeper) = {
@@ -369,9 +341,9 @@ impl Link {
     }
 
     async fn hear(&self, id: WorkloadId, message: CopyMessage, reports: &mpsc::Sender<Report>) {
+        self.state().orders.hear(&message);
         match message {
             CopyMessage::Report(report) => {
-                self.state().end(&report);
                 // The channel is closed only when the agent ends.
                 drop(reports.send(Report::Copy(id, report)).await);
             }
@@ -383,8 +355,6 @@ impl Link {
                 }
             }
             CopyMessage::Done(number, result) => {
-                // A demotion also fails if a promotion does not end.
-                self.state().may_promote_until.take_if(|until| *until <= number && result.is_ok());
                 let asked = self.state().asked.remove(&number);
                 if let Some(asked) = asked {
                     // The time limit may have passed.

@@ -154,7 +154,7 @@ fn a_look_that_hangs_delays_no_start_or_stop() {
                 (WorkloadAction::Start, WorkloadReport::Started),
                 (WorkloadAction::Stop, WorkloadReport::Stopped),
             ] {
-                drop(fs::remove_file(bench.dir.path().join("1/looking")));
+                drop(palisade_testing::remove_file(bench.dir.path().join("1/looking")));
                 fs::write(bench.dir.path().join("1/hang"), "").unwrap();
                 test.executor.look();
                 let looking = bench.line_in("1/looking").await;
@@ -179,13 +179,13 @@ fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
     let path = |name: &str| bench.dir.path().join("1").join(name);
     run(async {
         let mut test = Test::of(&bench, slow).idle().await;
-        fs::remove_file(path("looking")).unwrap();
+        palisade_testing::remove_file(path("looking")).unwrap();
         fs::write(path("hang"), "").unwrap();
         test.executor.look();
         bench.line_in("1/looking").await;
         fs::write(path("runs"), "").unwrap();
         test.order(WorkloadAction::Look);
-        fs::remove_file(path("hang")).unwrap();
+        palisade_testing::remove_file(path("hang")).unwrap();
         assert_eq!(test.all().await, [WorkloadReport::Seen(RunState::Running)]);
     });
 }
@@ -236,7 +236,7 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
             "{reports:?}"
         );
         // The engine has given the start up, and waits for the kill.
-        fs::remove_file(&works).unwrap();
+        palisade_testing::remove_file(&works).unwrap();
         test.order(WorkloadAction::Start);
         test.all().await;
         fs::write(&works, "").unwrap();
@@ -282,8 +282,8 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
         fs::create_dir(go.parent().unwrap()).unwrap();
         fs::write(&go, "").unwrap();
         let mut test = Test::of(&bench, &hangs).idle().await;
-        fs::remove_file(&go).unwrap();
-        fs::remove_file(bench.dir.path().join("1/looking")).unwrap();
+        palisade_testing::remove_file(&go).unwrap();
+        palisade_testing::remove_file(bench.dir.path().join("1/looking")).unwrap();
         test.executor.look();
         bench.line_in("1/looking").await;
         let (disk, db) = (command(&bench, "1", SERVICE), command(&bench, "db", "#!/bin/sh\nexit 0\n"));

@@ -27,7 +27,7 @@ fn parts(bench: &Bench, scripts: &[(&str, &str)]) -> Spec {
 fn log(bench: &Bench) -> Vec<String> {
     let path = bench.dir.path().join("log");
     let lines = fs::read_to_string(&path).unwrap_or_default().lines().map(str::to_owned).collect();
-    drop(fs::remove_file(path));
+    drop(palisade_testing::remove_file(path));
     lines
 }
 
@@ -145,7 +145,7 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
         let workload = Parts::new(&spec, &bench.host());
         fs::write(path("serves"), "").unwrap();
         assert_eq!(start(&workload).await, Ok(Observed::Running));
-        fs::remove_file(path("serves")).unwrap();
+        palisade_testing::remove_file(path("serves")).unwrap();
         let what = "its status program reports a failure (exit status 1)".to_owned();
         assert_eq!(workload.status().await, Observed::Partly { what });
         // It starts again in place, once its own stop has ended it.
@@ -188,7 +188,7 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
             let seen = resource.status().await;
             assert!(matches!(seen, Observed::Unknown { .. }), "it was not started here: {seen:?}");
         }
-        fs::remove_file(bench.dir.path().join("hangs")).unwrap();
+        palisade_testing::remove_file(bench.dir.path().join("hangs")).unwrap();
         assert_eq!(resource.start().await, Ok(Observed::Running));
         hangs();
         let seen = resource.status().await;

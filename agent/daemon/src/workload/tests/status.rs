@@ -105,9 +105,9 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
             tokio::task::yield_now().await;
         }
     });
-    fs::remove_dir(&freezer).unwrap();
+    palisade_os::destroy::remove_empty_folder(&freezer).unwrap();
     assert!(std::process::Command::new("umount").arg(&hierarchy).status().unwrap().success());
-    fs::remove_dir(&hierarchy).unwrap();
+    palisade_os::destroy::remove_empty_folder(&hierarchy).unwrap();
 }
 
 /// SAFE-12: such looks come again and again, and hold a thread each.

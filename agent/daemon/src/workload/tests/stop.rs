@@ -78,7 +78,7 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
         }
     });
     sleepers.iter_mut().for_each(|sleeper| assert!(!sleeper.wait().unwrap().success()));
-    fs::remove_dir(&below).unwrap();
+    palisade_os::destroy::remove_empty_folder(&below).unwrap();
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! A copy that is restored beside the live database gets a configuration of its own, so that it harms nothing however an operator starts it.
 
-use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
+
+use palisade_os::destroy::{free_name, rename};
 
 use super::{Database, SOCKETS, quoted, read_file, write_as_postgres};
 use crate::at;
@@ -52,7 +53,7 @@ impl Database {
         ] {
             let file = data.join(name);
             if file.symlink_metadata().is_ok() {
-                fs::rename(&file, file.with_added_extension("saved")).map_err(at(&file))?;
+                rename(&file, &free_name(&file.with_added_extension("saved"))).map_err(at(&file))?;
             }
             write_as_postgres(&file, text)?;
         }

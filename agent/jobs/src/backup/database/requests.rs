@@ -39,7 +39,8 @@ impl Requests {
         let pipe = |name: &str| {
             let path = folder.join(name);
             leftovers::remove(&path)?;
-            mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).map_err(|error| at(&path)(error.into()))?;
+            mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
+                .map_err(|error| at(&path)(std::io::Error::from(error)))?;
             super::give(&path)?;
             File::options()
                 .read(true)

@@ -6,10 +6,11 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use palisade_os::program::Running;
+use palisade_os::wait;
 use palisade_postgres::{Control, State};
 
 use super::requests::{Give, Requests};
@@ -287,12 +288,9 @@ impl Drop for Server<'_> {
         if !self.has_ended() {
             // "Immediate shutdown". The sandbox ends when all its processes have ended.
             self.process.signal(Signal::SIGQUIT);
-            let begun = Instant::now();
-            while !self.has_ended() {
-                if begun.elapsed() > QUITS {
-                    self.process.signal(Signal::SIGKILL);
-                }
-                std::thread::park_timeout(POLL_INTERVAL);
+            if !wait::within(QUITS, POLL_INTERVAL, || self.has_ended()) {
+                self.process.signal(Signal::SIGKILL);
+                wait::within(Duration::MAX, POLL_INTERVAL, || self.has_ended());
             }
         }
     }

@@ -8,8 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use palisade_os::destroy::{NoData, Owner as _, rename};
+
 use super::scratch::Scratch;
 use super::{Database, give};
+use crate::at;
 use crate::backup::places::RestoredPath;
 use crate::backup::restore::{STAGE, make_stage};
 use crate::backup::swap::{Exchange, kept_name};
@@ -18,7 +21,6 @@ use crate::job::Stopped;
 use crate::layout::{Layout, resolved};
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{at, leftovers};
 
 const LINKS: &str = "pg_tblspc";
 /// The folder in the stage of a location that has the restored files.
@@ -96,7 +98,7 @@ impl Scratch<'_> {
         }
         for (link, tablespace) in linked {
             let oid = link.file_name().unwrap_or_default();
-            fs::rename(&tablespace.folder, enclosed.join(oid)).map_err(at(&tablespace.folder))?;
+            rename(&tablespace.folder, &enclosed.join(oid)).map_err(at(&tablespace.folder))?;
             relink(&link, &Path::new("..").join(ENCLOSED).join(oid))?;
         }
         Ok(())
@@ -219,7 +221,7 @@ impl Database {
             };
             match kept.iter().find(is_its) {
                 Some(folder) => relink(&link, folder)?,
-                None => leftovers::remove(&link)?,
+                None => NoData.remove(&link).map_err(at(&link))?,
             }
         }
         Ok(())
@@ -247,7 +249,7 @@ fn links(data: &Path) -> Vec<(PathBuf, PathBuf)> {
 }
 
 fn relink(link: &Path, target: &Path) -> Result<(), String> {
-    leftovers::remove(link)?;
+    NoData.remove(link).map_err(at(link))?;
     symlink(target, link).map_err(at(link))?;
     give(link)
 }

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::description::{self, Disk};
 use super::virsh_for;
 use crate::job::Stopped;
 use crate::run::Run;
+use palisade_libvirt::description::{self, WrittenDisk};
 
 /// Begins the names of the tool's checkpoints, and of their bitmaps.
 const CHECKPOINT: &str = "virtnbdbackup";
@@ -29,7 +29,7 @@ pub(crate) struct Guest<'a> {
     name: &'a str,
     /// Another one after each start.
     id: String,
-    pub(crate) disks: Vec<Disk>,
+    pub(crate) disks: Vec<WrittenDisk>,
     /// The targets of the disks that the guest only reads.
     pub(crate) read_only: Vec<String>,
     /// The size of each disk, by its target.
@@ -88,13 +88,13 @@ impl<'a> Guest<'a> {
     }
 
     /// From version 10.1 on, libvirt opens a raw image without a node for its format.
-    fn node(&self, disk: &Disk) -> Option<&Node> {
+    fn node(&self, disk: &WrittenDisk) -> Option<&Node> {
         let named =
             |kind| self.nodes.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
         named("format").or_else(|| named("storage"))
     }
 
-    fn bitmap(&self, disk: &Disk, name: &str) -> Option<&Bitmap> {
+    fn bitmap(&self, disk: &WrittenDisk, name: &str) -> Option<&Bitmap> {
         self.node(disk)?.dirty_bitmaps.iter().find(|bitmap| bitmap.name == name && bitmap.recording)
     }
 
@@ -105,7 +105,7 @@ impl<'a> Guest<'a> {
 
     /// Why virtnbdbackup cannot make a checkpoint, so that each backup is a full one.
     pub(crate) fn prevents_checkpoints(&self) -> Option<String> {
-        let holds_bitmaps = |disk: &Disk| {
+        let holds_bitmaps = |disk: &WrittenDisk| {
             let version = self.node(disk).and_then(|node| node.image.pointer("/format-specific/data/compat"));
             disk.format == "qcow2" && version.is_none_or(|version| version != "0.10")
         };
@@ -123,7 +123,7 @@ impl<'a> Guest<'a> {
 
     /// At least so many bytes of each disk have changed since a backup. `None`: the guest's checkpoints do not count from this backup.
     pub(crate) fn changed_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
-        let changed = |disk: &Disk| {
+        let changed = |disk: &WrittenDisk| {
             let (mark, bitmap) =
                 (self.bitmap(disk, &format!("{MARK}{id}"))?, self.bitmap(disk, &checkpoint(number))?);
             // A bitmap that was cleared or made anew has fewer blocks. The last block of a disk may be shorter.

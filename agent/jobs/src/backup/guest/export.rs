@@ -7,13 +7,15 @@ use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use palisade_libvirt::definition::Source;
+use palisade_os::destroy::WORK_MARK;
 use palisade_os::program::Running;
 
-use super::description::{self, Disk, Source, escaped};
 use super::{ANSWER, ask, has_agent, socket, thaw, virsh, virsh_for};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{leftovers, program};
+use palisade_libvirt::description::{self, WrittenDisk, escaped};
 
 /// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
 const NETWORK: &str = "/dev/network";
@@ -22,7 +24,7 @@ const NETWORK: &str = "/dev/network";
 pub(crate) struct Export<'a> {
     name: &'a str,
     pub(crate) xml: String,
-    pub(crate) disks: Vec<Disk>,
+    pub(crate) disks: Vec<WrittenDisk>,
     /// The size of each disk, by its target.
     pub(crate) sizes: BTreeMap<String, u64>,
 }
@@ -35,7 +37,7 @@ impl<'a> Export<'a> {
             return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
         }
         let mut sizes = BTreeMap::new();
-        for Disk { target, .. } in &disks {
+        for WrittenDisk { target, .. } in &disks {
             let answer = run.ask(&mut virsh_for(name, &["domblkinfo", "--device", target])?)?;
             let size = palisade_libvirt::capacity(&answer)
                 .ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
@@ -55,8 +57,8 @@ impl<'a> Export<'a> {
         let socket = socket().display().to_string();
         let mut job =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
-        for Disk { target, .. } in &self.disks {
-            let scratch = format!("{socket}.{target}");
+        for WrittenDisk { target, .. } in &self.disks {
+            let scratch = format!("{socket}{WORK_MARK}{target}");
             leftovers::remove(Path::new(&scratch))?;
             let (target, scratch) = (escaped(target), escaped(&scratch));
             let _ = write!(
@@ -83,7 +85,7 @@ impl<'a> Export<'a> {
     }
 
     /// The bytes of a disk, and the program that reads them. If that program fails, the bytes end early.
-    pub(crate) fn open(disk: &Disk, run: &Run<'_>) -> Result<(PipeReader, Running), Stopped> {
+    pub(crate) fn open(disk: &WrittenDisk, run: &Run<'_>) -> Result<(PipeReader, Running), Stopped> {
         let (reader, writer) =
             io::pipe().map_err(|error| format!("cannot make a pipe for nbdcopy: {error}"))?;
         let mut copy = Command::new("nbdcopy");
@@ -94,16 +96,14 @@ impl<'a> Export<'a> {
     }
 }
 
-fn path_of(target: &str, source: Source<'_>) -> Result<PathBuf, String> {
+fn path_of(target: &str, source: &Source) -> Result<PathBuf, String> {
     let path = match source {
         Source::File(path) | Source::Device(path) => path.to_owned(),
         Source::Volume { pool, volume } => {
             let path = super::answer(&mut virsh(&["vol-path", "--pool", pool, "--vol", volume]))?;
-            path.trim_end_matches('\n').to_owned()
+            path.trim_end_matches('\n').into()
         }
-        Source::Other => String::new(),
+        Source::Network(_) | Source::Empty => PathBuf::new(),
     };
-    Ok(Some(PathBuf::from(path))
-        .filter(|path| path.is_absolute())
-        .unwrap_or_else(|| Path::new(NETWORK).join(target)))
+    Ok(Some(path).filter(|path| path.is_absolute()).unwrap_or_else(|| Path::new(NETWORK).join(target)))
 }

@@ -16,14 +16,16 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
+use palisade_libvirt::description;
 use palisade_libvirt::{SYSTEM, connect};
+use palisade_os::destroy::{Made, NoData, Owner as _};
 
-use super::{backup_job, description, domain, end_backup, has_agent, is_frozen, release, socket, thaw};
-use crate::backup::size;
+use super::{backup_job, domain, end_backup, has_agent, is_frozen, release, socket, thaw};
 use crate::job::Stopped;
-use crate::leftovers::{self, Leftover};
+use crate::leftovers::Leftover;
 use crate::run::Run;
 use crate::trouble::Trouble;
+use palisade_client::size;
 
 /// Where the scratch files are.
 const SCRATCH: &str = "/var/tmp";
@@ -71,7 +73,7 @@ impl<'a> Guard<'a> {
         backup: impl FnOnce(&Self) -> Result<T, Stopped>,
     ) -> Result<T, Stopped> {
         has_room(sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
-        leftovers::remove(&socket())?;
+        NoData.remove(&socket()).map_err(crate::at(&socket()))?;
         let noted = Leftover::GuestBackup(name.to_owned());
         run.will_remove(noted.clone())?;
         let mut last_resort = last_resort(name)?;
@@ -103,7 +105,9 @@ impl<'a> Guard<'a> {
     pub(crate) fn check(&self, run: &Run<'_>) -> Result<(), Stopped> {
         // libvirt removes the files with its job, but not after a power failure.
         if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
-            files.values().try_for_each(|file| run.will_remove(Leftover::Path(file.clone())))?;
+            let mut made =
+                files.values().filter_map(|file| Some(Leftover::File(file.clone(), Made::at(file).ok()?)));
+            made.try_for_each(|file| run.will_remove(file))?;
         }
         self.trouble.get().map_or(Ok(()), |why| Err(why.clone().into()))
     }

@@ -1,20 +1,19 @@
 //! Writes a new disk image through qemu-nbd, which acknowledges each write (`doc/proto.md` of the NBD project).
 
-use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::program::Running;
 use serde_json::Value;
 
-use super::description::Disk;
 use crate::job::Stopped;
-use crate::leftovers;
 use crate::program;
 use crate::run::Run;
+use palisade_libvirt::description::WrittenDisk;
 
 /// qemu-nbd starts and ends within this time.
 const START: Duration = Duration::from_secs(60);
@@ -49,7 +48,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         // Usually both are gone.
         self.process.kill();
-        drop(fs::remove_file(&self.socket));
+        drop(NoData.remove(&self.socket));
     }
 }
 
@@ -57,7 +56,7 @@ impl<'a> Image<'a> {
     /// Creates an empty image. `options` are those of `qemu-img create`.
     pub(crate) fn create(
         path: &'a Path,
-        disk: &'a Disk,
+        disk: &'a WrittenDisk,
         bytes: u64,
         options: &[String],
         socket: PathBuf,
@@ -66,7 +65,7 @@ impl<'a> Image<'a> {
         let (format, mut create) = (disk.format.as_str(), Command::new("qemu-img"));
         create.args(["create", "-q", "-f", format]).args(options.iter().flat_map(|option| ["-o", option]));
         run.does(create.arg("--").arg(path).arg(bytes.to_string()))?;
-        leftovers::remove(&socket)?;
+        NoData.remove(&socket).map_err(crate::at(&socket))?;
         let mut serve = Command::new("qemu-nbd");
         serve.args(["--discard=unmap", "--format", format, "--socket"]).arg(&socket).arg("--").arg(path);
         let mut server = Server { process: program::start(run.marked(&mut serve))?, socket };

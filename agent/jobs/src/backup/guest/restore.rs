@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::Workload;
 use palisade_guests::backup as state;
+use palisade_libvirt::definition::Source;
+use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 
-use super::description::{self, Disk, Source};
 use crate::at;
 use crate::backup::prove;
 use crate::backup::restore::{STAGE, make_stage};
 use crate::backup::tool::{Fetch, below};
 use crate::job::Stopped;
 use crate::run::Run;
+use palisade_libvirt::description::{self, WrittenDisk};
 
 /// For files that only this host needs, and only until it restarts.
 pub(crate) const RUNS: &str = "/run/palisade/jobs";
@@ -38,7 +40,7 @@ pub(crate) fn state(domain: &str, bytes: &[u8], fetch: &Fetch<'_>) -> Result<(),
 
 /// Restores a disk. `write` gets the path of the new image, and a socket for qemu-nbd.
 pub(crate) fn disk(
-    disk: &Disk,
+    disk: &WrittenDisk,
     saved: Option<Ownership>,
     fetch: &Fetch<'_>,
     run: &Run<'_>,
@@ -52,8 +54,8 @@ pub(crate) fn disk(
     // The numbers of users differ between hosts, so the present image counts first.
     give_to_guest(&image, ownership(&disk.file).or(saved)).map_err(at(&image))?;
     prove::make_way(fetch.stage, target.parent().unwrap_or(fetch.stage))?;
-    fs::rename(&image, &target).map_err(at(&target))?;
-    Ok(fs::remove_dir(&closed).map_err(at(&closed))?)
+    Private.claim(&target).and_then(|target| target.replace_with(&image)).map_err(at(&target))?;
+    Ok(remove_empty_folder(&closed).map_err(at(&closed))?)
 }
 
 fn give_to_guest(image: &Path, wanted: Option<Ownership>) -> std::io::Result<()> {
@@ -66,12 +68,12 @@ fn give_to_guest(image: &Path, wanted: Option<Ownership>) -> std::io::Result<()>
 }
 
 /// These disks, after they were restored below a folder.
-pub(crate) fn moved(disks: Vec<Disk>, folder: &Path) -> Vec<Disk> {
-    disks.into_iter().map(|disk| Disk { file: below(folder, &disk.file), ..disk }).collect()
+pub(crate) fn moved(disks: Vec<WrittenDisk>, folder: &Path) -> Vec<WrittenDisk> {
+    disks.into_iter().map(|disk| WrittenDisk { file: below(folder, &disk.file), ..disk }).collect()
 }
 
 /// After a snapshot or a block copy, the guest starts from other files than a backup has, unless its definition is restored too.
-pub(crate) fn check_is_used(domain: &str, disk: &Disk, gets_state: bool) -> Result<(), String> {
+pub(crate) fn check_is_used(domain: &str, disk: &WrittenDisk, gets_state: bool) -> Result<(), String> {
     if disk.is_encrypted {
         return Err(format!(
             "disk {} is encrypted, and a restored image is not. Restore with `--as`, and encrypt the image with `qemu-img convert`",
@@ -89,10 +91,10 @@ pub(crate) fn check_is_used(domain: &str, disk: &Disk, gets_state: bool) -> Resu
         None if gets_state => return Ok(()),
         None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
     };
-    let path = |_: &str, source: Source<'_>| match source {
+    let path = |_: &str, source: &Source| match source {
         Source::File(path) | Source::Device(path) => Ok(path.into()),
         // A pool is not asked, since it may be stopped together with the guest.
-        Source::Volume { .. } | Source::Other => Ok(disk.file.clone()),
+        Source::Volume { .. } | Source::Network(_) | Source::Empty => Ok(disk.file.clone()),
     };
     let disks = description::disks_by(&xml.unwrap_or_default(), path).unwrap_or_default().0;
     match disks.iter().find(|one| one.target == disk.target) {

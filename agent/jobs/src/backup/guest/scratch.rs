@@ -12,14 +12,15 @@ use palisade_client::jobs::ms;
 use palisade_client::span;
 use palisade_libvirt::{DomainRef, SYSTEM, State};
 use palisade_os::program::Running;
+use palisade_os::wait;
 
-use super::description::{self, Disk};
 use super::virsh;
 use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
 use crate::{at, one_line, program};
+use palisade_libvirt::description::{self, WrittenDisk};
 
 /// The folders that libvirt writes to, and its settings. Images and ISO files in /var/lib/libvirt stay visible.
 const FOLDERS: [(&str, &str); 6] = [
@@ -59,7 +60,7 @@ pub(crate) fn daemon() -> Result<PathBuf, String> {
 /// Starts a guest like the one of this description with the `disks` and the `state` that were restored below `scratch`, and lets the check ask it.
 pub(crate) fn try_out(
     xml: &str,
-    disks: &[Disk],
+    disks: &[WrittenDisk],
     state: Option<&Path>,
     scratch: &Path,
     check: &Check<'_>,
@@ -171,13 +172,10 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         // After SIGTERM, the sandbox ends only when QEMU has given its memory back.
-        let begun = Instant::now();
         if self.runs() {
             self.0.signal(Signal::SIGTERM);
         }
-        while self.runs() && begun.elapsed() < END {
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
+        wait::within(END, POLL_INTERVAL, || !self.runs());
         self.0.kill();
     }
 }

@@ -1,10 +1,10 @@
 //! The renamings that version 0.3 has noted. The note does not tell whether a restored file has been written to, so a restored file that is in
 //! its place always stays there.
 
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use palisade_os::destroy::remove_empty_folder;
 use serde::{Deserialize, Serialize};
 
 use super::exchange::{rename, sync};
@@ -66,7 +66,7 @@ impl Moves {
     pub(super) fn undo(&self) -> Result<(), String> {
         self.set_aside().rev().try_for_each(|(from, to)| rename(to, from))?;
         // Only an empty folder can be removed this way.
-        self.made.iter().for_each(|folder| drop(fs::remove_dir(folder)));
+        self.made.iter().for_each(|folder| drop(remove_empty_folder(folder)));
         self.targets().iter().try_for_each(|target| sync(target))
     }
 }

@@ -2,16 +2,14 @@
 //! entries in it are renamed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{CString, OsString};
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::errno::Errno;
-use nix::libc;
+use palisade_os::destroy;
 use serde::{Deserialize, Serialize};
 
 use super::{FAILED, checksum, free_name, is_left_alone};
@@ -162,7 +160,7 @@ impl Exchange {
         let made = made.filter(|folder| folder.starts_with(&self.kept));
         let made: BTreeSet<&Path> = made.chain(self.way.iter().map(|folder| folder.path.as_path())).collect();
         // Only an empty folder can be removed this way.
-        made.iter().rev().for_each(|folder| drop(fs::remove_dir(folder)));
+        made.iter().rev().for_each(|folder| drop(destroy::remove_empty_folder(folder)));
         self.sync()?;
         // If an earlier attempt has failed, the stage was removed then, and has been made anew.
         leftovers::remove(&self.stage)
@@ -315,21 +313,8 @@ fn names(folder: &Path) -> Result<BTreeSet<OsString>, String> {
 
 /// Renames to a free name. It never replaces a file.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), String> {
-    let rename = || -> io::Result<()> {
-        let (old, new) =
-            (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
-        let here = libc::AT_FDCWD;
-        // SAFETY: both names end with a zero. musl has no function for this system call.
-        let done = unsafe {
-            libc::syscall(libc::SYS_renameat2, here, old.as_ptr(), here, new.as_ptr(), libc::RENAME_NOREPLACE)
-        };
-        match Errno::result(done) {
-            // NFS does not know the flag.
-            Err(Errno::EINVAL) if !exists(to) => fs::rename(from, to),
-            done => Ok(done.map(drop)?),
-        }
-    };
-    rename().map_err(|error| format!("{} cannot be renamed to {}: {error}", from.display(), to.display()))
+    destroy::rename(from, to)
+        .map_err(|error| format!("{} cannot be renamed to {}: {error}", from.display(), to.display()))
 }
 
 /// Writes the file system of a path to its disk.

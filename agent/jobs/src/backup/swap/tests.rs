@@ -72,7 +72,7 @@ fn renamings(swap: &Swap) -> Vec<(&Path, &Path)> {
 fn interrupt(swap: &Swap, done: usize) {
     for (from, to) in &renamings(swap)[..done] {
         fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::rename(from, to).unwrap();
+        palisade_testing::rename(from, to).unwrap();
     }
 }
 
@@ -83,7 +83,7 @@ fn a_swap_is_taken_back_from_every_step_and_twice_and_without_its_stages() {
         interrupt(&swap, done);
         for stage in fs::read_dir(site.path("")).unwrap().map(Result::unwrap) {
             if !has_stages && stage.file_name().as_bytes().starts_with(STAGE.as_bytes()) {
-                fs::remove_dir_all(stage.path()).unwrap();
+                palisade_testing::remove_dir_all(stage.path()).unwrap();
             }
         }
         for _ in 0..2 {
@@ -109,7 +109,10 @@ fn an_undo_moves_nothing_while_the_workload_runs_or_after_it_has_written() {
             assert_eq!(said.is_ok(), done == 5, "{said:?}");
             assert!(format!("{said:?}").contains("one.before-restore-of-1970"), "{said:?}");
         }
-        swap.exchanges.iter().filter_map(Exchange::kept).for_each(|kept| fs::remove_dir_all(kept).unwrap());
+        swap.exchanges
+            .iter()
+            .filter_map(Exchange::kept)
+            .for_each(|kept| palisade_testing::remove_dir_all(kept).unwrap());
         assert!(swap.undo_unless(false).is_ok());
         assert_eq!(fs::read_to_string(site.path(file)).unwrap(), "written since");
     }
@@ -126,7 +129,7 @@ fn restored_files_that_a_failed_start_has_changed_are_kept() {
     assert_eq!(kept, [None, Some(failed.clone()), None]);
     assert_eq!(Swap::new(exchanges, None, None).undo_unless(false), Ok(None));
     assert_eq!(fs::read_to_string(failed.join("new")).unwrap(), "written since");
-    fs::remove_dir_all(failed).unwrap();
+    palisade_testing::remove_dir_all(failed).unwrap();
     site.is_as_before("after the undo");
 }
 
@@ -139,7 +142,7 @@ fn a_swap_of_version_0_3_is_taken_back_only_to_free_places() {
         write(&live, "live");
         write(&staged, "restored");
         let moves = [(&live, &kept), (&staged, &live)];
-        moves[..done].iter().for_each(|(from, to)| fs::rename(from, to).unwrap());
+        moves[..done].iter().for_each(|(from, to)| palisade_testing::rename(from, to).unwrap());
         let noted = serde_json::json!({ "moves": moves, "made": [], "workload": null, "database": null });
         let said = serde_json::from_value::<Swap>(noted).unwrap().undo_unless(false).unwrap();
         assert_eq!(fs::read_to_string(&live).unwrap(), if done == 2 { "restored" } else { "live" });

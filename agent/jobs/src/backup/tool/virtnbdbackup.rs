@@ -17,7 +17,6 @@ mod tests;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,10 +24,12 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::Cause;
 use palisade_core::config::Repository;
+use palisade_libvirt::description;
+use palisade_os::destroy::{Owner as _, Private};
 
 use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
 use crate::backup::guest::restore::RUNS;
-use crate::backup::guest::{self, description, scratch, virsh_for};
+use crate::backup::guest::{self, scratch, virsh_for};
 use crate::backup::{BackupHere, prove};
 use crate::job::Stopped;
 use crate::run::Run;
@@ -93,7 +94,7 @@ impl<'a> VirtNbdBackup<'a> {
     /// The next backup reads its whole chain before it builds on it.
     fn distrust(&self) {
         // A host that has made no backup has no such file.
-        drop(fs::remove_file(self.intact_file()));
+        drop(Private.remove(&self.intact_file()));
     }
 
     /// No later increment builds on a file that a restore or a verification has found damaged.

@@ -111,6 +111,7 @@ impl Bmc {
     }
 
     pub fn unset(&self, name: &str) {
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         fs::remove_file(self.folder.path().join(name)).unwrap();
     }
 

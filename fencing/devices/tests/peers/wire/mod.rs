@@ -168,6 +168,7 @@ impl Link {
                 (Listener::Address(listener), Place::Address(address))
             }
             Place::Socket(path) => {
+                #[expect(clippy::disallowed_methods, reason = "the test has made it")]
                 drop(std::fs::remove_file(path));
                 (Listener::Socket(UnixListener::bind(path).unwrap()), near.clone())
             }

@@ -47,7 +47,9 @@ fn refuse(pair: &mut Pair<'_>) -> Result<()> {
     run(pair, 0, "virsh -q 'destroy shop; undefine shop' && define")?;
     run(pair, 1, "in-debian lvcreate --quiet --extents 100%FREE --name filler data")?;
     is_refused(pair, "b needs 36.0 MiB in its volume group data, which has only")?;
-    run(pair, 1, "in-debian lvremove --quiet --yes data/filler").map(drop)
+    run(pair, 1, "in-debian lvrename --quiet data filler shop-vda")?;
+    is_refused(pair, "b already has a logical volume data/shop-vda")?;
+    run(pair, 1, "in-debian lvremove --quiet --yes data/shop-vda").map(drop)
 }
 
 fn interrupt(pair: &mut Pair<'_>) -> Result<()> {

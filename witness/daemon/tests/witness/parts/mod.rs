@@ -48,6 +48,7 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         let _ = fs::remove_dir_all(&self.0);
     }
 }

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use palisade_client::status::Takeover;
 use palisade_core::config::Verb;
+use palisade_os::wait::Poll;
 
 use super::{Plan, Way, is_strict, obstacle};
 use crate::command::{Failure, print};
-use crate::commands::copy::servers::{Poll, Reading, STEP_TIMEOUT, Servers};
+use crate::commands::copy::servers::{Reading, STEP_TIMEOUT, Servers};
 
 /// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
 const FAILED_START: Duration = Duration::from_secs(10);
@@ -126,7 +127,7 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         servers.order(Verb::ReleaseCopy, host)?;
         let released =
             servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
-                true => Poll::NotYet(format!("{primary} still waits for the copy on {host}")),
+                true => Poll::Pending(format!("{primary} still waits for the copy on {host}")),
                 false => Poll::Done(()),
             });
         // The restart is as safe without it.
@@ -142,7 +143,7 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
     let (host, mut down_since) = (before.host, None);
     servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
-            return Poll::NotYet(format!("{host} does not report its copy"));
+            return Poll::Pending(format!("{host} does not report its copy"));
         };
         down_since = server.ended_with.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
         if let Some(error) =
@@ -152,7 +153,7 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
         }
         if server.started_ms.is_none() || server.started_ms == before.started_ms {
             let why = server.silent_because.as_deref().unwrap_or("it has not stopped yet");
-            return Poll::NotYet(format!("PostgreSQL on {host} has not started again: {why}"));
+            return Poll::Pending(format!("PostgreSQL on {host} has not started again: {why}"));
         }
         let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
         let behind = |state: &str| {
@@ -175,13 +176,13 @@ fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Resu
     let name = servers.name;
     let version = servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
-            return Poll::NotYet(format!("workload {name} does not run"));
+            return Poll::Pending(format!("workload {name} does not run"));
         };
         // Only a standby reports a delay.
         let is_new = server.started_ms.is_some() && server.replay_delay_ms.is_none();
         match () {
             () if !is_new || (copy.host == before.host && server.started_ms == before.started_ms) => {
-                Poll::NotYet(format!("workload {name} has not started again"))
+                Poll::Pending(format!("workload {name} has not started again"))
             }
             () if copy.host == host => Poll::Done(server.version.clone()),
             () => Poll::Failed(format!(

@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 
+use palisade_copies::setup::{self, DatabaseFacts, Origin, Route};
 use palisade_postgres::Cluster as Database;
 
 use super::plan::Plan;
 use super::{Copies, InitialState};
 use crate::command::Failure;
-use crate::database::{self, DatabaseFacts, Findings, Origin, Route};
 use crate::hosts::{Host, together};
+use crate::tasks;
 
 /// Earlier minor versions can acknowledge a commit, right after a start, that only one copy has.
 const OLDEST_MINORS: [(u32, u32); 5] = [(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)];
@@ -22,7 +23,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
     if !objections.is_empty() {
         return Err(together(&objections));
     }
-    let examined = database::examine(database, others.len());
+    let examined = setup::examine(database, others.len());
     let mut origin = examined.map_err(|why| Failure::failed(format!("{here}: {why}")))?;
     objections.extend(origin.findings.objections.iter().map(|why| format!("{here}: {why}")));
     let is_recovering = |name| origin.needs_here.data.path.join(name).exists();
@@ -36,7 +37,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
         .extend(others.iter().filter_map(|(name, there)| missing_locales(&origin.locales, name, there)));
     for host in copies.all() {
         let needs = if host == copies.here { &origin.needs_here } else { &origin.needs_there };
-        let found: Findings = database::read(&copies.step(host, "check", &database::json(needs)?)?)?;
+        let found = copies.hosts.ask(host, &tasks::check_database_needs(database, needs))?;
         let named = |text: &String| format!("{}: {text}", host.name);
         objections.extend(found.objections.iter().map(named));
         origin.findings.warnings.extend(found.warnings.iter().map(named));
@@ -55,11 +56,11 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
 fn reach(copies: &Copies<'_>, plan: &Plan, (from, to): (&Host, &Host), port: u16) -> Result<(), Failure> {
     let address = |host: &Host| Some(plan.new.cluster().host_named(&host.name)?.links.first()?.ip());
     let Some((own, other)) = address(from).zip(address(to)) else { return Ok(()) };
-    let route = database::json(&Route { from: own, to: SocketAddr::new(other, port) })?;
+    let route = Route { from: own, to: SocketAddr::new(other, port) };
     std::thread::scope(|scope| {
-        let listened = scope.spawn(|| copies.step(to, "listen", &route));
-        let connected = copies.step(from, "connect", &route);
-        listened.join().ok().and_then(Result::err).map_or(connected.map(drop), Err)
+        let listened = scope.spawn(|| copies.hosts.ask(to, &tasks::listen(&route)));
+        let connected = copies.hosts.ask(from, &tasks::connect(&route));
+        listened.join().ok().and_then(Result::err).map_or(connected, Err)
     })
 }
 

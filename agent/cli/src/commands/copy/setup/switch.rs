@@ -3,16 +3,17 @@
 use std::path::Path;
 
 use palisade_client::SOCKET;
+use palisade_copies::setup::{self, Needs};
 use palisade_core::config::{Verb, Written};
 
 use super::plan::Plan;
 use super::{Copies, InitialState};
 use crate::command::{Failure, print};
 use crate::commands::push::{Agree, push_with};
-use crate::database::{self, Needs};
 use crate::effect::{Effect, Waiting};
-use crate::hosts::{Host, PALISADE};
-use crate::parcel::{self, Packed};
+use crate::hosts::Host;
+use crate::parcel::Packed;
+use crate::tasks;
 use crate::{orders, socket};
 
 /// The part of the journal's sentence about the reload.
@@ -35,10 +36,12 @@ pub(super) fn switch(
     seen: &InitialState<'_>,
     needs: &Needs,
 ) -> Result<(), Failure> {
-    copies.all().try_for_each(|host| copies.step(host, "save", "").map(drop))?;
+    copies
+        .all()
+        .try_for_each(|host| copies.hosts.ask(host, &tasks::save_database_configuration(&plan.database)))?;
     let stage = std::cell::Cell::new(Stage::Preparing);
     let switched = prepare(copies, plan, needs).and_then(|()| {
-        database::disable_autostart(&plan.database).map_err(Failure::failed)?;
+        setup::disable_autostart(&plan.database).map_err(Failure::failed)?;
         push(copies, &plan.new, &|reports| {
             reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
             stage.set(Stage::Stopping);
@@ -49,7 +52,9 @@ pub(super) fn switch(
     });
     // If the agents had the part before, they go on with these files.
     let Some(failure) = switched.as_ref().err().filter(|_| !plan.was_copied) else {
-        copies.all().for_each(|host| drop(copies.step(host, "forget", "")));
+        copies.all().for_each(|host| {
+            drop(copies.hosts.ask(host, &tasks::forget_database_configuration(&plan.database)))
+        });
         return switched;
     };
     eprintln!("The setup has failed, and everything is put back as it was");
@@ -67,15 +72,14 @@ pub(super) fn switch(
 
 /// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
 fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failure> {
-    let files = database::configuration(&plan.database).map_err(Failure::failed)?;
+    let files = setup::configuration(&plan.database).map_err(Failure::failed)?;
     let packed: Vec<Packed<'_>> =
         files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content }).collect();
     for host in &copies.others {
         let failed = |why: String| Failure::failed(format!("{}: {why}", host.name));
-        copies.step(host, "prepare", &database::json(needs)?)?;
-        let receive = [PALISADE, "remote", "database-receive", &copies.database];
-        copies.hosts.run(host, &receive, &parcel::pack(&packed)).map_err(failed)?;
-        let there = copies.look(host)?;
+        copies.hosts.ask(host, &tasks::prepare_database(&plan.database, needs))?;
+        copies.hosts.ask(host, &tasks::receive_database(&plan.database, &packed))?;
+        let there = copies.hosts.ask(host, &tasks::database_facts(&plan.database))?;
         if (there.port, there.data.as_ref()) != (Some(needs.port), Some(&needs.data.path)) {
             return Err(failed(there.fault.unwrap_or_else(|| {
                 format!(
@@ -100,7 +104,7 @@ fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
         stop(plan)?;
     }
     if plan.is_live {
-        database::stop(&plan.database).map_err(Failure::failed)?;
+        setup::stop(&plan.database).map_err(Failure::failed)?;
     }
     palisade_copies::declare_origin("postgres", &plan.database.to_string(), id).map_err(Failure::failed)
 }
@@ -124,8 +128,9 @@ fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>, stage: St
         push(copies, &plan.before, &|_| Ok(()))?;
     }
     // The database comes first, and does not wait for a host that has failed.
-    let own = restore(copies, copies.here, seen.own.runs && !plan.is_guarded);
-    let others: Vec<_> = seen.others.iter().map(|(host, was)| restore(copies, host, was.runs)).collect();
+    let own = restore(copies, plan, copies.here, seen.own.runs && !plan.is_guarded);
+    let others: Vec<_> =
+        seen.others.iter().map(|(host, was)| restore(copies, plan, host, was.runs)).collect();
     own?;
     if stage > Stage::Preparing && plan.was_wanted {
         start(plan, true)?;
@@ -133,9 +138,9 @@ fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>, stage: St
     others.into_iter().collect()
 }
 
-fn restore(copies: &Copies<'_>, host: &Host, starts: bool) -> Result<(), Failure> {
-    copies.step(host, "back", "")?;
-    if starts { copies.step(host, "start", "").map(drop) } else { Ok(()) }
+fn restore(copies: &Copies<'_>, plan: &Plan, host: &Host, starts: bool) -> Result<(), Failure> {
+    copies.hosts.ask(host, &tasks::restore_database_configuration(&plan.database))?;
+    if starts { copies.hosts.ask(host, &tasks::start_database(&plan.database)) } else { Ok(()) }
 }
 
 /// SAFE-13: the database has run for a moment, so another host may have writes that this one lacks.

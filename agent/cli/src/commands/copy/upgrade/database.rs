@@ -5,16 +5,18 @@ use std::time::{Duration, Instant};
 
 use palisade_client::SOCKET;
 use palisade_client::status::{CopiesStatus, CopyStatus, DesiredState, WorkloadStatus};
+use palisade_copies::upgrade::{Record, Upgrade};
 use palisade_core::config::{Backup, PartKind, Workload, Written};
 use palisade_core::record::AlarmCode;
+use palisade_os::wait;
 use palisade_postgres::Cluster;
 
 use crate::command::{Failure, print};
 use crate::commands::host::edited;
 use crate::commands::push::push_with;
 use crate::files::written;
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster, together};
-use crate::upgrade::{Record, Task, Upgrade};
+use crate::hosts::{Host, Hosts, all_succeed, of_cluster};
+use crate::tasks::{self, Task};
 use crate::{orders, socket};
 
 /// Between two readings of the status.
@@ -92,27 +94,21 @@ impl Database {
         )))
     }
 
-    /// Has these hosts do a task. Returns their answers that are not empty.
-    pub(super) fn on<'a>(
+    /// Has these hosts carry a task out, each of which must succeed.
+    pub(super) fn on<'a, A: Send>(
         &self,
         hosts: impl IntoIterator<Item = &'a Host>,
-        task: Task,
-        upgrade: &Upgrade,
-    ) -> Result<Vec<String>, Failure> {
-        let input = serde_json::to_vec(&(task, upgrade)).map_err(Failure::unreadable)?;
-        let (mut answers, mut faults) = (Vec::new(), Vec::new());
-        for (host, done) in self.hosts.each(hosts, &[PALISADE, "remote", "upgrade"], &input) {
-            match done {
-                Ok(answer) if answer.is_empty() => {}
-                Ok(answer) => answers.push(String::from_utf8_lossy(&answer).into_owned()),
-                Err(why) => faults.push(format!("{}: {why}", host.name)),
-            }
-        }
-        if faults.is_empty() { Ok(answers) } else { Err(together(&faults)) }
+        task: &Task<A>,
+    ) -> Result<Vec<A>, Failure> {
+        all_succeed(self.hosts.ask_each(hosts, task))
     }
 
-    pub(super) fn everywhere(&self, task: Task, upgrade: &Upgrade) -> Result<Vec<String>, Failure> {
-        self.on(self.copy_hosts(), task, upgrade)
+    pub(super) fn everywhere<A: Send>(&self, task: &Task<A>) -> Result<Vec<A>, Failure> {
+        self.on(self.copy_hosts(), task)
+    }
+
+    pub(super) fn ask_here<A>(&self, task: &Task<A>) -> Result<A, Failure> {
+        self.hosts.ask(&self.here, task)
     }
 
     fn state(&self) -> Result<(WorkloadStatus, CopiesStatus), Failure> {
@@ -176,8 +172,8 @@ impl Database {
                 Ok(())
             })?;
         }
-        let task = if *cluster == upgrade.new { Task::AwaitOldEnd } else { Task::AwaitNewEnd };
-        self.everywhere(task, upgrade).map(drop)
+        let other = if *cluster == upgrade.new { &upgrade.old } else { &upgrade.new };
+        self.everywhere(&tasks::await_database_end(other)).map(drop)
     }
 
     /// Waits until the agents report each copy like this.
@@ -203,7 +199,7 @@ impl Database {
                     copy.host, copy.state
                 )));
             }
-            std::thread::park_timeout(POLL_INTERVAL);
+            wait::pause(POLL_INTERVAL);
         }
     }
 }

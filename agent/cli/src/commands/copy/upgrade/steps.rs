@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use palisade_copies::upgrade::{self, Record, Upgrade};
 use palisade_jobs::backup::BackupHere;
 use palisade_postgres::Cluster;
 
 use super::database::{Database, is_usable};
 use crate::command::Failure;
 use crate::hosts::together;
-use crate::upgrade::{self, Record, Task, Upgrade};
+use crate::tasks;
 
 /// The agents have read the copies of a new configuration by then.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -48,12 +49,14 @@ impl Database {
         };
         // The settings may have changed since.
         earlier.map_or(Ok(()), |earlier| self.remove(&earlier))?;
-        self.everywhere(Task::Check, &upgrade)?;
-        let created = self.everywhere(Task::Create, &upgrade);
-        match created.and_then(|_| self.on([&self.here], Task::Rehearse, &upgrade)) {
-            Ok(notes) => {
-                Ok(format!("{name} can be upgraded from {old} to {}{}", upgrade.new, sentences(&notes)))
-            }
+        self.everywhere(&tasks::check_upgrade(&upgrade))?;
+        let created = self.everywhere(&tasks::create_upgrade(&upgrade));
+        match created.and_then(|_| self.ask_here(&tasks::rehearse_upgrade(&upgrade))) {
+            Ok(notes) => Ok(format!(
+                "{name} can be upgraded from {old} to {}{}",
+                upgrade.new,
+                sentences(notes.as_slice())
+            )),
             Err(failure) => {
                 let left = self.remove(&upgrade).err().map(|failure| failure.message);
                 Err(together(&[failure.message].into_iter().chain(left).collect::<Vec<_>>()))
@@ -65,7 +68,7 @@ impl Database {
         let upgrade = Upgrade { origin: self.here.name.clone(), ..self.upgrade()? };
         self.require_stopped_here()?;
         if self.configured == upgrade.old {
-            self.everywhere(Task::Reserve, &upgrade)?;
+            self.everywhere(&tasks::reserve_upgrade(&upgrade))?;
         }
         self.configure(&upgrade.new, &upgrade)?;
         if self.configured == upgrade.old {
@@ -77,14 +80,19 @@ impl Database {
     pub(super) fn convert(&self) -> Result<String, Failure> {
         let (upgrade, name) = (self.switched()?, &self.workload.name);
         self.require_stopped_here()?;
-        self.everywhere(Task::AwaitOldEnd, &upgrade)?;
-        let notes = self.on([&self.here], Task::Convert, &upgrade).map_err(|failure| {
+        self.everywhere(&tasks::await_database_end(&upgrade.old))?;
+        let notes = self.ask_here(&tasks::convert_data(&upgrade)).map_err(|failure| {
             let way_back =
                 format!("The previous data is intact, and `palisade copy upgrade back {name}` returns to it");
             Failure::failed(format!("{way_back}. {}", failure.message))
         })?;
         self.await_copies(NOTICE_TIMEOUT, |copy| copy.host != self.here.name || is_usable(copy))?;
-        Ok(format!("PostgreSQL {} has all data of {}{}", upgrade.new, upgrade.old, sentences(&notes)))
+        Ok(format!(
+            "PostgreSQL {} has all data of {}{}",
+            upgrade.new,
+            upgrade.old,
+            sentences(notes.as_slice())
+        ))
     }
 
     pub(super) fn stanza(&self) -> Result<String, Failure> {
@@ -99,7 +107,7 @@ impl Database {
     pub(super) fn finish(&self) -> Result<String, Failure> {
         let upgrade = self.switched()?;
         self.require_running_here()?;
-        self.on([&self.here], Task::Analyze, &upgrade)?;
+        self.ask_here(&tasks::analyze_data(&upgrade.new))?;
         self.await_copies(COPY_TIMEOUT, |copy| is_usable(copy) && self.follows(copy))?;
         Ok(format!(
             "every copy has PostgreSQL {}. When you no longer need the way back, run {}",
@@ -115,7 +123,7 @@ impl Database {
         if is_switched {
             self.require_stopped()?;
         }
-        let has_writes = !self.everywhere(Task::FindWrites, &upgrade)?.is_empty();
+        let has_writes = self.everywhere(&tasks::may_have_writes(&upgrade))?.contains(&true);
         if has_writes && !accepts_loss {
             return Err(Failure::failed(format!(
                 "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade copy upgrade back {name} --accept-loss`"
@@ -123,7 +131,10 @@ impl Database {
         }
         if has_writes && is_switched {
             // SAFE-13: the newer registers say nothing about the previous data of these hosts.
-            self.on(self.copy_hosts().filter(|host| host.name != *origin), Task::Outdate, &upgrade)?;
+            self.on(
+                self.copy_hosts().filter(|host| host.name != *origin),
+                &tasks::outdate_old_data(&upgrade),
+            )?;
         }
         self.configure(old, &upgrade)?;
         if is_switched {
@@ -132,7 +143,11 @@ impl Database {
                 false => !has_writes || !is_usable(copy),
             })?;
         }
-        self.everywhere(if has_writes { Task::Forget } else { Task::Release }, &upgrade)?;
+        self.everywhere(&if has_writes {
+            tasks::forget_upgrade(&upgrade)
+        } else {
+            tasks::release_upgrade(&upgrade)
+        })?;
         let mut notes = Vec::new();
         if has_writes {
             notes.push(format!("The lost writes stay in {new}, until you run {}", self.how_to_drop(new)));
@@ -158,8 +173,8 @@ impl Database {
     }
 
     fn remove(&self, upgrade: &Upgrade) -> Result<(), Failure> {
-        self.everywhere(Task::Remove, upgrade)?;
-        self.everywhere(Task::Forget, upgrade).map(drop)
+        self.everywhere(&tasks::remove_upgrade(upgrade))?;
+        self.everywhere(&tasks::forget_upgrade(upgrade)).map(drop)
     }
 
     fn how_to_drop(&self, Cluster { version, name }: &Cluster) -> String {

@@ -6,19 +6,18 @@
 use std::process::ExitCode;
 
 use palisade_client::guests::Guest;
+use palisade_client::size;
 use palisade_core::config::{PartKind, Written};
-use palisade_core::guest::StatePlace;
-use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side, Step};
-use palisade_jobs::backup::size;
+use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
 use super::super::{ask, changed};
 use super::plan::{Plan, quoted};
 use super::{Added, Options, await_protection, push};
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
-use crate::guests::Task;
-use crate::guests::copied::{self, take, until};
+use crate::guests::copied::{self, until};
 use crate::hosts::{Host, Hosts, PALISADE};
+use crate::tasks;
 
 /// What a link of 1 Gbit/s carries, in bytes per minute.
 const GIGABIT_MINUTE: u64 = 60 * 110_000_000;
@@ -72,11 +71,10 @@ fn examine<'a>(
     if before.cluster().workload_named(name).is_some_and(|workload| !matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == name))) {
         return Err(Failure::failed(format!("cluster.toml already has a workload {name}. Remove it first, or rename the guest")));
     }
-    let guest: GuestFacts = take(hosts, on, Step::ReadGuest(name.to_owned()))?;
+    let guest = hosts.ask(on, &tasks::guest_facts(name))?;
     guest.objection.clone().map_or(Ok(()), |why| Err(Failure::failed(why)))?;
     let read = |host: &Host| {
-        let mut facts: HostFacts =
-            take(hosts, host, Step::ReadHost(name.to_owned(), Some(guest.xml.clone())))?;
+        let mut facts = hosts.ask(host, &tasks::volume_facts(name, &Some(guest.xml.clone())))?;
         earlier.iter().for_each(|copy| copy.layout.reserve(&host.name, &mut facts));
         Ok::<_, Failure>(facts)
     };
@@ -223,13 +221,11 @@ impl<'a> Copy<'a> {
             layout.disks().iter().map(|volume| (volume.disk.clone(), volume.device())).collect();
         copied::move_disks(hosts, on, name, &places)?;
         // A disk may have been attached meanwhile.
-        layout
-            .still_fits(&take(hosts, on, Step::ReadGuest(name.clone()))?, &on.name)
-            .map_err(Failure::failed)?;
+        layout.still_fits(&hosts.ask(on, &tasks::guest_facts(name))?, &on.name).map_err(Failure::failed)?;
         let new = self.with_guest(&written()?)?;
-        let saved: Vec<StatePlace> =
-            Task::Adopt(vec![crate::guests::named(new.cluster(), name)?]).on(hosts, on)?;
-        Task::Learn(saved).on::<()>(hosts, copied::host(hosts, &layout.sides[1].host)?)?;
+        let saved =
+            hosts.ask(on, &tasks::adopt_guests(&on.name, &[crate::guests::named(new.cluster(), name)?]))?;
+        hosts.ask(copied::host(hosts, &layout.sides[1].host)?, &tasks::learn_places(&saved))?;
         push(hosts, &new)?;
         until(
             &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use palisade_client::guests::Guest;
 use palisade_core::config::Cluster;
-use palisade_guests::copying::Step;
 
 use crate::command::{Failure, print};
-use crate::guests::copied::{self, Copied, take};
+use crate::guests::copied::{self, Copied};
 use crate::hosts::{Hosts, PALISADE};
+use crate::tasks;
 
 /// A guest that goes back to image files.
 pub(super) struct Leaving<'a> {
@@ -56,13 +56,13 @@ impl<'a> Leaving<'a> {
     }
 
     pub(super) fn start(&self, hosts: &Hosts) -> Result<(), Failure> {
-        take(hosts, self.copied.on, Step::Start(self.copied.layout.name.clone()))
+        hosts.ask(self.copied.on, &tasks::start_guest(&self.copied.layout.name))
     }
 
     pub(super) fn retire(&self, hosts: &Hosts) -> Result<(), Failure> {
         let layout = &self.copied.layout;
         for side in &layout.sides {
-            take::<()>(hosts, copied::host(hosts, &side.host)?, Step::Retire(layout.clone()))?;
+            hosts.ask(copied::host(hosts, &side.host)?, &tasks::retire_volumes(layout))?;
             print(&format!(
                 "{} still has the old volumes. To delete them, run there: lvremove {}\n",
                 side.host,

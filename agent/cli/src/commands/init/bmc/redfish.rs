@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Password, REDFISH_PORT, Refusal, Target, host_part, prove, with_any_password};
 use crate::command::print;
 use crate::commands::init::draft::{self, Bmc, DraftHost, Service};
-use crate::hosts::PALISADE;
+use crate::tasks;
 use crate::terminal;
 
 /// The slowest BMCs take seconds for TLS.
@@ -77,9 +77,11 @@ fn elsewhere(target: &Target<'_>, address: SocketAddr) -> Option<Shown> {
         return None;
     }
     let others = target.hosts.all().iter().filter(|host| host.at.is_some());
-    let words = [PALISADE, "remote", "certificate", &address.to_string()];
-    let answers = target.hosts.each(others, &words, b"");
-    answers.into_iter().find_map(|(_, answer)| serde_json::from_slice(&answer.ok()?).ok())
+    target
+        .hosts
+        .ask_each(others, &tasks::certificate(&address))
+        .into_iter()
+        .find_map(|(_, answer)| answer.ok())
 }
 
 /// Asks the operator whether the certificate is the BMC's own.

@@ -75,7 +75,7 @@ fn a_torn_end_is_cut_off_wherever_it_tore() {
         let mut consumer = Consumer::default();
         drain(&mut spool, &mut consumer);
         assert_eq!((consumer.heard, consumer.gaps), (vec![0, 1, 3], Vec::new()), "cut at {length}");
-        std::fs::remove_file(dir.path().join("position")).unwrap();
+        palisade_testing::remove_file(dir.path().join("position")).unwrap();
     }
 }
 
@@ -112,7 +112,7 @@ fn a_directory_that_cannot_be_made_is_tried_again_and_costs_nothing() {
     let mut spool = Spool::new(Disk::new(&spool_dir), LIMITS, teller());
     (0..5).for_each(|n| spool.put(payload(n)));
     assert!(spool.trouble().is_some_and(|trouble| trouble.contains("/spool: ")), "{:?}", spool.trouble());
-    std::fs::remove_file(&spool_dir).unwrap();
+    palisade_testing::remove_file(&spool_dir).unwrap();
     spool.put(payload(5));
     assert_eq!((spool.trouble(), spool.bytes().1), (None, 0));
     let mut consumer = Consumer::default();

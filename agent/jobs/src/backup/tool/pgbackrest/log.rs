@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use palisade_os::destroy::{NoData, Owner as _};
+
 use super::PgBackRest;
 use super::info::Backup;
 use super::stored::Stored;
 use super::timelines::{History, Point, SegmentSize, Timelines, position};
 use crate::backup::database::{read_file, timeline_of};
 use crate::job::Stopped;
-use crate::leftovers;
 use crate::run::Run;
 
 /// PostgreSQL has sent a segment by then, also if it has waited for the other repository first.
@@ -96,7 +97,7 @@ impl PgBackRest<'_> {
     /// Lets PostgreSQL send its log to this repository again, and sends the files that this host has and the archive lacks: those of the time
     /// in which the repository was away, and the last ones of a primary that has died, which its standby never sends. The stanza must be ours.
     pub(in crate::backup) fn fill_gaps(&self, run: &Run<'_>) -> Result<Filled, Stopped> {
-        leftovers::remove(&self.away_file())?;
+        NoData.remove(&self.away_file()).map_err(crate::at(&self.away_file()))?;
         let (info, live) = (self.info(run)?, self.live(run)?);
         let log = self.database.data()?.join("pg_wal");
         let names = |folder: &std::path::Path| -> BTreeSet<String> {

@@ -6,14 +6,18 @@ use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
 use palisade_core::config::Repository;
-use palisade_postgres::files::{ARCHIVE_SCRIPT, PGBACKREST_FILE};
+use palisade_postgres::files::{
+    ARCHIVE_SCRIPT, FIRST_REPOSITORY_FILE, PGBACKREST_FILE, SECOND_REPOSITORY_FILE,
+};
 
 use super::PgBackRest;
 use crate::backup::database::{SOCKETS, quoted, write_as_postgres};
-use crate::{leftovers, secrets};
+use crate::secrets;
 
 /// Followed by `-1.conf` or `-2.conf`.
 const CONFIG: &str = "palisade-pgbackrest";
+/// The settings of each repository.
+const FILES: [&str; 2] = [FIRST_REPOSITORY_FILE, SECOND_REPOSITORY_FILE];
 const WRITTEN_BY: &str = "# Written by palisade-jobs, which overwrites all changes.";
 /// A repository that needs longer for a segment is left out. pgBackRest waits 60 s for the last segment of a backup in the other one.
 const QUICK_S: u32 = 20;
@@ -23,7 +27,10 @@ const PATIENT_S: u32 = 240;
 impl PgBackRest<'_> {
     /// Writes the configuration for this repository if it has changed, and returns its path.
     pub(super) fn write_settings(&self) -> Result<PathBuf, String> {
-        let path = self.database.config(&format!("{CONFIG}-{}.conf", self.number));
+        let name = FILES
+            .get((self.number as usize).wrapping_sub(1))
+            .ok_or("a backup has at most two repositories")?;
+        let path = self.database.config(name);
         write_as_postgres(&path, &self.settings(std::slice::from_ref(self.repository), "")?).map(|()| path)
     }
 
@@ -41,7 +48,10 @@ impl PgBackRest<'_> {
         let repositories = &self.backup.settings.repositories;
         // The jobs of the other repository report what is wrong with its secrets.
         Self::all(self.backup).for_each(|tool| drop(tool.write_settings()));
-        leftovers::remove(&self.database.config(&format!("{CONFIG}-{}.conf", repositories.len() + 1)))?;
+        FILES
+            .iter()
+            .skip(repositories.len())
+            .try_for_each(|unused| self.database.remove_generated(unused))?;
         let waiting_max = self.waiting_max_bytes()?;
         let numbers: Vec<String> = (1..=repositories.len()).map(|number| number.to_string()).collect();
         let cluster = serde_json::Value::from(self.backup.maker.cluster.as_str());
@@ -64,7 +74,7 @@ impl PgBackRest<'_> {
         // A server that version 0.3 has configured archives with this file.
         let all = self.database.config(PGBACKREST_FILE);
         match self.settings(repositories, &format!("archive-push-queue-max={}GB\n", waiting_max >> 30)) {
-            _ if !is_ours => leftovers::remove(&all),
+            _ if !is_ours => self.database.remove_generated(PGBACKREST_FILE),
             Ok(text) => write_as_postgres(&all, &text),
             Err(_) => Ok(()),
         }

@@ -1,10 +1,10 @@
 //! The files of the log that a scratch server gets. It tells a file that the archive lacks, or that is damaged, from a repository that fails.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use palisade_client::jobs::Cause;
+use palisade_os::destroy::{Owner as _, Private};
 
 use super::PgBackRest;
 use super::stored::Stored;
@@ -73,7 +73,7 @@ impl Supply<'_> {
     }
 
     fn get(&self, name: &str, to: &Path, run: &Run<'_>) -> Result<(), Stopped> {
-        drop(fs::remove_file(to));
+        drop(Private.remove(to));
         let mut get =
             self.tool.command(&["archive-get", &format!("--pg1-path={}", self.data.display()), name])?;
         self.tool.does(get.arg(to), run)

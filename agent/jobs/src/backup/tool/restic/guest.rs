@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_core::config::Repository;
+use palisade_libvirt::description;
 
 use super::Restic;
 use crate::backup::guest::export::Export;
 use crate::backup::guest::image::Image;
-use crate::backup::guest::{self, description, restore, scratch};
+use crate::backup::guest::{self, restore, scratch};
 use crate::backup::prove::Check;
 use crate::backup::tool::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below};
 use crate::job::Stopped;

@@ -9,16 +9,17 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
+use palisade_os::destroy::{self, Owner as _, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
 use super::{blocks, names};
-use crate::backup::guest::description;
 use crate::backup::tool::Identity;
 use crate::backup::{Maker, Owner};
 use crate::trouble::Trouble;
 use crate::{at, time};
+use palisade_libvirt::description;
 
 /// Has the id of the repository.
 const IDENTITY: &str = "palisade-repository";
@@ -132,7 +133,7 @@ impl Chains<'_> {
             return Ok(());
         }
         fs::DirBuilder::new().mode(0o700).create(&folder).map_err(at(&folder))?;
-        self.stamp(chain).inspect_err(|_| drop(fs::remove_dir(&folder)))
+        self.stamp(chain).inspect_err(|_| drop(remove_empty_folder(&folder)))
     }
 
     /// The numbers of the notes in a chain, in their order.
@@ -170,14 +171,21 @@ impl Chains<'_> {
         File::open(&self.root).and_then(|root| root.sync_all()).map_err(at(&self.root))
     }
 
+    /// SAFE-14: fails unless the chain names this cluster as its maker.
+    pub(super) fn own_chain(&self, chain: &str) -> Result<OwnChain, String> {
+        let folder = self.folder(chain);
+        match self.maker(chain).is_some_and(|maker| maker.cluster == self.own.cluster) {
+            true => Ok(OwnChain(folder)),
+            false => Err(format!("{} does not name this cluster, so it was not deleted", folder.display())),
+        }
+    }
+
     /// Removes a chain of this cluster. Files that an administrator has put into its folder stay. If the removal is interrupted, the older
     /// backups are still whole, or the rest counts as unfinished.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
         self.check_formats(chain)?;
-        if self.maker(chain).is_none_or(|maker| maker.cluster != self.own.cluster) {
-            return Err(format!("{} does not name this cluster, so it was not deleted", folder.display()));
-        }
+        let own = self.own_chain(chain)?;
         let names = listed(&folder).map_err(at(&folder))?;
         let descriptions: Vec<_> = names.iter().filter(|name| names::is_description(name)).cloned().collect();
         let of_guest =
@@ -194,9 +202,9 @@ impl Chains<'_> {
         let temporary = names.iter().filter(|name| file::is_temporary(name)).cloned();
         let others = temporary.chain([NEW, GUEST, blocks::FILE, MAKER].map(str::to_owned));
         let all = notes.chain(data.cloned()).chain(checkpoints.map(|name| format!("{CHECKPOINTS}/{name}")));
-        all.chain(descriptions).chain(others).try_for_each(|name| remove_file(&folder.join(name)))?;
+        all.chain(descriptions).chain(others).try_for_each(|name| own.remove_named(&name))?;
         // Both fail if other files are left.
-        drop((fs::remove_dir(folder.join(CHECKPOINTS)), fs::remove_dir(&folder)));
+        drop((remove_empty_folder(&folder.join(CHECKPOINTS)), remove_empty_folder(&folder)));
         Ok(())
     }
 
@@ -212,7 +220,7 @@ impl Chains<'_> {
             }
             let is_partial =
                 |name: &&String| name.ends_with(".partial") && names::is_of_backup(name, self.domain, &[]);
-            names.iter().filter(is_partial).try_for_each(|name| remove_file(&folder.join(name)))?;
+            names.iter().filter(is_partial).try_for_each(|name| self.own_chain(chain)?.remove_named(name))?;
         }
         Ok(())
     }
@@ -242,9 +250,20 @@ fn listed(folder: &Path) -> std::io::Result<Vec<String>> {
     Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
-fn remove_file(path: &Path) -> Result<(), String> {
-    fs::remove_file(path)
-        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(at(path)(error)) })
+/// Owns the files in the folder of a chain that this cluster has made.
+pub(super) struct OwnChain(PathBuf);
+
+impl destroy::Owner for OwnChain {
+    fn owns(&self, path: &Path) -> bool {
+        path.starts_with(&self.0)
+    }
+}
+
+impl OwnChain {
+    fn remove_named(&self, name: &str) -> Result<(), String> {
+        let path = self.0.join(name);
+        self.remove(&path).map_err(at(&path))
+    }
 }
 
 fn check_format(path: &Path) -> Result<(), String> {

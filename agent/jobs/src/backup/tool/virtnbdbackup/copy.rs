@@ -1,8 +1,9 @@
 //! A guest has only one chain of checkpoints, so a second repository gets copies of the files in the first one.
 
-use std::fs;
 use std::process::Command;
 use std::time::Duration;
+
+use palisade_os::destroy::Owner as _;
 
 use super::VirtNbdBackup;
 use super::chains;
@@ -55,7 +56,10 @@ impl VirtNbdBackup<'_> {
                 Ok(())
             };
             run.watched(&mut copy, &mut |_| {}, &mut count)?.succeeded()?;
-            fs::rename(&partial, &path).map_err(at(&path))?;
+            to.own_chain(chain)?
+                .claim(&path)
+                .and_then(|damaged| damaged.replace_with(&partial))
+                .map_err(at(&path))?;
             if let Err(damage) = intact.check(&point, &folder, name, run)? {
                 first.distrust();
                 let effect = format!("the copy of {} has failed", source.join(name).display());

@@ -2,7 +2,7 @@
 
 use super::stream::Layer;
 use crate::backup::guest::bitmaps::checkpoint;
-use crate::backup::guest::description::Disk;
+use palisade_libvirt::description::WrittenDisk;
 
 /// Stands in names for the checkpoint, if a backup has none.
 const COPY: &str = "copy";
@@ -35,7 +35,7 @@ pub(super) fn boot_file(name: &str, number: Option<u32>) -> String {
     number.map_or_else(|| name.to_owned(), |number| format!("{name}.{}", checkpoint(number)))
 }
 
-pub(super) fn layer(disk: &Disk, number: Option<u32>) -> Layer {
+pub(super) fn layer(disk: &WrittenDisk, number: Option<u32>) -> Layer {
     let is_raw = disk.format == "raw";
     let level = match number.filter(|_| !is_raw) {
         None => COPY.to_owned(),

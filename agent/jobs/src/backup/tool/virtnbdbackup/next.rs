@@ -12,9 +12,9 @@ use super::point::{LiveImage, Point, sum_of};
 use super::stream::{Piece, Reader};
 use crate::at;
 use crate::backup::guest::bitmaps::Guest;
-use crate::backup::guest::description;
 use crate::job::Stopped;
 use crate::run::Run;
+use palisade_libvirt::description;
 
 /// The backup that is to be made.
 pub(super) struct Next {

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::names;
 use super::stream::{Layer, Reader, Sum, damaged};
-use crate::backup::guest::description::{self, Disk};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
 use crate::trouble::Trouble;
+use palisade_libvirt::description::{self, WrittenDisk};
 
 /// A chain with more backups is not valid (SAFE-12). A backup each minute makes half as many in a year.
 const CHAIN_MAX: u32 = 1 << 20;
@@ -91,7 +91,7 @@ impl Point {
     }
 
     /// A disk as the description has it.
-    pub(super) fn disk(&self, folder: &Path, target: &str, run: &Run<'_>) -> Result<Disk, Stopped> {
+    pub(super) fn disk(&self, folder: &Path, target: &str, run: &Run<'_>) -> Result<WrittenDisk, Stopped> {
         let (path, xml) = (folder.join(&self.description), self.xml(folder, run)?);
         let disks = description::disks(&xml).map_err(|why| damaged(&path, &why))?.0;
         let disk = disks.into_iter().find(|disk| disk.target == target);
@@ -99,7 +99,7 @@ impl Point {
     }
 
     /// The files of a disk in the order of the chain. They follow from the numbers, so that no file can be left out, and no file time counts.
-    pub(super) fn layers(&self, disk: &Disk) -> Vec<Layer> {
+    pub(super) fn layers(&self, disk: &WrittenDisk) -> Vec<Layer> {
         let has_checkpoint = names::number_of_description(&self.description).is_some();
         (0..=self.number()).map(|number| names::layer(disk, has_checkpoint.then_some(number))).collect()
     }

@@ -10,16 +10,16 @@ use serde_json::Value;
 use super::point::Point;
 use super::stream::{Piece, Reader};
 use super::{blocks, names};
-use crate::backup::guest::description::Disk;
 use crate::backup::guest::image::Image;
 use crate::job::Stopped;
 use crate::run::Run;
+use palisade_libvirt::description::WrittenDisk;
 
 /// Makes the image `target` of a disk. If a file of the backup is damaged, the image is not usable.
 pub(super) fn disk(
     folder: &Path,
     point: &Point,
-    disk: &Disk,
+    disk: &WrittenDisk,
     target: &Path,
     socket: PathBuf,
     run: &Run<'_>,
@@ -68,7 +68,7 @@ fn write(image: &mut Image<'_>, piece: &Piece<'_>, end: u64, is_new: bool) -> Re
 }
 
 /// The settings of the saved qcow2 image, as far as they are known. The new image has neither a backing file nor a separate data file.
-fn options(folder: &Path, point: &Point, disk: &Disk) -> Vec<String> {
+fn options(folder: &Path, point: &Point, disk: &WrittenDisk) -> Vec<String> {
     let name = names::image_settings(&disk.target, names::number_of_description(&point.description));
     let info: Value =
         serde_json::from_slice(&fs::read(folder.join(name)).unwrap_or_default()).unwrap_or_default();

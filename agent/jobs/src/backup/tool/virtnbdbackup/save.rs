@@ -198,7 +198,7 @@ fn reason(folder: &Path) -> Option<Trouble> {
     let mut lines = BufReader::new(log.take(LOG_MAX)).lines().map_while(Result::ok);
     let line = lines.find(|line| [" ERROR ", " CRITICAL "].iter().any(|level| line.contains(level)))?;
     let error = line.split_once("]: ")?.1;
-    // Python writes an error of the system as `[Errno 122] Disk quota exceeded`, before the name of the file.
+    // Python writes an error of the system as `[Errno 122] WrittenDisk quota exceeded`, before the name of the file.
     let errno = error.split_once("[Errno ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i32>().ok());
     let has_no_room = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
     let cause = if has_no_room { Cause::Full } else { Cause::Other };

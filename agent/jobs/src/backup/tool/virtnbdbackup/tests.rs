@@ -1,3 +1,5 @@
+use std::fs;
+
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -80,7 +82,7 @@ fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     fs::write(&middle, &bytes[..bytes.len() - 8]).unwrap();
     assert!(restore(&old).unwrap_err().ends_with("is damaged: its end is missing"));
     // Release 0.3.0 has left a missing file out of the later notes.
-    fs::remove_file(&middle).unwrap();
+    palisade_testing::remove_file(&middle).unwrap();
     let lacking = Point { files: BTreeSet::new(), ..old };
     assert!(restore(&lacking).unwrap_err().contains("virtnbdbackup.1.data is damaged"));
 }

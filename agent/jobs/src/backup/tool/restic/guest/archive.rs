@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use palisade_client::format::GUEST_ARCHIVE;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::guest::description::{self, Disk};
 use crate::backup::guest::restore::Ownership;
+use palisade_libvirt::description::{self, WrittenDisk};
 
 pub(super) const FILE: &str = "/guest.tar";
 const CONTENTS: &str = "guest.json";
@@ -49,7 +49,7 @@ impl SavedDisk {
 
 impl Contents {
     /// The disks at the paths that they had.
-    pub(super) fn disks(&self) -> Result<Vec<Disk>, String> {
+    pub(super) fn disks(&self) -> Result<Vec<WrittenDisk>, String> {
         let disks = description::disks_by(&self.description, |target, _| {
             let saved = self.disks.iter().find(|disk| disk.target == target);
             saved.map(|disk| disk.path.clone()).ok_or_else(|| format!("the backup lacks disk {target}"))

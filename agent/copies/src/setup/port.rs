@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
+use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 /// Both ends begin at the same time, but ssh may be late on a busy host.
@@ -13,29 +14,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The way from a standby to a primary.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Route {
+pub struct Route {
     /// The only address of the standby's host that `pg_hba.conf` lets in.
-    pub(crate) from: IpAddr,
-    pub(crate) to: SocketAddr,
+    pub from: IpAddr,
+    /// PostgreSQL's port on the primary's host.
+    pub to: SocketAddr,
 }
 
 impl Route {
     /// Stands in for PostgreSQL until the other host has connected, unless a server listens there.
-    pub(super) fn listen(self) -> Result<(), String> {
+    pub fn listen(self) -> Result<(), String> {
         let failed = |error| format!("cannot listen on {}: {error}", self.to);
         let listener = match TcpListener::bind(self.to) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(()),
             listener => listener.map_err(failed)?,
         };
         listener.set_nonblocking(true).map_err(failed)?;
-        let begun = Instant::now();
-        while begun.elapsed() < TIMEOUT && !listener.accept().is_ok_and(|(_, peer)| peer.ip() == self.from) {
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
+        wait::within(TIMEOUT, POLL_INTERVAL, || {
+            listener.accept().is_ok_and(|(_, peer)| peer.ip() == self.from)
+        });
         Ok(())
     }
 
-    pub(super) fn connect(self) -> Result<(), String> {
+    /// Connects as a standby would.
+    pub fn connect(self) -> Result<(), String> {
         let (Self { from, to }, begun) = (self, Instant::now());
         loop {
             match TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).and_then(|stream| stream.local_addr()) {
@@ -52,7 +54,7 @@ impl Route {
                         to.port()
                     ));
                 }
-                Err(_) => std::thread::park_timeout(POLL_INTERVAL),
+                Err(_) => wait::pause(POLL_INTERVAL),
             }
         }
     }

@@ -6,14 +6,19 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
-use palisade_jobs::backup::size;
+use palisade_client::copies::COPY_FILE;
+use palisade_client::size;
+use palisade_os::destroy::Owner;
 use palisade_postgres::{Cluster, bytes_in};
 use serde::{Deserialize, Serialize};
 
-use super::{at, remove_folder};
+use super::at;
 
 /// For the empty cluster, and the WAL of the upgrade.
 const SPARE_BYTES: u64 = 256 << 20;
+
+/// In the empty data that the upgrade has made.
+const MARK: &str = ".palisade-upgrade";
 
 /// The folders of the new cluster. None of them has existed before the upgrade.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,14 +94,53 @@ impl Places {
         Ok(())
     }
 
-    /// Deletes all data of the new cluster.
-    pub(super) fn clear(&self, new: &Cluster) -> Result<(), String> {
-        for data in [self.stage(), self.data.clone()] {
-            // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
-            tablespaces(&data, new).iter().try_for_each(|folder| remove_folder(folder))?;
-            remove_folder(&data)?;
+    /// Marks the empty data, before its server has ever run.
+    pub(super) fn mark(&self) -> Result<(), String> {
+        let mark = self.data.join(MARK);
+        fs::write(&mark, "").map_err(at(&mark))
+    }
+
+    /// SAFE-14: fails if a cluster that an administrator has made and used has taken the place of the one that the upgrade has made.
+    pub(super) fn claim<'a>(&'a self, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
+        let has = |name: &str| self.data.join(name).exists();
+        if has("postmaster.opts") && !has(MARK) && !has(COPY_FILE) {
+            return Err(format!(
+                "PostgreSQL {new} in {} lacks the mark of this upgrade, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`",
+                self.data.display(),
+                new.version,
+                new.name
+            ));
         }
-        self.wal.as_deref().map_or(Ok(()), remove_folder)
+        Ok(NewCluster { places: self, cluster: new })
+    }
+}
+
+/// Owns the folders of the cluster that an upgrade has made.
+pub(super) struct NewCluster<'a> {
+    places: &'a Places,
+    cluster: &'a Cluster,
+}
+
+impl NewCluster<'_> {
+    /// The tablespaces come before the links that lead to them.
+    fn data_folders(&self) -> Vec<PathBuf> {
+        // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
+        let with_tablespaces = |data: PathBuf| tablespaces(&data, self.cluster).into_iter().chain([data]);
+        let data = [self.places.stage(), self.places.data.clone()];
+        data.into_iter().flat_map(with_tablespaces).chain(self.places.wal.clone()).collect()
+    }
+
+    pub(super) fn remove_data(&self) -> Result<(), String> {
+        self.data_folders().iter().try_for_each(|folder| self.remove_all(folder).map_err(at(folder)))
+    }
+}
+
+impl Owner for NewCluster<'_> {
+    fn owns(&self, path: &Path) -> bool {
+        self.data_folders()
+            .into_iter()
+            .chain([self.cluster.config_folder()])
+            .any(|folder| path.starts_with(folder))
     }
 }
 
@@ -143,7 +187,7 @@ fn bytes_to_copy(folder: &Path) -> u64 {
 }
 
 fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
-    let disk = statvfs(folder).map_err(|error| at(folder)(error.into()))?;
+    let disk = statvfs(folder).map_err(|error| at(folder)(std::io::Error::from(error)))?;
     #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
     let free = u64::from(disk.blocks_available()).saturating_mul(u64::from(disk.fragment_size()));
     if free >= needed {
@@ -160,6 +204,24 @@ fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn safe_14_a_cluster_that_has_run_without_the_mark_is_not_ours() {
+        let new = "17/test".parse().unwrap();
+        for (files, is_ours) in [
+            (&["PG_VERSION"][..], true),
+            (&["postmaster.opts", MARK], true),
+            (&["postmaster.opts", COPY_FILE], true),
+            (&["postmaster.opts", "PG_VERSION"], false),
+        ] {
+            let disk = tempfile::tempdir().unwrap();
+            let places = Places { data: disk.path().join("main"), wal: None };
+            fs::create_dir(&places.data).unwrap();
+            files.iter().for_each(|file| fs::write(places.data.join(file), "").unwrap());
+            assert_eq!(places.claim(&new).and_then(|own| own.remove_data()).is_ok(), is_ours, "{files:?}");
+            assert_eq!(places.data.exists(), !is_ours);
+        }
+    }
 
     #[test]
     fn the_new_data_lies_beside_the_previous_data_and_never_in_it() {

@@ -8,7 +8,8 @@ use std::path::Path;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 
-use super::{at, remove_file};
+use super::data::remove;
+use super::{Record, at};
 
 /// Settings whose file may lie in the data directory. `pg_upgrade` copies none of them.
 const FILES: [&str; 7] = [
@@ -26,11 +27,12 @@ const DEPTH_MAX: usize = 8;
 /// The texts that name the previous cluster, each with its replacement.
 struct Names(Vec<(String, String)>);
 
-/// Makes the configuration of `new`, whose empty data is in `data`.
-pub(super) fn copy(old: &Cluster, new: &Cluster, data: &Path) -> Result<(), String> {
+/// Makes the configuration of the new cluster, whose empty data exists.
+pub(super) fn copy(record: &Record) -> Result<(), String> {
+    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.places.data);
     let names = Names::of(old, new, data)?;
     copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &names, DEPTH_MAX)?;
-    copy_data_files(old, new, data, data)?;
+    copy_data_files(record, data)?;
     let found =
         new.setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
     if Path::new(&found) != data {
@@ -42,15 +44,16 @@ pub(super) fn copy(old: &Cluster, new: &Cluster, data: &Path) -> Result<(), Stri
     Ok(())
 }
 
-/// Copies the configuration in the previous data directory to `into`, which is or becomes `data`.
-pub(super) fn copy_data_files(old: &Cluster, new: &Cluster, data: &Path, into: &Path) -> Result<(), String> {
+/// Copies the configuration in the previous data directory to `into`, which is or becomes the new one.
+pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String> {
+    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.places.data);
     let (names, before) = (Names::of(old, new, data)?, old.data()?);
     let named = FILES.into_iter().map(|name| old.setting(name)).collect::<Result<Vec<_>, _>>()?;
     for file in named.iter().map(String::as_str).chain([AUTO_FILE]).map(|file| before.join(file)) {
         let Some(inside) = file.strip_prefix(&before).ok().filter(|_| file.is_file()) else { continue };
         let target = into.join(inside);
         fs::create_dir_all(target.parent().unwrap_or(into)).map_err(at(&target))?;
-        remove_file(&target)?;
+        remove(record, &target)?;
         copy_tree(&file, &target, inside, &names, 0)?;
     }
     Ok(())
@@ -123,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_files_of_a_host_are_copied_and_those_of_palisade_are_not() {
-        let dir = palisade_agent::testing::TempDir::new();
+        let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         let files =
             ["palisade-host.crt", "conf.d/palisade-host.conf", "conf.d/palisade.conf", "palisade-mixed"];

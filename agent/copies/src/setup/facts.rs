@@ -5,31 +5,34 @@ use std::path::PathBuf;
 use palisade_postgres::{Cluster, is_used};
 use serde::{Deserialize, Serialize};
 
-use crate::this_host::answer_of;
+use super::answer_of;
 
+/// One host's cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DatabaseFacts {
+pub struct DatabaseFacts {
     /// The version of the server, such as `15.13`. `None`: it is not installed.
-    pub(crate) version: Option<String>,
+    pub version: Option<String>,
     /// The C library, which sorts texts.
-    pub(crate) libc: String,
+    pub libc: String,
     /// The locales of this host, as `locale -a` lists them.
-    pub(crate) locales: Vec<String>,
+    pub locales: Vec<String>,
     /// The data directory. `None`: there is no such cluster, or `fault` says why it is not known.
-    pub(crate) data: Option<PathBuf>,
+    pub data: Option<PathBuf>,
     /// The port of the next start.
-    pub(crate) port: Option<u16>,
+    pub port: Option<u16>,
     /// Why PostgreSQL cannot read the cluster's configuration.
-    pub(crate) fault: Option<String>,
+    pub fault: Option<String>,
     /// Which data it is: all copies of a database have the same number.
-    pub(crate) system: Option<String>,
+    pub system: Option<String>,
     /// Whether a user has put anything into it.
-    pub(crate) is_used: bool,
-    pub(crate) runs: bool,
+    pub is_used: bool,
+    /// Whether its server runs.
+    pub runs: bool,
 }
 
 impl DatabaseFacts {
-    pub(crate) fn of(cluster: &Cluster) -> Result<Self, String> {
+    /// Asks PostgreSQL and the C library.
+    pub fn of(cluster: &Cluster) -> Result<Self, String> {
         let postgres = cluster.program_file("postgres");
         let version = postgres
             .exists()

@@ -1,5 +1,6 @@
 //! Moments as restic and people write them: RFC 3339, with an offset.
 
+pub mod point;
 mod typed;
 
 use std::time::{Duration, SystemTime};
@@ -8,24 +9,7 @@ use std::time::{Duration, SystemTime};
 /// on another machine.
 #[must_use]
 pub fn parse(text: &str) -> Option<SystemTime> {
-    let text = text.trim().replacen(' ', "T", 1);
-    let (time, ahead_min) = match text.strip_suffix(['Z', 'z']) {
-        Some(time) => (time, 0),
-        None => {
-            let (time, offset) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let (hours, minutes) = offset.get(1..)?.split_once(':')?;
-            let minutes = hours.parse::<i64>().ok()? * 60 + minutes.parse::<i64>().ok()?;
-            match offset.get(..1)? {
-                "+" => (time, minutes),
-                "-" => (time, -minutes),
-                _ => return None,
-            }
-        }
-    };
-    let seconds = if time.len() == "2026-12-24T15:30".len() { ":00" } else { "" };
-    let time = humantime::parse_rfc3339(&format!("{time}{seconds}Z")).ok()?;
-    let offset = Duration::from_secs(ahead_min.unsigned_abs() * 60);
-    if ahead_min < 0 { time.checked_add(offset) } else { time.checked_sub(offset) }
+    text.trim().parse::<jiff::Timestamp>().ok()?.try_into().ok()
 }
 
 /// Reads a moment as people, psql and PostgreSQL's log write it. A time without an offset is in this host's time zone.
@@ -37,7 +21,8 @@ pub fn typed(text: &str, now: SystemTime) -> Result<SystemTime, String> {
 }
 
 /// This host's time zone.
-pub(crate) fn zone() -> jiff::tz::TimeZone {
+#[must_use]
+pub fn zone() -> jiff::tz::TimeZone {
     jiff::tz::TimeZone::system()
 }
 
@@ -50,7 +35,7 @@ pub fn shown(time: SystemTime) -> String {
 /// The present moment, in ms since 1970.
 #[must_use]
 pub fn now_ms() -> u64 {
-    palisade_client::jobs::ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+    crate::jobs::ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 /// A moment in ms since 1970, for people.
@@ -62,14 +47,16 @@ pub fn shown_ms(time_ms: u64) -> String {
 }
 
 /// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
-pub(crate) fn local(time_ms: u64) -> Option<(u8, u16)> {
+#[must_use]
+pub fn local(time_ms: u64) -> Option<(u8, u16)> {
     let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?.to_zoned_datetime(zone());
     let minute = i16::from(time.hour()) * 60 + i16::from(time.minute());
     Some((time.weekday().to_monday_zero_offset().try_into().ok()?, minute.try_into().ok()?))
 }
 
 /// The seconds from 1970 to a moment.
-pub(crate) fn seconds(time: SystemTime) -> u64 {
+#[must_use]
+pub fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

@@ -6,55 +6,79 @@ use std::path::PathBuf;
 
 use roxmltree::{Document, Node};
 
+use crate::xml::{attribute, child, children, devices, text};
+
 /// SAFE-12: a definition is some ten KiB long.
-pub(crate) const XML_MAX: usize = 1 << 20;
+pub const XML_MAX: usize = 1 << 20;
 
 /// A definition with its text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Definition {
-    pub(crate) xml: String,
-    pub(crate) name: String,
+pub struct Definition {
+    /// The whole text.
+    pub xml: String,
+    /// Empty if the definition has none.
+    pub name: String,
     /// As libvirt writes it: in lower case, with hyphens.
-    pub(crate) uuid: Option<String>,
+    pub uuid: Option<String>,
     /// In bytes.
-    pub(crate) memory: u64,
-    pub(crate) has_huge_pages: bool,
+    pub memory: u64,
+    /// Whether its memory has to come from huge pages.
+    pub has_huge_pages: bool,
     processors: u64,
-    pub(crate) disks: Vec<Disk>,
+    /// With the drives that it only reads.
+    pub disks: Vec<Disk>,
     interfaces: usize,
     /// The file of its UEFI variables, if the definition names it.
-    pub(crate) variables: Option<PathBuf>,
-    pub(crate) has_uefi: bool,
+    pub variables: Option<PathBuf>,
+    /// Whether it boots by UEFI.
+    pub has_uefi: bool,
     /// The folder of its emulated TPM below the one of its UUID.
-    pub(crate) tpm: Option<&'static str>,
-    pub(crate) needs: Vec<Need>,
+    pub tpm: Option<&'static str>,
+    /// What it needs of a host.
+    pub needs: Vec<Need>,
 }
 
+/// A disk or a drive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Disk {
+pub struct Disk {
     /// Such as `vda`.
-    pub(crate) target: String,
-    pub(crate) source: Source,
-    pub(crate) is_qcow2: bool,
-    pub(crate) is_written: bool,
+    pub target: String,
+    /// Where its data is.
+    pub source: Source,
+    /// Such as `qcow2`.
+    pub format: String,
+    /// libvirt numbers each image that it opens for a running guest.
+    pub index: String,
+    /// The image has a backing file.
+    pub has_backing: bool,
+    /// QEMU encrypts the image. A backup has the data as the guest sees it.
+    pub is_encrypted: bool,
+    /// False for a CD-ROM, and for a disk that is read-only.
+    pub is_written: bool,
     /// The guest also starts without it.
-    pub(crate) is_optional: bool,
+    pub is_optional: bool,
     /// Whether the host's page cache may hold writes, so that libvirt refuses a migration unless it knows the file system.
-    pub(crate) is_cached: bool,
+    pub is_cached: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
-    pub(crate) mirror: Option<PathBuf>,
+    pub mirror: Option<PathBuf>,
     /// The file or device to which a block job copies the disk, with whether it has all data.
-    pub(crate) copied_to: Option<(PathBuf, bool)>,
+    pub copied_to: Option<(PathBuf, bool)>,
     /// Why a copy of its blocks cannot take its place.
-    pub(crate) is_special: Option<&'static str>,
+    pub is_special: Option<&'static str>,
 }
 
+/// Where a disk is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub enum Source {
+    /// An image.
     File(PathBuf),
+    /// A block device.
     Device(PathBuf),
+    /// A volume in a storage pool of libvirt.
     Volume {
+        /// The name of the pool.
         pool: String,
+        /// The name in the pool.
         volume: String,
     },
     /// QEMU reaches it over the network.
@@ -65,12 +89,14 @@ pub(crate) enum Source {
 
 /// Something that the host must have, besides the disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub enum Need {
     /// What it is, and its path.
     File(&'static str, PathBuf),
     /// A bridge, or the interface under a macvtap.
     Interface(String),
+    /// A virtual network of libvirt.
     Network(String),
+    /// A secret of libvirt, by its UUID.
     Secret(String),
     /// The options of `virsh domcapabilities`.
     Machine(Vec<String>),
@@ -82,33 +108,14 @@ pub(crate) enum Need {
     Usb(u64, u64),
 }
 
-fn children<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
-    node.children().filter(move |child| child.has_tag_name(name))
-}
-
-fn child<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> Option<Node<'a, 'i>> {
-    children(node, name).next()
-}
-
-fn attribute<'a>(node: Node<'a, '_>, of: &'a str, name: &str) -> Option<&'a str> {
-    child(node, of)?.attribute(name)
-}
-
-fn text<'a>(node: Node<'a, '_>, of: &'a str) -> Option<&'a str> {
-    child(node, of)?.text().map(str::trim).filter(|text| !text.is_empty())
-}
-
-fn devices<'a, 'i>(root: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
-    children(root, "devices").flat_map(move |all| children(all, name))
-}
-
 /// Decimal, or hexadecimal after `0x`.
 fn number(text: &str) -> Option<u64> {
     text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
 }
 
 impl Definition {
-    pub(crate) fn parse(xml: &str) -> Result<Self, String> {
+    /// Reads a definition, also as an editor has saved it.
+    pub fn parse(xml: &str) -> Result<Self, String> {
         let xml = xml.trim_start_matches('\u{feff}');
         let document = Document::parse(xml).map_err(|error| format!("not valid XML: {error}"))?;
         let root = document.root_element();
@@ -138,7 +145,7 @@ impl Definition {
     }
 
     /// Whether both write to the same disks.
-    pub(crate) fn has_disks_of(&self, other: &Self) -> bool {
+    pub fn has_disks_of(&self, other: &Self) -> bool {
         let written = |of: &Self| {
             of.disks
                 .iter()
@@ -151,12 +158,12 @@ impl Definition {
     }
 
     /// The devices of the host that are passed through.
-    pub(crate) fn passed_through(&self) -> usize {
+    pub fn passed_through(&self) -> usize {
         self.needs.iter().filter(|need| matches!(need, Need::Device(..) | Need::Usb(..))).count()
     }
 
     /// What this guest has otherwise than the `file`. libvirt completes a file, so only what an administrator changes is compared.
-    pub(crate) fn differences(&self, file: &Self) -> Vec<String> {
+    pub fn differences(&self, file: &Self) -> Vec<String> {
         let mut found = Vec::new();
         let source = |of: &Self, target: &str| {
             of.disks.iter().find(|disk| disk.target == target).map(|disk| disk.source.clone())
@@ -186,7 +193,7 @@ impl Definition {
     }
 
     /// The XML for a guest without a lasting definition. libvirt keeps its TPM only if it is told to, and finds the TPM by the UUID.
-    pub(crate) fn keeping_its_tpm(&self, uuid: Option<&str>) -> String {
+    pub fn keeping_its_tpm(&self, uuid: Option<&str>) -> String {
         edited(&self.xml, |root| {
             let forgetful = emulated_tpms(root).filter(|backend| !backend.has_attribute("persistent_state"));
             let after_name = |backend: Node<'_, '_>| backend.range().start + "<backend".len();
@@ -203,7 +210,7 @@ impl Definition {
     }
 
     /// The XML for restored disks, which have all their data themselves.
-    pub(crate) fn without_backing_files(&self) -> String {
+    pub fn without_backing_files(&self) -> String {
         edited(&self.xml, |root| {
             let backing = devices(root, "disk")
                 .flat_map(|disk| children(disk, "backingStore").chain(children(disk, "mirror")));
@@ -253,7 +260,7 @@ fn bytes(memory: Node<'_, '_>) -> Option<u64> {
     number(memory.text()?.trim())?.checked_mul(base.checked_pow(power)?)
 }
 
-fn disk(node: Node<'_, '_>) -> Disk {
+pub(crate) fn disk(node: Node<'_, '_>) -> Disk {
     let of_source = |name| attribute(node, "source", name);
     let source = match (
         of_source("pool").zip(of_source("volume")),
@@ -270,10 +277,14 @@ fn disk(node: Node<'_, '_>) -> Disk {
         (None, _, None, None) => Source::Empty,
     };
     let is_written = child(node, "readonly").is_none() && node.attribute("device") != Some("cdrom");
+    let is_encrypted = node.descendants().any(|inner| inner.has_tag_name("encryption"));
     let is_direct = matches!(attribute(node, "driver", "cache"), Some("none" | "directsync"));
     Disk {
         target: attribute(node, "target", "dev").unwrap_or_default().to_owned(),
-        is_qcow2: attribute(node, "driver", "type") == Some("qcow2"),
+        format: attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
+        index: of_source("index").unwrap_or_default().to_owned(),
+        has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
+        is_encrypted,
         is_optional: of_source("startupPolicy") == Some("optional"),
         is_cached: is_written
             && !is_direct
@@ -289,10 +300,7 @@ fn disk(node: Node<'_, '_>) -> Disk {
         is_special: [
             (child(node, "shareable").is_some(), "is shared with other guests"),
             (node.attribute("device") == Some("lun"), "is a SCSI device that is passed through"),
-            (
-                node.descendants().any(|inner| inner.has_tag_name("encryption")),
-                "is encrypted by QEMU, and its copy would not be",
-            ),
+            (is_encrypted, "is encrypted by QEMU, and its copy would not be"),
             (child(node, "transient").is_some(), "loses its changes at each start"),
         ]
         .into_iter()

@@ -4,12 +4,14 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use palisade_copies::upgrade::mark_upgraded;
+use palisade_os::destroy::{Owner as _, rename};
 use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::files::ServerMarks;
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
 
-use super::{Record, Upgrade, at, become_owner, configuration, remove_file, remove_folder};
+use super::marks::mark_upgraded;
+use super::{Record, Upgrade, at, become_owner, configuration};
 
 /// From this version on, `initdb` switches checksums on by itself.
 const CHECKSUMS_BY_DEFAULT: u32 = 18;
@@ -25,7 +27,8 @@ const STANDBY_SIGNAL: &str = "standby.signal";
 const LINES_MAX: usize = 12;
 
 /// Makes an empty data directory that fits the previous one. `pg_upgrade` brings the encoding and the locale.
-pub(super) fn initialise(Record { upgrade, places, .. }: &Record, data: &Path) -> Result<(), String> {
+pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
+    let Record { upgrade, places, .. } = record;
     let control = upgrade.old.control(&upgrade.old.data()?)?;
     let mut initdb = upgrade.new.program("initdb")?;
     initdb.args(["--no-sync", "--locale=C", "--encoding=UTF8", "--auth=peer", "--pgdata"]).arg(data);
@@ -39,26 +42,24 @@ pub(super) fn initialise(Record { upgrade, places, .. }: &Record, data: &Path) -
         initdb.arg("--waldir").arg(wal);
     }
     run(&mut initdb)?;
-    INITIAL_FILES.iter().try_for_each(|file| remove_file(&data.join(file)))
+    INITIAL_FILES.iter().try_for_each(|file| remove(record, &data.join(file)))
 }
 
 /// Runs `pg_upgrade --check` beside the running server. Returns what the upgrade loses, if anything.
-pub(super) fn rehearse(record: &Record) -> Result<String, String> {
+pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
     become_owner()?;
     pg_upgrade(record, &record.places.data, &["--check"])?;
     let slots = run(&mut record
         .upgrade
         .old
         .psql("select string_agg(slot_name, ', ') from pg_replication_slots where not temporary")?)?;
-    Ok(match slots.trim() {
-        "" => String::new(),
-        slots => format!("Check afterwards whether these replication slots still exist: {slots}"),
-    })
+    let slots = Some(slots.trim()).filter(|slots| !slots.is_empty());
+    Ok(slots.map(|slots| format!("Check afterwards whether these replication slots still exist: {slots}")))
 }
 
 /// Upgrades the data. It takes the place of the empty data only when it is complete. Returns what is left for the operator, if anything.
-pub(super) fn convert(record: &Record, me: HostId) -> Result<String, String> {
-    let Record { upgrade: Upgrade { old, new, .. }, places, .. } = record;
+pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, String> {
+    let Record { upgrade: Upgrade { old, .. }, places, .. } = record;
     become_owner()?;
     let (before, stage) = (old.data()?, places.stage());
     // An earlier run that is still at work would write into the folder that this one deletes.
@@ -66,26 +67,22 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<String, String> {
     if lock.try_lock().is_err() || Running::processes(&stage).next().is_some() {
         return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
     }
-    places.clear(new)?;
+    record.new_cluster()?.remove_data()?;
     initialise(record, &stage)?;
-    configuration::copy_data_files(old, new, &places.data, &stage)?;
+    configuration::copy_data_files(record, &stage)?;
     as_primary(old, &before, || pg_upgrade(record, &stage, &[]))?;
     fs::write(stage.join(STANDBY_SIGNAL), "").map_err(at(&stage))?;
-    remove_file(&stage.join("delete_old_cluster.sh"))?;
+    remove(record, &stage.join("delete_old_cluster.sh"))?;
     mark_upgraded(&before, &stage, me)?;
-    fs::rename(&stage, &places.data).map_err(at(&places.data))?;
+    rename(&stage, &places.data).map_err(at(&places.data))?;
     let parent = places.data.parent().unwrap_or(&places.data);
     File::open(parent).and_then(|folder| folder.sync_all()).map_err(at(parent))?;
     let script = places.data.join(EXTENSIONS);
-    Ok(if script.exists() {
-        format!("To update its extensions, run {} with psql", script.display())
-    } else {
-        String::new()
-    })
+    Ok(script.exists().then(|| format!("To update its extensions, run {} with psql", script.display())))
 }
 
 /// `pg_upgrade` carries no statistics over.
-pub(super) fn analyze(cluster: &Cluster) -> Result<(), String> {
+pub fn analyze(cluster: &Cluster) -> Result<(), String> {
     let running = cluster.running().ok_or_else(|| format!("PostgreSQL {cluster} is not running"))?;
     let mut vacuumdb = cluster.program("vacuumdb")?;
     vacuumdb.args([
@@ -109,7 +106,7 @@ fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), Stri
             "PostgreSQL {old} has run as a standby since its stop. Go back, and begin the upgrade again"
         ));
     }
-    remove_file(&signal)?;
+    ServerMarks.remove(&signal).map_err(at(&signal))?;
     let mut recover = old.program("postgres")?;
     recover.args(["--single", "-D"]).arg(old.config_folder()).arg("postgres");
     // The host may have lost its power during an earlier attempt.
@@ -117,11 +114,13 @@ fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), Stri
     recovered.and_then(|()| work()).and(fs::write(&signal, "").map_err(at(&signal)))
 }
 
-fn pg_upgrade(
-    Record { upgrade: Upgrade { old, new, .. }, .. }: &Record,
-    data: &Path,
-    options: &[&str],
-) -> Result<(), String> {
+/// Removes a file or a folder of the new cluster.
+pub(super) fn remove(record: &Record, path: &Path) -> Result<(), String> {
+    record.new_cluster()?.remove_all(path).map_err(at(path))
+}
+
+fn pg_upgrade(record: &Record, data: &Path, options: &[&str]) -> Result<(), String> {
+    let Upgrade { old, new, .. } = &record.upgrade;
     // The new server needs the libraries and limits of its configuration. An agent must not take it for the server that it keeps.
     let quoted =
         |path: &Path| format!("'{}'", path.to_string_lossy().replace('\\', r"\\").replace('\'', "''"));
@@ -146,8 +145,7 @@ fn pg_upgrade(
         let said = ended.stdout + &ended.stderr;
         return Err(format!("pg_upgrade: {}", failure(&said)));
     }
-    remove_folder(&data.join("pg_upgrade_output.d"))?;
-    [settings, logins].iter().try_for_each(|file| remove_file(file))
+    [data.join("pg_upgrade_output.d"), settings, logins].iter().try_for_each(|file| remove(record, file))
 }
 
 /// The check that has failed with the objects that it names, or the end of the output. The reports lie in a folder that may be deleted.

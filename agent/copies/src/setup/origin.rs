@@ -2,11 +2,13 @@
 
 mod contents;
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use palisade_os::destroy::Owner as _;
+use palisade_postgres::files::Generated;
 use palisade_postgres::{Cluster, Places, bytes_in, is_mount_point};
 
 use super::needs::{Findings, Folder, KEY, Needs};
@@ -30,17 +32,19 @@ const READ_ONLY_FOR_JOBS: [&str; 3] = ["/usr", "/etc", "/boot"];
 
 /// The database on this host.
 #[derive(Debug, Default)]
-pub(crate) struct Origin {
-    pub(crate) findings: Findings,
-    /// What it needs of this host, and of the other hosts.
-    pub(crate) needs_here: Needs,
-    pub(crate) needs_there: Needs,
+pub struct Origin {
+    /// About its settings and its content.
+    pub findings: Findings,
+    /// What it needs of this host.
+    pub needs_here: Needs,
+    /// What it needs of the other hosts.
+    pub needs_there: Needs,
     /// The locales of its databases and settings.
-    pub(crate) locales: Vec<String>,
+    pub locales: Vec<String>,
 }
 
 /// Looks at the database that is to get so many `copies` on other hosts.
-pub(crate) fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
+pub fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
     let data = cluster.data()?;
     let mut findings = check_settings(cluster, &data)?;
     findings.objections.extend(overridden(cluster)?);
@@ -124,13 +128,13 @@ fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
     let trial = cluster.config_folder().join(palisade_postgres::files::TRIAL_FILE);
     let text: String =
         OWN.iter().chain(&[(MARK, "on")]).map(|(name, value)| format!("{name} = '{value}'\n")).collect();
-    drop(fs::remove_file(&trial));
+    drop(Generated(&cluster.config_folder()).remove(&trial));
     let written = File::create_new(&trial).and_then(|mut file| {
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())
     });
     let (is_read, values) = (cluster.setting(MARK).is_ok(), OWN.map(|(name, _)| cluster.setting(name)));
-    drop(fs::remove_file(&trial));
+    drop(Generated(&cluster.config_folder()).remove(&trial));
     if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
         return Err(format!("{}: {error}", trial.display()));
     }

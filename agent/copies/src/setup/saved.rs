@@ -1,14 +1,15 @@
 //! The configuration of a cluster from before `palisade copy setup`. It is on the disk, so that an operator has it if the command is killed.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use palisade_agent::run::RUN_DIR;
-use palisade_client::copies::{COPY_FILE, keeper_socket};
+use palisade_client::copies::COPY_FILE;
+use palisade_os::destroy::{CopiedTo, Owner as _, Private, remove_empty_folder};
 use palisade_os::program::TimeLimit;
+use palisade_os::wait;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE};
 
@@ -25,70 +26,74 @@ fn folder(Cluster { version, name }: &Cluster) -> PathBuf {
     format!("/var/lib/palisade/postgresql-{version}-{name}.before-setup").into()
 }
 
-pub(super) fn save(cluster: &Cluster) -> Result<(), String> {
+/// Copies the configuration into a private folder.
+pub fn save(cluster: &Cluster) -> Result<(), String> {
     forget(cluster)?;
-    let saved = folder(cluster);
-    DirBuilder::new().recursive(true).mode(0o700).create(&saved).map_err(at(&saved))?;
+    save_in(&folder(cluster), cluster)
+}
+
+fn save_in(saved: &Path, cluster: &Cluster) -> Result<(), String> {
+    DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(at(saved))?;
     if cluster.config_folder().exists() {
         copy(&cluster.config_folder().join("."), &saved.join("etc"))?;
     }
     let Ok(data) = cluster.data() else { return Ok(()) };
-    let mut present = IN_DATA.into_iter().filter(|name| data.join(name).exists());
-    present.try_for_each(|name| copy(&data.join(name), &saved.join(name)))
+    IN_DATA.into_iter().try_for_each(|name| copy_if_there(&data.join(name), &saved.join(name)))
 }
 
-/// The agent must no longer have the cluster in its configuration.
-pub(super) fn put_back(cluster: &Cluster) -> Result<(), String> {
+/// Brings the saved configuration back. The agent must no longer have the cluster.
+pub fn put_back(cluster: &Cluster) -> Result<(), String> {
     let (saved, config) = (folder(cluster), cluster.config_folder());
     let (etc, kept) =
         (saved.join("etc"), |why| format!("{why}. The previous files are in {}", saved.display()));
     // Without them, every file would count as new.
     fs::metadata(&saved).map_err(at(&saved))?;
-    await_keeper(cluster);
+    // The keeper writes these files. One that does not end has never had an order.
+    wait::within(KEEPER_TIMEOUT, POLL_INTERVAL, || !crate::has_keeper(cluster));
     let restore = || {
         // A server that has never had the settings of Palisade goes on.
         if config.join(SETTINGS_FILE).exists() && !etc.join(SETTINGS_FILE).exists() {
             stop(cluster)?;
         }
+        // An administrator may have written one of the files that go now.
+        let undone = saved.with_extension("undone-setup");
+        Private.remove_all(&undone).map_err(at(&undone))?;
+        save_in(&undone, cluster)?;
+        let remove = |file: &Path, copy: PathBuf| CopiedTo(&undone.join(copy)).remove(file).map_err(at(file));
         if etc.exists() {
             copy(&etc.join("."), &config.join("."))?;
         }
         for file in files_below(&config) {
-            let before = etc.join(file.strip_prefix(&config).unwrap_or(&file));
-            if before.symlink_metadata().is_err() {
-                fs::remove_file(&file).map_err(at(&file))?;
+            let inside = Path::new("etc").join(file.strip_prefix(&config).unwrap_or(&file));
+            if saved.join(&inside).symlink_metadata().is_err() {
+                remove(&file, inside)?;
             }
         }
         reload_units();
         if !cluster.exists() {
             // They stay if they are not empty.
-            drop(fs::remove_dir(config.join("conf.d")).and_then(|()| fs::remove_dir(&config)));
+            drop(remove_empty_folder(&config.join("conf.d")).and_then(|()| remove_empty_folder(&config)));
             return Ok(());
         }
         let data = cluster.data()?;
         IN_DATA.into_iter().try_for_each(|name| match (saved.join(name), data.join(name)) {
             (before, file) if before.exists() => copy(&before, &file),
-            (_, file) if file.exists() => fs::remove_file(&file).map_err(at(&file)),
-            _ => Ok(()),
+            // Without its configuration, the cluster of a moment ago may have had other data.
+            (_, file) => copy_if_there(&file, &undone.join(name)).and_then(|()| remove(&file, name.into())),
         })
     };
     restore().map_err(kept)?;
     forget(cluster)
 }
 
-pub(super) fn forget(cluster: &Cluster) -> Result<(), String> {
+/// Deletes the saved configuration.
+pub fn forget(cluster: &Cluster) -> Result<(), String> {
     let saved = folder(cluster);
-    if saved.exists() { fs::remove_dir_all(&saved).map_err(at(&saved)) } else { Ok(()) }
+    Private.remove_all(&saved).map_err(at(&saved))
 }
 
-/// Waits until the program that keeps the copy has ended, because it writes these files. One that does not end has never had an order.
-fn await_keeper(cluster: &Cluster) {
-    let socket = keeper_socket(Path::new(RUN_DIR), "postgres", &cluster.to_string());
-    let Ok(lock) = File::open(socket.with_added_extension("lock")) else { return };
-    let begun = Instant::now();
-    while lock.try_lock().is_err() && begun.elapsed() < KEEPER_TIMEOUT {
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
+fn copy_if_there(from: &Path, to: &Path) -> Result<(), String> {
+    if from.exists() { copy(from, to) } else { Ok(()) }
 }
 
 /// With owners, modes and links.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use palisade_os::program::TimeLimit;
 use palisade_postgres::{Cluster, OWNER};
 
-use crate::database::{Findings, run};
+use crate::setup::{Findings, run};
 
 /// How a commit can be acknowledged although not every copy has it on its disk.
 const UNSAFE: &str = "^synchronous_commit=(off|false|no|0|local|remote_write)$";
@@ -42,7 +42,7 @@ pub(super) fn examine(cluster: &Cluster, found: &mut Findings) -> Contents {
 
 fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
     let ask = |query: &str| ask(cluster, "postgres", query);
-    if ask("select pg_is_in_recovery()")? == ["t"] {
+    if !ask("select 1 where pg_is_in_recovery()")?.is_empty() {
         found
             .objections
             .push(format!("PostgreSQL {cluster} is a standby. Run this command on the host of its primary"));

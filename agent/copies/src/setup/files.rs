@@ -1,25 +1,29 @@
 //! The configuration and the folders that a host gets before its first copy. The agent then copies the data.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::User;
+use palisade_os::destroy::{free_name, remove_empty_folder, rename};
+use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::TimeLimit;
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
 use super::{Needs, at, disable_autostart, run, stop};
-use crate::parcel::{Made, Packed};
+
+/// A file of the configuration: its path, its mode and its content.
+type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
 
 /// Folders of a configuration are never nested deeper.
 const DEPTH_MAX: usize = 8;
 
 /// The configuration for the other hosts, except what differs between them. The settings of `ALTER SYSTEM` come last.
-pub(crate) fn configuration(cluster: &Cluster) -> Result<Vec<Made>, String> {
+pub fn configuration(cluster: &Cluster) -> Result<Vec<ConfigurationFile>, String> {
     let owner = owner()?.uid.as_raw();
     let read = |path: PathBuf| {
         let (found, content) =
@@ -50,7 +54,7 @@ pub(super) fn files_below(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Stops this host's cluster, and creates the folders that the copy needs.
-pub(super) fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
+pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     stop(cluster)?;
     let (owner, data) = (owner()?, &needs.data.path);
     make_folder(&cluster.config_folder().join("conf.d"), 0o755, &owner)?;
@@ -66,45 +70,39 @@ pub(super) fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     let link = data.join("pg_wal");
     if link.exists() {
         for entry in fs::read_dir(&link).map_err(at(&link))?.flatten() {
-            run(Command::new("mv").arg("--").arg(entry.path()).arg(wal), TimeLimit::Unlimited)?;
+            run(
+                Command::new("mv").args(["--no-clobber", "--"]).arg(entry.path()).arg(wal),
+                TimeLimit::Unlimited,
+            )?;
         }
-        fs::remove_dir(&link).map_err(at(&link))?;
+        remove_empty_folder(&link).map_err(at(&link))?;
     }
     symlink(wal, &link)
         .and_then(|()| lchown(&link, Some(owner.uid.as_raw()), Some(owner.gid.as_raw())))
         .map_err(at(&link))
 }
 
-/// Gives this host's cluster the configuration of another host.
-pub(crate) fn receive(cluster: &Cluster, files: &[Packed<'_>]) -> Result<(), String> {
+/// Gives this host's cluster the configuration of another host: each file with its mode and its content. [`super::save`] has kept the
+/// present files.
+pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
     let (owner, config) = (owner()?, cluster.config_folder());
     for own in files_below(&config.join("conf.d")) {
         let is_read = own.extension().is_some_and(|ending| ending == "conf");
-        if is_read && is_shared(cluster, &own) && !files.iter().any(|file| file.path == own) {
+        if is_read && is_shared(cluster, &own) && !files.iter().any(|(path, ..)| *path == own) {
             let name = format!("palisade-unused-{}.txt", own.file_name().unwrap_or_default().display());
-            fs::rename(&own, own.with_file_name(name)).map_err(at(&own))?;
+            rename(&own, &free_name(&own.with_file_name(name))).map_err(at(&own))?;
         }
     }
-    for file in files {
+    for &(path, mode, content) in files {
         let is_inside =
-            file.path.starts_with(&config) && file.path.components().all(|part| part != Component::ParentDir);
+            path.starts_with(&config) && path.components().all(|part| part != Component::ParentDir);
         // The copy is made from the port that the settings name, which `ALTER SYSTEM` may have set.
-        if !is_inside && file.path != cluster.data()?.join(AUTO_FILE) {
-            return Err(format!(
-                "{} does not belong to the configuration of PostgreSQL",
-                file.path.display()
-            ));
+        if !is_inside && path != cluster.data()?.join(AUTO_FILE) {
+            return Err(format!("{} does not belong to the configuration of PostgreSQL", path.display()));
         }
-        make_folder(file.path.parent().unwrap_or(&config), 0o755, &owner)?;
-        let write = || {
-            drop(fs::remove_file(file.path));
-            let mut new = File::options().write(true).create_new(true).mode(0o600).open(file.path)?;
-            new.write_all(file.content)?;
-            std::os::unix::fs::fchown(&new, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
-            new.set_permissions(Permissions::from_mode(file.mode & 0o777))?;
-            new.sync_all()
-        };
-        write().map_err(at(file.path))?;
+        make_folder(path.parent().unwrap_or(&config), 0o755, &owner)?;
+        let access = Access::Owned { uid: owner.uid.as_raw(), gid: owner.gid.as_raw(), mode: mode & 0o777 };
+        file::replace(path, content, access, Survives::PowerFailure).map_err(at(path))?;
     }
     Ok(())
 }

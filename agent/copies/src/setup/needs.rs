@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::statvfs::statvfs;
+use palisade_client::size;
 use palisade_os::program::TimeLimit;
 use palisade_postgres::files::AUTO_FILE;
 use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
@@ -19,11 +20,13 @@ use super::run;
 /// The setting whose file PostgreSQL rejects if other users can read it.
 pub(super) const KEY: &str = "ssl_key_file";
 
+/// What a database needs of a host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Needs {
-    pub(crate) port: u16,
+pub struct Needs {
+    /// The TCP port of the server.
+    pub port: u16,
     /// Without the WAL.
-    pub(crate) data: Folder,
+    pub data: Folder,
     pub(super) wal_bytes: u64,
     /// The folder of the WAL, if it is not in the data directory.
     pub(super) wal: Option<PathBuf>,
@@ -33,30 +36,34 @@ pub(crate) struct Needs {
     /// The folders in which PostgreSQL writes, each with its setting.
     pub(super) folders: Vec<(String, PathBuf)>,
     /// Whether the host that is asked has the data.
-    pub(crate) is_origin: bool,
+    pub is_origin: bool,
 }
 
+/// A folder of the database, with its size.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Folder {
-    pub(crate) path: PathBuf,
+pub struct Folder {
+    /// It is equal on all hosts.
+    pub path: PathBuf,
     pub(super) bytes: u64,
 }
 
 /// The results of a check, for people.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Findings {
+pub struct Findings {
     /// Why the setup cannot go on, each with the way out.
-    pub(crate) objections: Vec<String>,
-    pub(crate) warnings: Vec<String>,
+    pub objections: Vec<String>,
+    /// What an operator should know first.
+    pub warnings: Vec<String>,
 }
 
 impl Needs {
     /// The size of a copy.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.data.bytes + self.tablespaces.iter().map(|folder| folder.bytes).sum::<u64>()
     }
 
-    pub(super) fn check(&self, cluster: &Cluster) -> Findings {
+    /// What this host lacks.
+    pub fn check(&self, cluster: &Cluster) -> Findings {
         let (own, mut found) = (Places::of(&self.data.path), Findings::default());
         found.objections.extend(self.taken_port(cluster));
         found.objections.extend(self.files.iter().filter_map(|(setting, file)| unusable_file(setting, file)));
@@ -215,13 +222,6 @@ fn first_entry(folder: &Path, except: &[&str]) -> Option<PathBuf> {
 fn may(test: &str, path: &Path) -> bool {
     run(Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path), TimeLimit::QUESTION)
         .is_ok()
-}
-
-pub(crate) fn size(bytes: u64) -> String {
-    match bytes {
-        0..0x4000_0000 => format!("{} MiB", bytes.div_ceil(1 << 20)),
-        _ => format!("{}.{} GiB", bytes >> 30, ((bytes & 0x3fff_ffff) * 10) >> 30),
-    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What libvirt's XML says about a guest and its backup job, and the XML of a restored guest that runs beside the live one.
+//! The XML that backups need: the disks to save, the backup job, and a restored guest that runs beside the live one.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,34 +6,29 @@ use std::path::{Path, PathBuf};
 
 use roxmltree::{Document, Node};
 
+use crate::definition::{self, Definition, Disk, Source};
+use crate::xml::attribute;
+
 /// The parts of a description that such a guest takes over. Everything else could reach what the live guest uses.
 const MACHINE: [&str; 5] = ["memory", "vcpu", "features", "cpu", "clock"];
 const FIRMWARE: [&str; 7] = ["type", "firmware", "loader", "kernel", "initrd", "cmdline", "boot"];
 const OF_DISK: [&str; 6] = ["target", "address", "serial", "wwn", "boot", "readonly"];
 
-/// A disk that a guest writes to.
+/// A disk that a guest writes to, with the file or device that holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Disk {
-    /// Such as `vda`.
-    pub(crate) target: String,
-    pub(crate) file: PathBuf,
-    /// Such as `qcow2`.
-    pub(crate) format: String,
-    /// libvirt numbers each image that it opens for a running guest.
-    pub(crate) index: String,
-    /// The image has a backing file.
-    pub(crate) has_backing: bool,
-    /// QEMU encrypts the image. A backup has the data as the guest sees it.
-    pub(crate) is_encrypted: bool,
-}
-
-/// Where a disk is stored.
-#[derive(Clone, Copy)]
-pub(crate) enum Source<'a> {
-    File(&'a str),
-    Device(&'a str),
-    Volume { pool: &'a str, volume: &'a str },
-    Other,
+pub struct WrittenDisk {
+    /// As in [`Disk`].
+    pub target: String,
+    /// Its path on this host.
+    pub file: PathBuf,
+    /// As in [`Disk`].
+    pub format: String,
+    /// As in [`Disk`].
+    pub index: String,
+    /// As in [`Disk`].
+    pub has_backing: bool,
+    /// As in [`Disk`].
+    pub is_encrypted: bool,
 }
 
 fn parse(xml: &str) -> Result<Document<'_>, String> {
@@ -41,66 +36,52 @@ fn parse(xml: &str) -> Result<Document<'_>, String> {
         .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))
 }
 
+/// The children with any of these names.
 fn children<'a, 'i>(node: Node<'a, 'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
     node.children().filter(|child| names.contains(&child.tag_name().name())).collect()
-}
-
-fn attribute<'a>(node: Node<'a, '_>, child: &str, name: &str) -> Option<&'a str> {
-    children(node, &[child]).first()?.attribute(name)
 }
 
 fn devices<'a, 'i>(document: &'a Document<'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
     children(document.root_element(), &["devices"]).into_iter().flat_map(|all| children(all, names)).collect()
 }
 
-fn is_written(disk: Node<'_, '_>) -> bool {
-    children(disk, &["readonly"]).is_empty() && disk.attribute("device") != Some("cdrom")
-}
-
 /// The disks to save, and the targets of those that the guest only reads. A disk that is not a file is an error.
-pub(crate) fn disks(xml: &str) -> Result<(Vec<Disk>, Vec<String>), String> {
+pub fn disks(xml: &str) -> Result<(Vec<WrittenDisk>, Vec<String>), String> {
     disks_by(xml, |target, source| match source {
         Source::File(file) => Ok(file.into()),
-        Source::Device(_) | Source::Volume { .. } | Source::Other => Err(format!(
+        Source::Device(_) | Source::Volume { .. } | Source::Network(_) | Source::Empty => Err(format!(
             "disk {target} is not a file, and virtnbdbackup would leave it out. Save the guest with `restic`"
         )),
     })
 }
 
 /// The disks to save, of any kind, and the targets of those that the guest only reads. `path` gets the target and the source of each.
-pub(crate) fn disks_by(
+pub fn disks_by(
     xml: &str,
-    path: impl Fn(&str, Source<'_>) -> Result<PathBuf, String>,
-) -> Result<(Vec<Disk>, Vec<String>), String> {
-    let document = parse(xml)?;
+    path: impl Fn(&str, &Source) -> Result<PathBuf, String>,
+) -> Result<(Vec<WrittenDisk>, Vec<String>), String> {
+    let guest = Definition::parse(xml)
+        .map_err(|why| format!("the description of the virtual machine cannot be read: {why}"))?;
     let (mut written, mut read) = (Vec::new(), Vec::new());
-    for disk in devices(&document, &["disk"]) {
-        let target = attribute(disk, "target", "dev").unwrap_or_default().to_owned();
-        if !is_written(disk) {
+    for Disk { target, source, format, index, has_backing, is_encrypted, is_written, .. } in guest.disks {
+        if is_written {
+            written.push(WrittenDisk {
+                file: path(&target, &source)?,
+                target,
+                format,
+                index,
+                has_backing,
+                is_encrypted,
+            });
+        } else {
             read.push(target);
-            continue;
         }
-        let of_source = |name| attribute(disk, "source", name);
-        let source = match (of_source("file"), of_source("dev"), of_source("pool").zip(of_source("volume"))) {
-            (Some(file), ..) => Source::File(file),
-            (None, Some(device), _) => Source::Device(device),
-            (None, None, Some((pool, volume))) => Source::Volume { pool, volume },
-            (None, None, None) => Source::Other,
-        };
-        written.push(Disk {
-            file: path(&target, source)?,
-            target,
-            format: attribute(disk, "driver", "type").unwrap_or("raw").to_owned(),
-            index: of_source("index").unwrap_or_default().to_owned(),
-            has_backing: children(disk, &["backingStore"]).iter().any(Node::has_children),
-            is_encrypted: disk.descendants().any(|node| node.has_tag_name("encryption")),
-        });
     }
     Ok((written, read))
 }
 
 /// The names of the firmware and kernel files, of which virtnbdbackup stores copies.
-pub(crate) fn boot_files(xml: &str) -> Vec<String> {
+pub fn boot_files(xml: &str) -> Vec<String> {
     let Ok(document) = parse(xml) else { return Vec::new() };
     let files = children(document.root_element(), &["os"])
         .into_iter()
@@ -109,7 +90,7 @@ pub(crate) fn boot_files(xml: &str) -> Vec<String> {
 }
 
 /// Whether the QEMU guest agent runs in the guest.
-pub(super) fn has_agent(xml: &str) -> bool {
+pub fn has_agent(xml: &str) -> bool {
     let is_agent = |channel: Node<'_, '_>| {
         attribute(channel, "target", "name") == Some("org.qemu.guest_agent.0")
             && attribute(channel, "target", "state") == Some("connected")
@@ -118,12 +99,12 @@ pub(super) fn has_agent(xml: &str) -> bool {
 }
 
 /// The socket in the description of a backup job.
-pub(super) fn socket(job: &str) -> Option<String> {
+pub fn socket(job: &str) -> Option<String> {
     attribute(parse(job).ok()?.root_element(), "server", "socket").map(str::to_owned)
 }
 
 /// The scratch file of each disk in the description of a backup job.
-pub(super) fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
+pub fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
     let Ok(document) = parse(job) else { return BTreeMap::new() };
     let file = |disk: Node<'_, '_>| {
         Some((disk.attribute("name")?.to_owned(), attribute(disk, "scratch", "file")?.into()))
@@ -133,10 +114,10 @@ pub(super) fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
 
 /// The description of a guest like this one, with the restored `disks`. It has no network and no device of the host. Its serial console is
 /// written to `console`. libvirt creates the file with its UEFI `variables`, unless that was restored too.
-pub(super) fn for_proof(
+pub fn for_proof(
     xml: &str,
     name: &str,
-    disks: &[Disk],
+    disks: &[WrittenDisk],
     variables: &Path,
     console: &Path,
 ) -> Result<String, String> {
@@ -145,7 +126,7 @@ pub(super) fn for_proof(
 }
 
 /// The description of a restored guest for an operator, who also gets the screen. libvirt chooses the places of the variables and the TPM.
-pub(crate) fn for_second(xml: &str, name: &str, disks: &[Disk]) -> Result<String, String> {
+pub fn for_second(xml: &str, name: &str, disks: &[WrittenDisk]) -> Result<String, String> {
     let (document, mut more) = (parse(xml)?, "<serial type='pty'/>".to_owned());
     if !devices(&document, &["graphics"]).is_empty() {
         more += "<graphics type='vnc' autoport='yes' listen='127.0.0.1'/>";
@@ -165,7 +146,7 @@ pub(crate) fn for_second(xml: &str, name: &str, disks: &[Disk]) -> Result<String
 fn apart(
     xml: &str,
     name: &str,
-    disks: &[Disk],
+    disks: &[WrittenDisk],
     variables: &Path,
     more_devices: &str,
 ) -> Result<String, String> {
@@ -195,7 +176,7 @@ fn apart(
     let _ = write!(text, "<devices>{}", copied(devices(&document, &["emulator", "controller", "video"])));
     for disk in devices(&document, &["disk"]) {
         let restored = disks.iter().find(|one| Some(one.target.as_str()) == attribute(disk, "target", "dev"));
-        let only_read = attribute(disk, "source", "file").filter(|_| !is_written(disk));
+        let only_read = attribute(disk, "source", "file").filter(|_| !definition::disk(disk).is_written);
         let Some(file) = restored.map_or(only_read, |disk| disk.file.to_str()) else { continue };
         let _ = write!(
             text,
@@ -216,7 +197,8 @@ fn with(name: &str, value: Option<&str>) -> String {
     value.map(|value| format!(" {name}='{}'", escaped(value))).unwrap_or_default()
 }
 
-pub(super) fn escaped(text: &str) -> String {
+/// A text for the content of an element, or for an attribute in single quotes.
+pub fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
 
@@ -235,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_restored_guest_reaches_nothing_of_the_live_one() {
-        let restored = Disk {
+        let restored = WrittenDisk {
             target: "vda".to_owned(),
             file: "/scratch/live/a&b".into(),
             format: "qcow2".to_owned(),

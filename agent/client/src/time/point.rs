@@ -3,9 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_client::RestorePoint;
-
-use crate::time;
+use crate::{RestorePoint, time};
 
 /// The longest answer, in bytes (SAFE-12).
 pub const TYPED_MAX: usize = 200;
@@ -32,7 +30,10 @@ pub fn typed(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
 }
 
 /// A time in the future would restore the newest data. A wrong time zone is the usual cause.
-pub(super) fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
+///
+/// # Errors
+/// The time has not passed.
+pub fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
     if time <= now {
         return Ok(());
     }

@@ -1,0 +1,132 @@
+//! The tasks of `palisade remote task NAME`, which only a host of the same release sends. Their arguments and answers travel as JSON.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use palisade_client::guests::Guest;
+use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
+use palisade_copies::upgrade::{self, Upgrade};
+use palisade_core::guest::StatePlace;
+use palisade_guests::adoption::{self, Candidate, Fitness, Found};
+use palisade_guests::copying::{self, GuestFacts, Layout, Progress};
+use palisade_jobs::backup::BackupHere;
+use palisade_postgres::Cluster;
+use palisade_proto::HostId;
+use zeroize::Zeroizing;
+
+use super::Task;
+use crate::commands::{init, rotate_keys};
+use crate::files::{CONFIG, configuration};
+use crate::this_host;
+
+/// Each function here makes a [`Task`]. Its body runs on the host that is asked.
+macro_rules! tasks {
+    ($($(#[$doc:meta])* fn $name:ident($($argument:ident: &$type:ty),*) -> $answer:ty $body:block)*) => {
+        $($(#[$doc])* pub(crate) fn $name($($argument: &$type),*) -> Task<$answer> {
+            let input = serde_json::to_vec(&($($argument,)*)).map(Zeroizing::new).map_err(|error| error.to_string());
+            Task { input, ..Task::new(&["task", stringify!($name)]) }
+        })*
+
+        /// Carries a task out on this host, and returns its answer.
+        pub(crate) fn carry_out(name: &str, input: &[u8]) -> Result<String, String> {
+            let answer = match name {
+                $(stringify!($name) => {
+                    fn work($($argument: &$type),*) -> Result<$answer, String> $body
+                    let ($($argument,)*): ($(<$type as ToOwned>::Owned,)*) =
+                        serde_json::from_slice(input).map_err(|error| format!("the task {name} is not valid: {error}"))?;
+                    serde_json::to_string(&work($(&$argument),*)?)
+                })*
+                _ => return Err(format!("there is no task {name}. Install the same build of palisade on all hosts")),
+            };
+            answer.map_err(|error| error.to_string())
+        }
+    };
+}
+
+tasks! {
+    /// The host's own address from which it reaches each of these.
+    fn links(peers: &[IpAddr]) -> Vec<Option<IpAddr>> { Ok(peers.iter().map(|peer| this_host::towards(*peer).ok()).collect()) }
+    /// For a BMC that its own host cannot reach.
+    fn certificate(address: &SocketAddr) -> init::Shown { init::certificate(*address) }
+    fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
+
+    fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
+    fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { Ok(needs.check(cluster)) }
+    fn listen(route: &Route) -> () { route.listen() }
+    fn connect(route: &Route) -> () { route.connect() }
+    fn save_database_configuration(cluster: &Cluster) -> () { setup::save(cluster) }
+    fn prepare_database(cluster: &Cluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
+    fn restore_database_configuration(cluster: &Cluster) -> () { setup::put_back(cluster) }
+    fn forget_database_configuration(cluster: &Cluster) -> () { setup::forget(cluster) }
+    fn start_database(cluster: &Cluster) -> () { setup::start(cluster) }
+
+    fn check_upgrade(upgrade: &Upgrade) -> () {
+        upgrade.check_programs()?;
+        if upgrade.has_backup {
+            BackupHere::can_save_version(upgrade.new.version)?;
+        }
+        upgrade.check_places()
+    }
+    fn create_upgrade(upgrade: &Upgrade) -> () { me(upgrade).and_then(|_| upgrade.create()) }
+    fn rehearse_upgrade(upgrade: &Upgrade) -> Option<String> { upgrade.rehearse() }
+    fn reserve_upgrade(upgrade: &Upgrade) -> () { upgrade.reserve(me(upgrade)?) }
+    fn await_database_end(cluster: &Cluster) -> () { upgrade::await_end(cluster) }
+    fn convert_data(upgrade: &Upgrade) -> Option<String> { upgrade.convert(me(upgrade)?) }
+    fn analyze_data(cluster: &Cluster) -> () { upgrade::analyze(cluster) }
+    fn may_have_writes(upgrade: &Upgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
+    fn outdate_old_data(upgrade: &Upgrade) -> () { upgrade.outdate(me(upgrade)?) }
+    fn release_upgrade(upgrade: &Upgrade) -> () { upgrade.release() }
+    fn remove_upgrade(upgrade: &Upgrade) -> () { upgrade.remove() }
+    fn forget_upgrade(upgrade: &Upgrade) -> () { upgrade.forget() }
+
+    fn survey_guests() -> Vec<Found> { adoption::survey() }
+    fn examine_guests(guests: &[Guest]) -> Vec<Candidate> { each(guests, adoption::examine) }
+    fn judge_guests(candidates: &[Candidate]) -> Vec<Fitness> { adoption::judge(candidates) }
+    fn unmark_guests(candidates: &[Candidate]) -> () {
+        candidates.iter().for_each(adoption::unmark);
+        Ok(())
+    }
+    fn adopt_guests(host: &str, guests: &[Guest]) -> Vec<StatePlace> { each(guests, |guest| adoption::adopt(host, guest)) }
+    fn learn_places(places: &[StatePlace]) -> () { places.iter().try_for_each(adoption::learn) }
+    fn hand_guests_back(host: &str, guests: &[Guest]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
+
+    fn guest_facts(name: &str) -> GuestFacts { copying::guest_facts(name) }
+    fn volume_facts(name: &str, xml: &Option<String>) -> copying::HostFacts { copying::host_facts(name, xml.as_deref()) }
+    fn make_volumes(layout: &Layout, host: &str) -> () { copying::make_volumes(layout, host) }
+    fn connect_volumes(layout: &Layout) -> bool { copying::connect(layout) }
+    fn configure_volumes(layout: &Layout) -> () { copying::configure(layout) }
+    fn copy_disks(name: &str, places: &[(String, PathBuf)], begins: &bool) -> Progress { copying::copy(name, places, *begins) }
+    fn zero_new_blocks(layout: &Layout, disk: &str) -> () { copying::zero_new_blocks(layout, disk) }
+    fn offer_disk(layout: &Layout, disk: &str) -> () { copying::offer(layout, disk) }
+    fn retire_volumes(layout: &Layout) -> () { copying::retire(layout) }
+    fn start_guest(name: &str) -> () { copying::start(name) }
+}
+
+/// This host's id, if it has the workload of the upgrade.
+fn me(upgrade: &Upgrade) -> Result<HostId, String> {
+    let cluster = configuration(Path::new(CONFIG)).map_err(|failure| failure.message)?;
+    cluster.workload_named(&upgrade.workload).ok_or("cluster.toml does not have the workload")?;
+    Ok(palisade_agent::identity::host_in(&cluster).ok_or("this host is not in the configuration")?.id)
+}
+
+fn each<T>(guests: &[Guest], step: impl Fn(&Guest) -> Result<T, String>) -> Result<Vec<T>, String> {
+    guests.iter().map(|guest| step(guest).map_err(|why| format!("guest {}: {why}", guest.domain))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_and_its_answer_arrive_as_their_types() {
+        let here = |words: &[&str], input: &[u8]| carry_out(words[3], input).map(String::into_bytes);
+        let loopback = IpAddr::from([127, 0, 0, 1]);
+        assert_eq!(links(&[loopback]).by(here), Ok(vec![Some(loopback)]));
+        assert_eq!(unmark_guests(&[]).by(here), Ok(()));
+        // No answer, or one of another type, is never a `false`.
+        for answer in ["", "\"PostgreSQL has been started\""] {
+            assert!(remove_key(Path::new("/k"), &[]).by(|_, _| Ok(answer.into())).is_err());
+        }
+        assert!(carry_out("links", b"[7]").is_err() && carry_out("unknown", b"null").is_err());
+    }
+}

@@ -1,0 +1,69 @@
+//! The file beside the data in a major upgrade of PostgreSQL. The data directory changes, and the history of takeovers goes on (SAFE-13).
+
+use std::path::Path;
+
+use palisade_proto::HostId;
+use palisade_proto::copies::CopyState;
+
+use crate::copy_file::CopyFile;
+
+fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
+    CopyFile::read(data, host, data.join("PG_VERSION").exists())
+}
+
+/// Marks the empty data in `new` as a partial copy. With its register, the host counts as one that has kept its disk, so the upgraded copy
+/// can also start after a reboot.
+pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
+    CopyFile::new(host, CopyState::Partial, read(old, host)?.register).write(new)
+}
+
+/// Lets the upgraded data in `new` count as the data in `old` did.
+pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
+    let file = read(old, host)?;
+    if file.state != CopyState::Usable || file.register.by.is_none_or(|by| by.host != host) {
+        return Err(format!("{} is not the data of the last primary", old.display()));
+    }
+    file.write(new)
+}
+
+/// Lets a copy count as partial, so that it is made anew.
+pub(super) fn mark_outdated(data: &Path, host: HostId) -> Result<(), String> {
+    mark_empty(data, data, host)
+}
+
+/// Whether a host could start this data.
+pub(super) fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
+    Ok(read(data, host)?.state == CopyState::Usable)
+}
+
+/// Whether the data in `new` may have writes that `old` lacks. A new register is on the disk before each start.
+pub(super) fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
+    Ok(is_usable(new, host)? && read(new, host)?.register != read(old, host)?.register)
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_proto::copies::SyncSet;
+
+    use super::*;
+
+    #[test]
+    fn safe_13_new_data_has_writes_once_it_has_been_started() {
+        let host = HostId::new(0).unwrap();
+        let file = |state, term| CopyFile::new(host, state, SyncSet { term, ..SyncSet::default() });
+        for (state, term, has_writes) in
+            [(CopyState::Partial, 4, false), (CopyState::Usable, 3, false), (CopyState::Usable, 4, true)]
+        {
+            let [old, new] = [file(CopyState::Usable, 3), file(state, term)].map(|file| {
+                let data = tempfile::tempdir().unwrap();
+                std::fs::write(data.path().join("PG_VERSION"), "").unwrap();
+                file.write(data.path()).map(|()| data).unwrap()
+            });
+            assert_eq!(may_have_writes(old.path(), new.path(), host), Ok(has_writes), "{state:?} {term}");
+            assert!(
+                mark_upgraded(old.path(), new.path(), host).is_err(),
+                "this host was not the last primary"
+            );
+        }
+    }
+}
