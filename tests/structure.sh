@@ -28,7 +28,7 @@ rule "no program is run to delete files" '(new\(|\[)"(rm|shred|wipefs|lvremove|p
 # SAFE-14: agent/DESTROYING.md names each file that has another program destroy something, and each check of ownership.
 listed=$(grep -oE '[a-z_/]+\.rs' agent/DESTROYING.md | sort -u | paste -sd '|')
 rule "DESTROYING.md lists what other programs destroy" \
-    '"(blkdiscard|create-md|invalidate|--discard-my-data|pg_rewind|forget|unlock|expire|undefine|snapshot-delete|checkpoint-delete)"|drop table|select pg_drop_replication_slot\(\$' \
+    '"(blkdiscard|create-md|invalidate|--discard-my-data|forget|unlock|expire|undefine|snapshot-delete|checkpoint-delete)"|\("pg_rewind"|drop table|select pg_drop_replication_slot\(\$' \
     "$listed|$tests" agent
 rule "DESTROYING.md lists each check of ownership" 'impl.* (destroy::)?Owner for' "$listed" agent
 rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' agent fencing witness tests

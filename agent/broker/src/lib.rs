@@ -339,7 +339,7 @@ async fn forward<T: Talk>(
     }
 }
 
-/// Has what comes out of `outbox` kept while there is no connection.
+/// While there is no connection, hands each message of `outbox` to `talk`, which keeps it for later.
 async fn pass_over<T: Talk>(outbox: &mut mpsc::Receiver<T::Out>, talk: &RefCell<T>) {
     while let Some(out) = outbox.recv().await {
         talk.borrow_mut().keep(out);

@@ -187,7 +187,7 @@ impl Session {
         ))?;
         // For the size of the databases.
         self.rows(&format!("grant pg_read_all_stats to {ROLE}"))?;
-        // What `pg_rewind` reads (its page in PostgreSQL's manual).
+        // What `pg_rewind` reads (PostgreSQL's manual, "pg_rewind").
         for function in [
             "pg_ls_dir(text, boolean, boolean)",
             "pg_stat_file(text, boolean)",
