@@ -389,13 +389,26 @@ pub fn interrupted() -> Vec<String> {
 /// # Errors
 /// /run/palisade cannot be read.
 pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
+    of_this_boot(crate::notes::NoteHead::PLAN)
+}
+
+/// The jobs that are making a backup now.
+///
+/// # Errors
+/// /run/palisade cannot be read.
+pub fn saving() -> io::Result<Vec<String>> {
+    let jobs = of_this_boot(&palisade_core::config::BackupTask::Save.job(""))?;
+    Ok(jobs.into_iter().filter(|job| JobFiles(job).runs()).collect())
+}
+
+fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
     let files = match fs::read_dir(RUNS) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         files => files?,
     };
     let jobs =
         files.flatten().filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".lock")?.to_owned()));
-    Ok(jobs.filter(|job| job.starts_with(crate::notes::NoteHead::PLAN)).collect())
+    Ok(jobs.filter(|job| job.starts_with(prefix)).collect())
 }
 
 /// Becomes the process that starts the jobs of this host, until the file is closed. `None`: another one is.

@@ -79,8 +79,6 @@ pub enum JobsRequest {
     Preview(JobsOrder),
     /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`Losses`](crate::Losses).
     Lacks(String),
-    /// Which jobs are making a backup. The answer is [`Losses`](crate::Losses).
-    Saving,
     /// A step of `palisade push`. The answer is a [`PushAnswer`](crate::push::PushAnswer).
     Push(crate::push::PushRequest),
 }

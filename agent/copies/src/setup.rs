@@ -20,7 +20,7 @@ pub use files::{configuration, prepare, receive};
 pub use needs::{Findings, Folder, Needs};
 pub use origin::{Origin, examine};
 pub use port::Route;
-pub use saved::{forget, put_back, save};
+pub use saved::{put_back, save};
 
 /// From now on, Debian does not start the cluster at boot.
 pub fn disable_autostart(cluster: &Cluster) -> Result<(), String> {

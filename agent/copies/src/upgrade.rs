@@ -180,7 +180,7 @@ impl Record {
     }
 
     fn new_cluster(&self) -> Result<places::NewCluster<'_>, String> {
-        self.places.claim(&self.upgrade.new)
+        self.places.claim(&self.upgrade.old, &self.upgrade.new)
     }
 
     /// The upgrade of this workload that was prepared last.

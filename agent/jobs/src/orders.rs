@@ -9,13 +9,13 @@ use palisade_client::drills::{DrillKind, Fault};
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::plans::Question;
-use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint, RunningBackups};
+use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint};
 use palisade_core::config::Verb;
 use palisade_os::destroy::{NoData, Owner as _};
 
 use crate::plan::answer::Answer;
 use crate::start::start;
-use crate::{Lane, RunsHere, agent, configuration, drill, jobs, notify, plan};
+use crate::{RunsHere, agent, configuration, drill, jobs, notify, plan};
 
 /// The longest request (SAFE-12) is a piece of a push.
 const REQUEST_MAX: u64 = palisade_client::push::REQUEST_MAX as u64 + 1024;
@@ -64,9 +64,6 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
             serde_json::to_vec(&Losses { losses: preview(&order).unwrap_or_else(|why| vec![why]) })
         }
         JobsRequest::Push(request) => serde_json::to_vec(&crate::push::answer(request)),
-        JobsRequest::Saving => {
-            serde_json::to_vec(&RunningBackups { jobs: saving().map_err(io::Error::other)? })
-        }
         JobsRequest::Lacks(name) => {
             let missing = match name.as_str() {
                 "" => Ok(drill::fault::lacks()),
@@ -76,13 +73,6 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
         }
     };
     io::Write::write_all(&mut &*stream, &answer?)
-}
-
-/// The jobs that are making a backup now.
-fn saving() -> Result<Vec<String>, String> {
-    let all = jobs(&configuration()?, &agent::status()?);
-    let saving = all.iter().filter(|job| matches!(job.lane(), Lane::Saves(_)) && JobFiles(job.name()).runs());
-    Ok(saving.map(|job| job.name().to_owned()).collect())
 }
 
 /// Starts a job of a backup. Its result is in its files.

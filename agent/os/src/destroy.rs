@@ -8,7 +8,7 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use nix::errno::Errno;
@@ -36,13 +36,12 @@ pub trait Owner {
     /// # Errors
     /// The path has something that is not Palisade's. Like those of the system, the error does not name it.
     fn claim(&self, path: &Path) -> io::Result<Owned> {
-        let is_direct = path.components().all(|part| part != Component::ParentDir);
         match path.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 Ok(Owned { path: path.to_owned(), exists: false })
             }
             Err(error) => Err(error),
-            Ok(_) if is_direct && self.owns(path) => Ok(Owned { path: path.to_owned(), exists: true }),
+            Ok(_) if self.owns(path) => Ok(Owned { path: path.to_owned(), exists: true }),
             Ok(_) => Err(io::Error::new(
                 ErrorKind::AlreadyExists,
                 "it was left alone, because Palisade has not made it. Move it away",
@@ -118,8 +117,11 @@ pub struct Private;
 
 impl Owner for Private {
     fn owns(&self, path: &Path) -> bool {
-        PRIVATE_FOLDERS.iter().any(|folder| path.parent().is_some_and(|parent| parent.starts_with(folder)))
-            || path.iter().any(|name| name == NEW_COPY_FOLDER || name.to_string_lossy().contains(WORK_MARK))
+        // A `..` may lead out of whatever comes before it.
+        let names: Vec<_> = path.iter().rev().take_while(|name| *name != "..").collect();
+        let is_below = |folder: &&str| path.parent().is_some_and(|parent| parent.starts_with(folder));
+        (names.len() == path.iter().count() && PRIVATE_FOLDERS.iter().any(is_below))
+            || names.iter().any(|name| *name == NEW_COPY_FOLDER || name.to_string_lossy().contains(WORK_MARK))
     }
 }
 
@@ -281,6 +283,8 @@ mod tests {
             ("/srv/.palisade-restore-7/etc/passwd", true),
             ("/srv/db/palisade-new/base", true),
             ("/etc/postgresql/15/main/pg_hba.conf.palisade-old", true),
+            ("/srv/work/../scratch/.palisade-prove-db", true),
+            ("/var/lib/palisade/../postgresql", false),
             ("/var/lib/palisade", false),
             ("/var/lib/palisade.old/journal", false),
             ("/etc/palisade/cluster.key", false),

@@ -57,7 +57,6 @@ tasks! {
     fn save_database_configuration(cluster: &Cluster) -> () { setup::save(cluster) }
     fn prepare_database(cluster: &Cluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
     fn restore_database_configuration(cluster: &Cluster) -> () { setup::put_back(cluster) }
-    fn forget_database_configuration(cluster: &Cluster) -> () { setup::forget(cluster) }
     fn start_database(cluster: &Cluster) -> () { setup::start(cluster) }
 
     fn check_upgrade(upgrade: &Upgrade) -> () {

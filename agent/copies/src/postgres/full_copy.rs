@@ -13,7 +13,7 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{Generated, KEEP_FILE, KEPT_FILE, MIXED_FILE};
 use palisade_postgres::is_used;
 
-use super::old_copy::{self, NEW, OldCopy, move_file};
+use super::old_copy::{self, NEW, OldCopy};
 use super::probe::ROOM;
 use super::reinitialise::{Done, Old};
 use super::server::{Server, standby_name};
@@ -126,32 +126,23 @@ pub(super) fn copy_all(
     begin_to_mix(server)?;
     tablespaces.link(&new)?;
     let old_copy = OldCopy::find(cluster, data)?;
-    let other_files = move_other_files(server, &old_copy.in_the_way(&new))?;
+    old_copy.spare_other_files(&new)?;
     old_copy.remove(&outdated, &new)?;
     old_copy::move_in(&new, data, || tablespaces.move_in(cluster))?;
     remove_new()?;
-    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok().or(other_files);
+    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok();
     Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
 }
 
-/// Moves these files out of the data directory. Returns their folder, if there are any.
-fn move_other_files(server: &Server, files: &[PathBuf]) -> Result<Option<String>, String> {
-    if files.is_empty() {
-        return Ok(None);
-    }
-    let aside = make_aside(server, "other-files")?;
-    files.iter().try_for_each(|file| move_file(&server.data.join(file), &aside.join(file)))?;
-    eprintln!("files that differ from the primary's are kept in {}", aside.display());
-    Ok(Some(aside.display().to_string()))
-}
-
-/// Whether the data on this host has never been a copy of the primary's, so that it is not ours to delete.
+/// Whether the data on this host may never have been a copy of the primary's, so that it is not ours to delete.
 fn is_other_database(server: &Server, settings: &CopySettings, address: &str) -> Result<bool, String> {
     let system: i64 =
         ask_there(server, settings, address, "select system_identifier from pg_control_system()")?;
     // SQL shows the number with a sign, and `pg_controldata` without one.
     let system = system.cast_unsigned().to_string();
-    Ok(server.cluster.control(&server.data).is_ok_and(|own| own.system != system))
+    // A copy that is being replaced has no control file.
+    let own = server.cluster.control(&server.data);
+    Ok(own.map_or_else(|_| !server.config.join(MIXED_FILE).exists(), |own| own.system != system))
 }
 
 /// Moves an old copy that has to be kept out of the way.

@@ -3,7 +3,6 @@
 //! No folder of the cluster is renamed or deleted, only its content: each may be a mount point, lie behind a link, or have a parent in which
 //! PostgreSQL's user cannot write. Files that PostgreSQL has not made stay where they are.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -12,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
-use palisade_os::destroy::{CopiedTo, NEW_COPY_FOLDER, Owner, rename};
+use palisade_os::destroy::{CopiedTo, NEW_COPY_FOLDER, Owner, Private, rename};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
@@ -75,9 +74,6 @@ pub(super) struct OldCopy<'a> {
     log: Option<PathBuf>,
 }
 
-/// The files in a data directory that are not PostgreSQL's, each with its path in that directory and its size.
-type OtherFiles = BTreeMap<PathBuf, u64>;
-
 /// Owns the files of PostgreSQL in an old copy that is outdated.
 struct OutdatedFiles<'a>(&'a OldCopy<'a>);
 
@@ -113,8 +109,9 @@ impl<'a> OldCopy<'a> {
                 ));
             }
         }
-        let log = PathBuf::from(cluster.setting("log_directory").unwrap_or_else(|_| "log".to_owned()));
-        let log = Some(log.strip_prefix(data).unwrap_or(&log).to_owned()).filter(|log| log.is_relative());
+        let collects = cluster.setting("logging_collector").is_ok_and(|collects| collects == "on");
+        let log = cluster.setting("log_directory").ok().filter(|_| collects).map(PathBuf::from);
+        let log = log.map(|log| log.strip_prefix(data).unwrap_or(&log).to_owned());
         Ok(Self { cluster, places, log })
     }
 
@@ -135,35 +132,36 @@ impl<'a> OldCopy<'a> {
             || FileKind::of(Path::new(name)) == FileKind::Generated
     }
 
-    /// A link counts as a file without content. A folder that cannot be read counts as a file too.
-    fn other_files(&self) -> OtherFiles {
-        let data = &self.places.data;
-        let mut open = self.files(|file| !self.is_of_postgres(file));
-        open.retain(|file| !self.places.tablespaces.values().any(|location| location == file));
-        let mut files = OtherFiles::new();
+    /// The files in the data directory that are not PostgreSQL's, by their paths in it. A link or an unreadable folder counts as a file.
+    fn other_files(&self) -> Vec<PathBuf> {
+        let (mut open, mut files) = (self.files(|file| !self.is_of_postgres(file)), Vec::new());
         while let Some(file) = open.pop() {
-            let Ok(found) = file.symlink_metadata() else { continue };
-            if found.is_dir() && fs::read_dir(&file).is_ok() {
-                let is_apart =
-                    |one: &PathBuf| self.places.tablespaces.values().any(|location| location == one);
-                open.extend(entries(&file).into_iter().filter(|one| !is_apart(one)));
+            if self.places.tablespaces.values().any(|location| *location == file) {
+                continue;
+            }
+            if !file.is_symlink() && fs::read_dir(&file).is_ok() {
+                open.extend(entries(&file));
             } else {
-                let bytes = if found.is_file() { found.len() } else { 0 };
-                files.extend(file.strip_prefix(data).ok().map(|inside| (inside.to_owned(), bytes)));
+                files.extend(file.strip_prefix(&self.places.data).map(Path::to_owned));
             }
         }
         files
     }
 
+    fn other_files_in_wal(&self) -> Vec<PathBuf> {
+        let mut files = entries(&self.places.data.join(WAL));
+        files.retain(|file| !is_of_wal(name(file)) && name(file) != NEW);
+        files
+    }
+
     /// A file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on the primary.
-    /// `is_on_primary` says whether the primary's data directory has a file with this path and this size.
-    pub(super) fn foreign_file(&self, mut is_on_primary: impl FnMut(&Path, u64) -> bool) -> Option<PathBuf> {
+    /// `is_on_primary` says whether the primary has the same content at this path in its data directory.
+    pub(super) fn foreign_file(&self, mut is_on_primary: impl FnMut(&Path) -> bool) -> Option<PathBuf> {
         let data = &self.places.data;
-        let others = self.other_files().into_iter().filter(|(file, bytes)| !is_on_primary(file, *bytes));
+        let others = self.other_files().into_iter().filter(|file| !is_on_primary(file));
         let lost = Some(data.join(LOST_AND_FOUND)).filter(|folder| folder.exists());
-        let in_data = lost.into_iter().chain(others.map(|(file, _)| data.join(file)));
-        let in_wal =
-            self.wal_apart().into_iter().flat_map(|wal| entries(&wal)).filter(|file| !is_of_wal(name(file)));
+        let in_data = lost.into_iter().chain(others.map(|file| data.join(file)));
+        let in_wal = self.other_files_in_wal();
         let in_locations = self.places.tablespaces.values().flat_map(|location| {
             let own = self.cluster.tablespace_folders(location);
             entries(location).into_iter().filter(move |file| !own.contains(file))
@@ -171,18 +169,15 @@ impl<'a> OldCopy<'a> {
         in_data.chain(in_wal).chain(in_locations).find(|file| name(file) != NEW)
     }
 
-    /// The files that are not PostgreSQL's, and that the `new` copy would replace with another content. The paths are within the data.
-    pub(super) fn in_the_way(&self, new: &Path) -> Vec<PathBuf> {
-        let differs = |file: &PathBuf| {
-            let mut compare = Command::new("cmp");
-            compare.args(["--silent", "--"]).arg(self.places.data.join(file)).arg(new.join(file));
-            program::succeeds(&mut compare, TimeLimit::Unlimited).is_err()
-        };
-        let is_taken = |file: &PathBuf| {
-            new.join(file).symlink_metadata().is_ok()
-                || file.ancestors().any(|above| new.join(above).is_file())
-        };
-        self.other_files().into_keys().filter(is_taken).filter(differs).collect()
+    /// Takes out of the `new` copy whatever would replace a file of this host that is not PostgreSQL's.
+    pub(super) fn spare_other_files(&self, new: &Path) -> Result<(), String> {
+        for file in self.other_files() {
+            let is_in_the_way = |path: &&Path| *path == file || new.join(path).is_file();
+            if let Some(path) = file.ancestors().filter(is_in_the_way).last().map(|path| new.join(path)) {
+                Private.remove_all(&path).map_err(at(&path))?;
+            }
+        }
+        Ok(())
     }
 
     /// SAFE-14: deletes the files of PostgreSQL. Its log stays unless the `new` copy brings one.
@@ -246,7 +241,7 @@ impl<'a> OldCopy<'a> {
     fn files(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
         let is_own = |file: &PathBuf| ![NEW, LOST_AND_FOUND].contains(&name(file));
         let content = |file: PathBuf| match name(&file) {
-            WAL if self.wal_apart().is_some() => {
+            WAL if self.wal_apart().is_some() || !self.other_files_in_wal().is_empty() => {
                 entries(&file).into_iter().filter(|file| is_of_wal(name(file))).collect()
             }
             _ if is_mount_point(&file) => entries(&file).into_iter().filter(is_own).collect(),
@@ -277,7 +272,15 @@ pub(super) fn move_in(
         entries(from).iter().try_for_each(|file| move_file(file, &to.join(name(file))))?;
         sync_folder(&to)
     };
-    entries(new).into_iter().filter(is_wanted).try_for_each(|file| one(&file))?;
+    for file in entries(new).into_iter().filter(is_wanted) {
+        match one(&file) {
+            // An administrator's folder may belong to root. PostgreSQL does without its files, which the primary still has.
+            Err(why) if !OF_POSTGRES.contains(&name(&file)) => {
+                eprintln!("the new copy lacks a file of the primary: {why}")
+            }
+            moved => moved?,
+        }
+    }
     sync_folder(data)?;
     before_last()?;
     one(&new.join(GLOBAL))?;
@@ -371,25 +374,29 @@ mod tests {
             "new",
             &["PG_VERSION", "global/pg_control", "base/1/5", "lost+found/#12", "dumps/nightly.sql"],
         );
-        [&data, &new].iter().for_each(|folder| write(folder, "equal", &["dumps/old.sql"]));
+        write(&new, "new", &["dumps/weekly.sql"]);
         write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
         symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
         let old = OldCopy::find(&cluster, &data).unwrap();
-        assert!(old.foreign_file(|_, _| true).is_some());
-        assert_eq!(old.in_the_way(&new), [Path::new("dumps/nightly.sql")]);
+        assert!(old.foreign_file(|_| true).is_some());
+        old.spare_other_files(&new).unwrap();
         old.remove(&Outdated::for_tests(), &new).unwrap();
         // A crash before the last step leaves no control file.
         assert!(move_in(&new, &data, || Err("crash".to_owned())).is_err() && !data.join(GLOBAL).exists());
         move_in(&new, &data, || Ok(())).unwrap();
         assert!(data.join(WAL).is_symlink());
         assert_eq!(
-            ["data/global/pg_control", "data/base/1/5", &format!("wal/{SEGMENT}")].map(read),
-            ["new"; 3]
+            ["data/global/pg_control", "data/base/1/5", "data/dumps/weekly.sql", &format!("wal/{SEGMENT}")]
+                .map(read),
+            ["new"; 4]
         );
         assert_eq!(["data/base/1/2", "fast/PG_15_1/1/3", "wal/00000002.history"].map(read), [""; 3]);
         assert_eq!(
-            (OF_OTHERS.map(read), ["data/dump.sql", "data/dumps/own.sql"].map(read)),
-            (["other"; 4].map(str::to_owned), ["other"; 2].map(str::to_owned))
+            (
+                OF_OTHERS.map(read),
+                ["data/dump.sql", "data/dumps/own.sql", "data/dumps/nightly.sql"].map(read)
+            ),
+            (["other"; 4].map(str::to_owned), ["other"; 3].map(str::to_owned))
         );
     }
 
@@ -399,17 +406,25 @@ mod tests {
         write(
             data.path(),
             "",
-            &["PG_VERSION", "base/1/2", "log/today", COPY_FILE, ".palisade-new-7-0", "palisade-new/base"],
+            &[
+                "PG_VERSION",
+                "base/1/2",
+                "pg_wal/00000002.history",
+                COPY_FILE,
+                ".palisade-new-7-0",
+                "palisade-new/base",
+            ],
         );
-        let on_primary = |file: &Path, bytes| file == "dumps/nightly.sql" && bytes == 3;
+        let on_primary = |file: &Path| file == "dumps/nightly.sql";
         let foreign = || OldCopy::find(&cluster, data.path()).unwrap().foreign_file(on_primary);
-        for (text, file, is_foreign) in [
-            ("abc", "dumps/nightly.sql", false),
-            ("abcd", "dumps/nightly.sql", true),
-            ("abc", "dumps/own.sql", true),
-            ("", "dump.sql", true),
+        for (file, is_foreign) in [
+            ("dumps/nightly.sql", false),
+            ("dumps/own.sql", true),
+            ("dump.sql", true),
+            ("log/audit.csv", true),
+            ("pg_wal/notes", true),
         ] {
-            write(data.path(), text, &[file]);
+            write(data.path(), "", &[file]);
             assert_eq!(foreign(), is_foreign.then(|| data.path().join(file)), "{file}");
             palisade_testing::remove_file(data.path().join(file)).unwrap();
         }

@@ -1,6 +1,7 @@
 //! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
 
 use std::fs;
+use std::io::Read as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
+use ring::digest::{SHA256, digest};
 
 use super::full_copy::{self, copy_all, make_aside};
 use super::old_copy::OldCopy;
@@ -32,6 +34,8 @@ pub(super) enum Old {
 
 /// The longest `checkpoint_timeout` of PostgreSQL.
 const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
+/// A file is compared with the primary's in such pieces (SAFE-12).
+const PIECE_BYTES: u64 = 16 << 20;
 
 /// A copy was made anew.
 pub(super) struct Done {
@@ -87,8 +91,7 @@ pub(super) fn reinitialise(
     let start = start_there(server, settings, &address)?;
     let rewound = match old {
         Old::Rewind if control.exists() && !full_copy::is_needed(server) => {
-            let is_on_primary =
-                |file: &Path, bytes| size_there(server, settings, &address, file) == Some(bytes);
+            let is_on_primary = |file: &Path| is_same_there(server, settings, &address, file) == Some(true);
             match OldCopy::find(&server.cluster, &server.data)?.foreign_file(is_on_primary) {
                 Some(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
                 None => {
@@ -121,11 +124,28 @@ pub(super) fn reinitialise(
     Ok((done, source))
 }
 
-/// The size of a file in the primary's data directory. The role of the copies may run this function for `pg_rewind`.
-fn size_there(server: &Server, settings: &CopySettings, address: &str, file: &Path) -> Option<u64> {
-    let file = postgres_protocol::escape::escape_literal(file.to_str()?);
-    let query = format!("select (pg_stat_file({file}, true)).size");
-    ask_there::<Option<i64>>(server, settings, address, &query).ok()??.try_into().ok()
+/// Whether a file in the data directory has the same content on the primary. The role of the copies may read it there, for `pg_rewind`.
+fn is_same_there(server: &Server, settings: &CopySettings, address: &str, file: &Path) -> Option<bool> {
+    let (name, path) = (postgres_protocol::escape::escape_literal(file.to_str()?), server.data.join(file));
+    let own = path
+        .symlink_metadata()
+        .ok()
+        .filter(|found| found.is_file())
+        .and_then(|_| fs::File::open(path).ok())?;
+    for offset in (0..).map(|number| number * PIECE_BYTES) {
+        let mut piece = Vec::new();
+        let bytes = (&own).take(PIECE_BYTES).read_to_end(&mut piece).ok()?;
+        let query = format!("select sha256(pg_read_binary_file({name}, {offset}, {PIECE_BYTES}, true))");
+        if ask_there::<Option<Vec<u8>>>(server, settings, address, &query).ok()??
+            != digest(&SHA256, &piece).as_ref()
+        {
+            return Some(false);
+        }
+        if (bytes as u64) < PIECE_BYTES {
+            break;
+        }
+    }
+    Some(true)
 }
 
 /// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that

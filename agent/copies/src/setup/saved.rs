@@ -1,4 +1,4 @@
-//! The configuration of a cluster from before `palisade copy setup`. It is on the disk, so that an operator has it if the command is killed.
+//! The configuration of a cluster from before `palisade copy setup`. It stays, because the setup replaces the files of each standby.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -86,8 +86,7 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
     forget(cluster)
 }
 
-/// Deletes the saved configuration.
-pub fn forget(cluster: &Cluster) -> Result<(), String> {
+fn forget(cluster: &Cluster) -> Result<(), String> {
     let saved = folder(cluster);
     Private.remove_all(&saved).map_err(at(&saved))
 }

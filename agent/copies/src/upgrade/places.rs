@@ -9,7 +9,7 @@ use nix::sys::statvfs::statvfs;
 use palisade_client::copies::COPY_FILE;
 use palisade_client::size;
 use palisade_os::destroy::Owner;
-use palisade_postgres::{Cluster, bytes_in};
+use palisade_postgres::{Cluster, bytes_in, is_used};
 use serde::{Deserialize, Serialize};
 
 use super::at;
@@ -100,12 +100,20 @@ impl Places {
         fs::write(&mark, "").map_err(at(&mark))
     }
 
-    /// SAFE-14: fails if a cluster that an administrator has made and used has taken the place of the one that the upgrade has made.
-    pub(super) fn claim<'a>(&'a self, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
+    /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
+    pub(super) fn claim<'a>(&'a self, old: &Cluster, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
         let has = |name: &str| self.data.join(name).exists();
-        if has("postmaster.opts") && !has(MARK) && !has(COPY_FILE) {
+        let is_marked = has(MARK) || has(COPY_FILE);
+        // The upgrade may have been interrupted before the mark, or have copied a setting that still names the previous data.
+        let has_content = || has("postmaster.opts") || has("backup_label") || is_used(&self.data);
+        let is_elsewhere =
+            |data: PathBuf| data != self.data && old.data().is_ok_and(|previous| previous != data);
+        if (!is_marked && has_content())
+            || new.setting("data_directory").is_ok_and(|data| is_elsewhere(data.into()))
+            || self.wal.iter().any(|wal| new.other_in(wal).is_some())
+        {
             return Err(format!(
-                "PostgreSQL {new} in {} lacks the mark of this upgrade, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`",
+                "PostgreSQL {new} or its folder {} is not the one that this upgrade has made, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`, and remove that folder",
                 self.data.display(),
                 new.version,
                 new.name
@@ -207,18 +215,23 @@ mod tests {
 
     #[test]
     fn safe_14_a_cluster_that_has_run_without_the_mark_is_not_ours() {
-        let new = "17/test".parse().unwrap();
+        let (old, new) = ("15/test".parse().unwrap(), "17/test".parse().unwrap());
         for (files, is_ours) in [
             (&["PG_VERSION"][..], true),
             (&["postmaster.opts", MARK], true),
             (&["postmaster.opts", COPY_FILE], true),
             (&["postmaster.opts", "PG_VERSION"], false),
+            (&["backup_label", "PG_VERSION"], false),
         ] {
             let disk = tempfile::tempdir().unwrap();
             let places = Places { data: disk.path().join("main"), wal: None };
             fs::create_dir(&places.data).unwrap();
             files.iter().for_each(|file| fs::write(places.data.join(file), "").unwrap());
-            assert_eq!(places.claim(&new).and_then(|own| own.remove_data()).is_ok(), is_ours, "{files:?}");
+            assert_eq!(
+                places.claim(&old, &new).and_then(|own| own.remove_data()).is_ok(),
+                is_ours,
+                "{files:?}"
+            );
             assert_eq!(places.data.exists(), !is_ours);
         }
     }

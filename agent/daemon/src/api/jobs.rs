@@ -66,20 +66,11 @@ pub(super) async fn lacks(plan: &str) -> MissingRequirements {
         .unwrap_or_else(|why| MissingRequirements { missing: vec![why] })
 }
 
-/// The backups that this host is making. Without `palisade-jobs`, it makes none.
-pub(super) async fn saving() -> Result<RunningBackups, String> {
-    running_backups(answer(&JobsRequest::Saving).await)
-}
-
-fn running_backups(answer: io::Result<RunningBackups>) -> Result<RunningBackups, String> {
-    match answer {
-        Err(error) if is_stopped(&error) => Ok(RunningBackups::default()),
-        answer => answer.map_err(|error| {
-            format!(
-                "palisade-jobs did not say which backups run ({error}). See `journalctl -u palisade-jobs`"
-            )
-        }),
-    }
+/// The backups that this host is making. Their locks tell, because a backup goes on while `palisade-jobs` is stopped.
+pub(super) fn saving() -> Result<RunningBackups, String> {
+    let jobs = palisade_client::jobs::saving();
+    jobs.map(|jobs| RunningBackups { jobs })
+        .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
 }
 
 /// A step of `palisade push`. The agent's unit cannot change the configuration, and `palisade-jobs` decides whether another host may.
@@ -131,16 +122,4 @@ async fn exchange(request: &JobsRequest) -> io::Result<Vec<u8>> {
     let mut answer = Vec::new();
     send(request).await?.take(ANSWER_MAX).read_to_end(&mut answer).await?;
     Ok(answer)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_scheduler_that_is_silent_may_be_making_a_backup() {
-        let after = |kind: io::ErrorKind| running_backups(Err(kind.into())).map(|answer| answer.jobs);
-        assert_eq!(after(io::ErrorKind::ConnectionRefused), Ok(Vec::new()));
-        assert!(after(io::ErrorKind::TimedOut).is_err() && after(io::ErrorKind::UnexpectedEof).is_err());
-    }
 }

@@ -242,7 +242,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
         LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
-        SAVING => match jobs::saving().await {
+        SAVING => match jobs::saving() {
             Ok(backups) => Ok(json(StatusCode::OK, &backups)),
             Err(why) => Err(Refusal(StatusCode::BAD_GATEWAY, why)),
         },

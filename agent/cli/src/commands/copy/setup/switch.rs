@@ -52,9 +52,6 @@ pub(super) fn switch(
     });
     // If the agents had the part before, they go on with these files.
     let Some(failure) = switched.as_ref().err().filter(|_| !plan.was_copied) else {
-        copies.all().for_each(|host| {
-            drop(copies.hosts.ask(host, &tasks::forget_database_configuration(&plan.database)))
-        });
         return switched;
     };
     eprintln!("The setup has failed, and everything is put back as it was");
