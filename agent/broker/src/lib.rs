@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+pub use access::Access;
 use palisade_core::config::Broker;
 use palisade_mqtt::{Connection, Event, TooLarge};
 use palisade_proto::broker::BrokerError;
@@ -19,8 +20,6 @@ use rumqttc::{
     mqttbytes,
 };
 use tokio::sync::mpsc;
-
-pub use access::Access;
 
 /// The longest wait, for a broker that has been away for half a minute.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);

@@ -6,8 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, Progress};
-use palisade_client::size;
-use palisade_client::{SOCKET, Status};
+use palisade_client::{SOCKET, Status, size};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::start::{start, unit};

@@ -228,8 +228,9 @@ pub(crate) fn replace(path: &Path, secret: &[u8]) -> Result<(), Failure> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use super::*;
     use palisade_agent::testing::TempDir;
+
+    use super::*;
 
     #[test]
     fn only_files_beside_the_configuration_are_replaced() {

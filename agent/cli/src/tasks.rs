@@ -7,6 +7,7 @@ mod named;
 
 use std::path::Path;
 
+pub(crate) use named::*;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
@@ -15,7 +16,6 @@ use crate::hosts::PALISADE;
 use crate::parcel::{self, Packed};
 use crate::report::{self, File};
 use crate::staged::Staged;
-pub(crate) use named::*;
 
 /// A task whose answer is an `A`.
 pub(crate) struct Task<A> {

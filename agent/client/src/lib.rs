@@ -30,13 +30,12 @@ pub mod verdict;
 pub mod versions;
 mod words;
 
-use serde::{Deserialize, Serialize};
-
 pub use absent::{NO_UNIT, has_unit, is_set_up};
 pub use ask::{ClientError, Response, ask, is_absent, parse, request};
 pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG;
 pub use restore_point::RestorePoint;
+use serde::{Deserialize, Serialize};
 pub use words::{all_of, command_line, one_line, plain, seconds, size, span};
 
 /// The socket on which the agent listens.

@@ -23,32 +23,30 @@ mod written;
 
 use std::ops::Deref;
 
-use palisade_ladder::{DeviceId, Effect, PlannedDevice};
-use palisade_proto::{Duration, HostId};
-use toml::de::ValueDeserializer;
-
-use crate::canonical::Canonical;
-use crate::error::ConfigError;
-use crate::setting::Setting;
-use kind::{Clash, Kind, Pair};
-use written::At;
-
 pub use agent::FenceAgent;
 pub use haproxy::{HaProxy, HaProxySocket};
 pub use hypervisor::{Hypervisor, HypervisorTransport};
 pub use ipmi::{CipherSuite, Ipmi, Privilege};
 pub use kind::{Advice, Facts};
+use kind::{Clash, Kind, Pair};
 pub use lun::{Lun, LunTarget};
 pub use nft::Nft;
+use palisade_ladder::{DeviceId, Effect, PlannedDevice};
+use palisade_proto::{Duration, HostId};
 pub use plug::{Plug, PlugModel};
+pub(crate) use read::DEVICES_MAX;
 pub use redfish::{Redfish, RedfishAuth, Tls};
 pub use route::Route;
 pub use scsi::Scsi;
 pub use ssh::Ssh;
 pub use switch::{SnmpAuth, SnmpLogin, Switch, SwitchPort};
-
-pub(crate) use read::DEVICES_MAX;
+use toml::de::ValueDeserializer;
+use written::At;
 pub(crate) use written::{RawDevice, SETTINGS, TABLE};
+
+use crate::canonical::Canonical;
+use crate::error::ConfigError;
+use crate::setting::Setting;
 
 /// One device that can fence one host.
 #[derive(Clone, Debug, PartialEq, Eq)]

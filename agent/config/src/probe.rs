@@ -23,21 +23,19 @@ mod tcp;
 mod unit;
 mod upsc;
 
+pub(crate) use check::CHECK;
 use palisade_proto::{Duration, HostId};
+use read::At;
+pub(crate) use read::{Has, PROBES_MAX, RawProbe, SETTINGS, TABLE};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+pub use upsc::UpsStatus;
 
 use crate::error::ConfigError;
 use crate::health::{Health, Level, Policy};
 use crate::host::Host;
 use crate::sample::{Finding, Sample, Verdict};
 use crate::setting::Setting;
-use read::At;
-
-pub(crate) use check::CHECK;
-pub(crate) use read::PROBES_MAX;
-pub(crate) use read::{Has, RawProbe, SETTINGS, TABLE};
-pub use upsc::UpsStatus;
 
 /// A kind: its settings, how they are read and checked, and what a sample means.
 pub(crate) trait Kind: Sized {

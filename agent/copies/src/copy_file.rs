@@ -22,7 +22,8 @@ pub(crate) struct CopyFile {
     pub(crate) state: CopyState,
     /// The files are complete, so the data program can start and read the rest of its log. A copy that is being made is not.
     pub(crate) is_made: bool,
-    pub(crate) register: SyncSet,
+    #[serde(rename = "register")]
+    pub(crate) sync_set: SyncSet,
 }
 
 /// Owns the file with this name in a folder of data, also if it is damaged.
@@ -35,13 +36,13 @@ impl Owner for OwnCopyFile {
 }
 
 impl CopyFile {
-    pub(crate) fn new(host: HostId, state: CopyState, register: SyncSet) -> Self {
-        Self { host, state, is_made: state == CopyState::Usable, register }
+    pub(crate) fn new(host: HostId, state: CopyState, sync_set: SyncSet) -> Self {
+        Self { host, state, is_made: state == CopyState::Usable, sync_set }
     }
 
     /// The data on this host is the origin of all copies.
     pub(crate) fn origin(host: HostId) -> Self {
-        // No life has this name: the register counts until the host becomes the primary.
+        // No life has this name: the sync set counts until the host becomes the primary.
         let origin = Incarnation { host, life: LifeName([0; 8]) };
         let complete = [origin].into_iter().collect();
         Self::new(host, CopyState::Usable, SyncSet { term: 1, complete, ..SyncSet::default() })
@@ -76,7 +77,7 @@ impl CopyFile {
     }
 
     pub(crate) fn report(&self) -> CopyReport {
-        CopyReport::Found { state: self.state, register: self.register.clone() }
+        CopyReport::Found { state: self.state, sync_set: self.sync_set.clone() }
     }
 }
 

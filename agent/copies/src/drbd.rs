@@ -20,15 +20,15 @@ use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_drbd::{Connection, Disk, State};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::HostId;
+use peer::{Answer, Peer};
+use promotion::Promotion;
+use resource::Resource;
 
 use crate::copy_file::CopyFile;
 use crate::files::write_if_changed;
 use crate::keeper::{POLL_INTERVAL, Store};
 use crate::link::Agent;
 use crate::pause;
-use peer::{Answer, Peer};
-use promotion::Promotion;
-use resource::Resource;
 
 /// How often a state is reported that has not changed, because a new agent does not know it.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub(crate) struct Drbd {
     asked_to_wait: Option<u64>,
     catching_up: Option<(HostId, u64)>,
     promotion: Option<Promotion>,
-    /// The last register accepts a loss of writes that the one before it did not accept.
+    /// The last sync set accepts a loss of writes that the one before it did not accept.
     accepts_loss: bool,
     following: Option<HostId>,
     /// The disk went away while the writes went on.
@@ -287,15 +287,15 @@ impl Store for Drbd {
     fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
         self.next_full_look = Instant::now();
         match order {
-            CopyOrder::Store(register) => {
+            CopyOrder::Store(sync_set) => {
                 let file = self.file()?;
-                let is_new = |loss| !file.register.losses.contains(loss);
-                self.accepts_loss = register.losses.iter().any(is_new);
-                if register.by.is_some_and(|by| by.host == file.host) {
+                let is_new = |loss| !file.sync_set.losses.contains(loss);
+                self.accepts_loss = sync_set.losses.iter().any(is_new);
+                if sync_set.by.is_some_and(|by| by.host == file.host) {
                     self.forget_following()?;
                 }
-                self.write(&CopyFile { register: register.clone(), ..file })?;
-                agent.report(CopyReport::Stored(register));
+                self.write(&CopyFile { sync_set: sync_set.clone(), ..file })?;
+                agent.report(CopyReport::Stored(sync_set));
             }
             CopyOrder::WaitFor { hosts, order } => {
                 let is_primary = self.is_primary();

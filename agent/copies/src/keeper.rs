@@ -103,7 +103,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
     let mut said = String::new();
     let mut told = CopyDetails::default();
     let mut promotion = None;
-    // Such as a register for which the disk had no room.
+    // Such as a sync set for which the disk had no room.
     let mut failed: Vec<CopyOrder> = Vec::new();
     let mut next_attempt = Instant::now();
     let mut is_to_end = false;

@@ -20,14 +20,13 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use keeper::Store;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_core::config::part::OwnCopy;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::wait::pause;
 use palisade_proto::HostId;
-
-use keeper::Store;
 
 /// The exit status of `status` for data that accepts no writes on this host (Linux Standard Base).
 const STOPPED: u8 = 3;

@@ -16,11 +16,11 @@ use palisade_core::config::part::OwnCopy;
 use palisade_os::program::Running;
 use palisade_proto::HostId;
 use palisade_proto::copies::{CopyState, SyncSet};
+use program::Environment;
 
 use crate::copy_file::CopyFile;
 use crate::keeper::Store;
 use crate::link::Agent;
-use program::Environment;
 
 /// How often `state` runs.
 const ASK: Duration = Duration::from_secs(1);
@@ -141,7 +141,7 @@ impl ScriptedCopy {
     fn start_follow(&mut self, primary: HostId, agent: &Agent) -> Result<(), String> {
         self.next_follow = Instant::now() + RETRY_DELAY;
         let file = self.file()?;
-        let was_primary = file.register.by.is_some_and(|by| by.host == file.host);
+        let was_primary = file.sync_set.by.is_some_and(|by| by.host == file.host);
         if !self.may_replace && (was_primary || file.state != CopyState::Usable) {
             // It may have writes that the new primary lacks, or have nothing to do with that primary's data.
             "waits until the data on this host may be replaced".clone_into(&mut self.details.does);
@@ -155,7 +155,7 @@ impl ScriptedCopy {
         environment.insert("PALISADE_PRIMARY_ADDRESS", there.address.to_string());
         environment.insert("PALISADE_REPLACE", if self.may_replace { "yes" } else { "" }.to_owned());
         // Each attempt uses one name, so that a copy that fails often does not fill the disk.
-        let old = if self.keeps_old { format!("old-{}", file.register.term) } else { String::new() };
+        let old = if self.keeps_old { format!("old-{}", file.sync_set.term) } else { String::new() };
         environment.insert("PALISADE_KEEP_AS", old);
         let does = format!("copies from {}", there.name);
         let pid = self.follow.insert(program::start(&self.programs.follow, &environment)?).id();
@@ -308,10 +308,10 @@ impl Store for ScriptedCopy {
 
     fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
         match order {
-            CopyOrder::Store(register) => {
+            CopyOrder::Store(sync_set) => {
                 let file = self.file()?;
-                self.write(&CopyFile { register: register.clone(), ..file }, agent)?;
-                agent.report(CopyReport::Stored(register));
+                self.write(&CopyFile { sync_set: sync_set.clone(), ..file }, agent)?;
+                agent.report(CopyReport::Stored(sync_set));
             }
             CopyOrder::WaitFor { hosts, order } if hosts.is_empty() => agent.report(CopyReport::Waits(order)),
             CopyOrder::WaitFor { .. } => {
@@ -339,7 +339,7 @@ impl Store for ScriptedCopy {
             }
             CopyOrder::Reinitialise { keeps_old, .. } if std::mem::take(&mut self.asks_to_reinitialise) => {
                 self.found = None;
-                // The register stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
+                // The sync set stays until the copy is complete: it tells that this host has writes of its own, also after a restart.
                 let file = self.file()?;
                 if self.folder().is_dir() {
                     self.write(&CopyFile { state: CopyState::Partial, is_made: false, ..file }, agent)?;

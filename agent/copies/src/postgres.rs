@@ -29,18 +29,14 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
+use guard::Guard;
+use monitor::Monitor;
 use palisade_client::copies::{CopyDetails, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_postgres::State;
 use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
 use palisade_proto::copies::CopyState;
-
-use crate::copy_file::CopyFile;
-use crate::keeper::Store;
-use crate::link::Agent;
-use guard::Guard;
-use monitor::Monitor;
 use primary::Primary;
 use probe::Health;
 use problems::{Problem, Problems};
@@ -50,6 +46,10 @@ use session::Session;
 use settings::WaitsFor;
 use standby::Standby;
 use upkeep::Upkeep;
+
+use crate::copy_file::CopyFile;
+use crate::keeper::Store;
+use crate::link::Agent;
 
 /// How often a standby is looked at, which nobody waits for.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -342,10 +342,10 @@ impl Store for Postgres {
     fn obey(&mut self, order: CopyOrder, agent: &Agent) -> Result<(), String> {
         let settings = self.settings()?.clone();
         match order {
-            CopyOrder::Store(register) => {
+            CopyOrder::Store(sync_set) => {
                 let file = self.file(settings.me)?;
-                CopyFile { register: register.clone(), ..file }.write(&self.server.data)?;
-                agent.report(CopyReport::Stored(register));
+                CopyFile { sync_set: sync_set.clone(), ..file }.write(&self.server.data)?;
+                agent.report(CopyReport::Stored(sync_set));
             }
             CopyOrder::WaitFor { hosts, order } => {
                 self.waits_for = Some(hosts.clone());
@@ -372,7 +372,7 @@ impl Store for Postgres {
                     let file = self.file(settings.me)?;
                     // With three copies, a standby may have received more than the one that has taken over.
                     let may_be_ahead =
-                        file.register.by.is_some_and(|by| by.host == settings.me) || settings.hosts.len() > 2;
+                        file.sync_set.by.is_some_and(|by| by.host == settings.me) || settings.hosts.len() > 2;
                     self.server.follow(&settings, host, may_be_ahead && file.state == CopyState::Usable)?;
                     self.next_look = Instant::now();
                 }

@@ -10,15 +10,14 @@ mod saved;
 use std::fs;
 use std::process::Command;
 
-use palisade_os::file::at;
-use palisade_os::program::{self, Output, TimeLimit};
-use palisade_postgres::Cluster;
-use palisade_postgres::files::START_FILE;
-
 pub use facts::DatabaseFacts;
 pub use files::{configuration, prepare, receive};
 pub use needs::{Findings, Folder, Needs};
 pub use origin::{Origin, examine};
+use palisade_os::file::at;
+use palisade_os::program::{self, Output, TimeLimit};
+use palisade_postgres::Cluster;
+use palisade_postgres::files::START_FILE;
 pub use port::Route;
 pub use saved::{put_back, save};
 

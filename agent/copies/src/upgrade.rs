@@ -11,6 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use data::analyze;
 use palisade_client::format::UPGRADE;
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives, at};
@@ -18,10 +19,8 @@ use palisade_os::wait;
 use palisade_postgres::files::ServerMarks;
 use palisade_postgres::{Cluster, OWNER};
 use palisade_proto::HostId;
-use serde::{Deserialize, Serialize};
-
-pub use data::analyze;
 use places::Places;
+use serde::{Deserialize, Serialize};
 
 /// It has a file for each workload.
 const RECORDS: &str = "/var/lib/palisade/upgrades";

@@ -3,10 +3,9 @@
 //! Decides: whether a version replaces the one that is there. Never: what a note means, or when it is passed on to another host. Every call
 //! waits for the disk.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use palisade_client::format::{NOTE, Unreadable};
 use palisade_client::notes::{Note, NoteHead, Stored};

@@ -6,7 +6,8 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -186,12 +187,13 @@ impl fmt::Display for StopKind {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::{TempDir, run};
     use std::fs;
     use std::io::{Read, Write};
     use std::os::fd::AsFd;
     use std::process::Command;
+
+    use super::*;
+    use crate::testing::{TempDir, run};
 
     #[test]
     fn without_systemd_nothing_is_said_and_an_end_is_a_stop() {

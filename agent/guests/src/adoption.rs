@@ -7,6 +7,7 @@ use std::sync::Arc;
 use palisade_client::guests::{Guest, is_volume};
 use palisade_core::guest::StatePlace;
 use palisade_libvirt::DomainRef;
+use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +16,6 @@ use crate::libvirt::{self, Domain};
 use crate::needs::Host;
 use crate::state::{FILE, LocalGuestState};
 use crate::{at, unique};
-use palisade_libvirt::definition::Definition;
 
 /// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
 const MARK: &str = ".palisade-shared-";

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::guests::Guest;
 use palisade_core::guest::StatePlace;
+use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::Owner;
 
 use crate::images::{self, Image};
@@ -18,7 +19,6 @@ use crate::libvirt::{self, Domain};
 use crate::needs::Host;
 use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State, boot};
 use crate::unique;
-use palisade_libvirt::definition::Definition;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
 const TURNS_MAX: usize = 8;

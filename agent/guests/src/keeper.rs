@@ -13,16 +13,16 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use cluster::Cluster;
+use guest::{GuestThread, Message};
 use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
 use palisade_core::guest::GuestReading;
 use palisade_os::wait;
+use watches::Watches;
 
 use crate::custody::Custody;
 use crate::needs::Host;
 use crate::state::Reader;
-use cluster::Cluster;
-use guest::{GuestThread, Message};
-use watches::Watches;
 
 /// How often the agent is asked where the guests run, and the memory is measured.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

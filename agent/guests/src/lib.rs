@@ -17,10 +17,9 @@ mod state;
 
 use std::process::Command;
 
+pub use keeper::run;
 use palisade_os::file::at;
 use palisade_os::program::{self, TimeLimit};
-
-pub use keeper::run;
 
 /// Runs a program of LVM or DRBD, and returns its output.
 fn tool(program: &str, words: &[&str]) -> Result<String, String> {

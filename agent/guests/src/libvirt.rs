@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_libvirt::definition::Definition;
 use palisade_libvirt::{DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::at;
-use palisade_libvirt::definition::Definition;
 
 pub(crate) const DEFINITIONS: &str = "/etc/libvirt/qemu";
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";

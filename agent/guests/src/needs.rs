@@ -8,11 +8,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::net::if_::if_nametoindex;
+use palisade_libvirt::definition::{Definition, Disk, Need, Source};
 use roxmltree::Document;
 
 use crate::images::Image;
 use crate::libvirt::{self, Failure, virsh};
-use palisade_libvirt::definition::{Definition, Disk, Need, Source};
 
 /// For so long an answer of libvirt is used for all guests. A refusal is asked again sooner, so that a repair counts soon.
 const ANSWER_LASTS: Duration = Duration::from_secs(30);

@@ -13,15 +13,15 @@ use std::time::SystemTime;
 use palisade_client::format::GUEST_STATE;
 use palisade_client::guests::is_volume;
 use palisade_core::guest::StatePlace;
+use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
+pub(crate) use volume::is_standby;
 
 use crate::at;
 use crate::images::Stamp;
 use crate::libvirt::Snapshot;
-use palisade_libvirt::definition::Definition;
-pub(crate) use volume::is_standby;
 
 /// The folder beside the disks, which has a folder for each guest.
 pub(crate) const BESIDE_DISKS: &str = ".palisade";

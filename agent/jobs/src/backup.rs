@@ -31,22 +31,21 @@ mod watch;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use palisade_client::Status;
-use palisade_client::jobs::JobFiles;
-use palisade_client::size;
-use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
-
-use crate::job::{Job, Stopped, Succeeded};
-use crate::secrets::CREDENTIALS;
-use crate::trouble::Trouble;
 pub use adopt::Adoption;
 pub use choice::Which;
 use database::Database;
 use ledger::Ledger;
 pub use owner::{Maker, Owner};
+use palisade_client::jobs::JobFiles;
+use palisade_client::{Status, size};
+use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
 use tool::Tool;
 pub use tool::{Fetched, Snapshot};
 pub(crate) use watch::Watch;
+
+use crate::job::{Job, Stopped, Succeeded};
+use crate::secrets::CREDENTIALS;
+use crate::trouble::Trouble;
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";

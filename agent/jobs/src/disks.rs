@@ -2,19 +2,18 @@
 //! and a restore must not fill a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::libc::{major, minor};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
+use palisade_client::size;
 
 use crate::trouble::Trouble;
-use palisade_client::size;
 
 /// A partition on LVM on a RAID on a partition has some; more is a circle.
 const LAYERS_MAX: usize = 16;

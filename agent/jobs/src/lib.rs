@@ -33,13 +33,11 @@ mod trouble;
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use palisade_client::one_line;
-use palisade_client::time;
-use palisade_client::{CONFIG, Status};
+use palisade_client::{CONFIG, Status, time};
 use palisade_core::config::Cluster;
 use palisade_os::file::at;
-
-pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
 pub use run::Run;
 pub use trouble::Trouble;
 

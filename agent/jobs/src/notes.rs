@@ -14,6 +14,8 @@ use palisade_client::routes::{self, AgentError};
 use palisade_client::{SOCKET, Status};
 use palisade_core::record;
 use palisade_os::wait;
+use protocol::{Hosts, members, newer};
+pub(crate) use protocol::{is_gone, lives};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -21,8 +23,6 @@ use serde_json::Value;
 use crate::agent::{self, status};
 use crate::job::RunsHere;
 use crate::time::now_ms;
-use protocol::{Hosts, members, newer};
-pub(crate) use protocol::{is_gone, lives};
 
 /// The content of a note.
 pub(crate) trait Content: Clone + Serialize + DeserializeOwned {

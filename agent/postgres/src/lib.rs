@@ -17,14 +17,13 @@ use std::process::Command;
 use std::str::FromStr;
 use std::{fmt, fs};
 
-use nix::unistd::{User, geteuid};
-use palisade_os::program::{self, TimeLimit};
-use serde::{Deserialize, Serialize};
-
 pub use control::{Control, STANDBY_MINIMUMS, State};
 pub use lsn::Lsn;
+use nix::unistd::{User, geteuid};
+use palisade_os::program::{self, TimeLimit};
 pub use places::{LOST_AND_FOUND, Places, bytes_in, is_mount_point, is_used};
 pub use running::Running;
+use serde::{Deserialize, Serialize};
 
 /// The user who owns the data, and the superuser who logs in without a password.
 pub const OWNER: &str = "postgres";

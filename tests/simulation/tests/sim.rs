@@ -74,7 +74,7 @@ fn seeds_with_copies_lose_nothing() {
         111_854, // The host with the only usable copy is taken out of the configuration.
         173_334, // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one of two complete copies.
         175_892,
-        // A copy is made anew, and its host loses its power before the register is beside it. An old register of another host names it.
+        // A copy is made anew, and its host loses its power before the sync set is beside it. An old sync set of another host names it.
         807_090, 815_636, 867_618, 970_049,
         // A successor is cut off and taken out of the configuration, and the primary's agent restarts.
         1_277_047,

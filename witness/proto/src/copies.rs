@@ -1,6 +1,6 @@
 //! The copies of a workload's data: which of them hold every write that the workload has acknowledged (PROTOCOL, "Copies").
 //!
-//! Decides: which of two registers was written later. Never: which host may start a workload.
+//! Decides: which of two sync sets was written later. Never: which host may start a workload.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use crate::{Duration, HostId, Incarnation, WorkloadId};
 
 /// The most hosts that keep a copy of one workload's data.
 pub const MAX_COPIES: usize = 8;
-/// The most accepted losses that a register names: the last ones.
+/// The most accepted losses that a sync set names: the last ones.
 pub const MAX_LOSSES: usize = 8;
 /// The most workloads of a cluster whose data is copied.
 pub const MAX_COPIED: usize = 128;
@@ -31,7 +31,7 @@ pub struct SyncSet {
     pub by: Option<Incarnation>,
     /// The lives with complete copies, in rising order. `by` is one of them.
     pub complete: Vec<Incarnation, MAX_COPIES>,
-    /// The hosts that may take over from this register with a loss that the configuration accepts (`max_loss`).
+    /// The hosts that may take over from this sync set with a loss that the configuration accepts (`max_loss`).
     #[serde(default)]
     pub successors: Successors,
 }
@@ -60,7 +60,7 @@ impl FromIterator<HostId> for Successors {
 }
 
 impl SyncSet {
-    /// Whether this register was written after `other`. An accepted loss counts more than a term.
+    /// Whether this sync set was written after `other`. An accepted loss counts more than a term.
     #[must_use]
     pub fn is_newer(&self, other: &Self) -> bool {
         if self.losses == other.losses {
@@ -70,7 +70,7 @@ impl SyncSet {
         }
     }
 
-    /// Whether this register knows every accepted loss that `other` names. If neither register knows all losses of the other, two hosts
+    /// Whether this sync set knows every accepted loss that `other` names. If neither sync set knows all losses of the other, two hosts
     /// have written apart from each other, each after a loss was accepted there. Then only an operator can choose.
     #[must_use]
     pub fn knows_losses_of(&self, other: &Self) -> bool {
@@ -86,7 +86,7 @@ impl SyncSet {
         (last + 1) << 32 | random & u64::from(u32::MAX)
     }
 
-    /// This register for a copy whose workload has run twice (PROTOCOL, "Split brain"). By its new loss, no other register replaces it.
+    /// This sync set for a copy whose workload has run twice (PROTOCOL, "Split brain"). By its new loss, no other sync set replaces it.
     #[must_use]
     pub fn disputed(&self, random: u64) -> Self {
         let older = self.losses.iter().skip(usize::from(self.losses.is_full())).copied();
@@ -94,7 +94,7 @@ impl SyncSet {
         Self { losses, version: u64::MAX, ..self.clone() }
     }
 
-    /// Whether no host may go on from this register before an operator has chosen a copy.
+    /// Whether no host may go on from this sync set before an operator has chosen a copy.
     #[must_use]
     pub fn is_disputed(&self) -> bool {
         self.version == u64::MAX
@@ -124,13 +124,14 @@ pub enum CopyState {
 pub struct CopyNotice {
     /// The workload.
     pub workload: WorkloadId,
-    /// The newest register that this life knows.
-    pub register: SyncSet,
+    /// The newest sync set that this life knows.
+    #[serde(rename = "register")]
+    pub sync_set: SyncSet,
     /// The copy on its disk.
     pub state: CopyState,
     /// The copy has every write that was acknowledged this long ago or earlier. `None`: this is not known.
     pub behind: Option<Duration>,
-    /// The sender runs the workload under this register, which all other copies know and which is on the sender's disk.
+    /// The sender runs the workload under this sync set, which all other copies know and which is on the sender's disk.
     pub in_force: bool,
     /// The part of this copy in a live migration.
     #[serde(default)]

@@ -1,6 +1,5 @@
 //! Golden bytes of each wire version, one file a message. They are never edited: other bytes are another version.
 
-use crate::common::{bare, full, name};
 use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
 use palisade_proto::message::{
     AdminOrders, Desired, Echo, Grant, HealthClass, Maintenance, Neighbour, Offs, Placement, Presence,
@@ -12,6 +11,8 @@ use palisade_proto::{
     Ask, AskKind, Drift, Duration, Founding, Heartbeat, HostId, Incarnation, Names, Verdict, WitnessAnswer,
     WorkloadId,
 };
+
+use crate::common::{bare, full, name};
 
 /// The bytes of a golden file: hexadecimal digits, white space between them, `#` starts a comment.
 fn golden(text: &str) -> Vec<u8> {
@@ -90,7 +91,7 @@ fn heartbeats() {
     let neighbour = Heartbeat { neighbour, ..fenced_ago.clone() };
     let copy = CopyNotice {
         workload: WorkloadId(9),
-        register: SyncSet {
+        sync_set: SyncSet {
             losses: [0x0102_0304_0506_0708].into_iter().collect(),
             term: 300,
             version: 2,
@@ -105,7 +106,7 @@ fn heartbeats() {
     };
     let copies = Heartbeat { copies: [copy].into_iter().collect(), ..neighbour.clone() };
     let mut successors = copies.clone();
-    successors.copies[0].register.successors = Successors(0b1000_0011);
+    successors.copies[0].sync_set.successors = Successors(0b1000_0011);
     let mut guests = successors.clone();
     guests.copies[0].migration = CopyMigration::Invites;
     guests.notice_ages =

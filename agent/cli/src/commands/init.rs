@@ -11,8 +11,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+pub(crate) use bmc::redfish::{Shown, certificate};
+pub(crate) use bmc::{Given, Target, misnamed, suite, try_login};
 use clap::Args;
+pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
+use draft::{Draft, DraftWorkload};
 use palisade_core::config::Cluster;
+use sites::GivenSite;
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, print};
@@ -22,14 +27,7 @@ use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG;
 use crate::hosts::{Host, Hosts, Purpose, together};
 use crate::parcel::{self, Made};
-use crate::tasks;
-use crate::this_host;
-use draft::{Draft, DraftWorkload};
-use sites::GivenSite;
-
-pub(crate) use bmc::Given;
-pub(crate) use bmc::{Target, misnamed, redfish::Shown, redfish::certificate, suite, try_login};
-pub(crate) use draft::{Bmc, DraftHost, certificate_file, password_file, quoted};
+use crate::{tasks, this_host};
 
 const KEY: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY: &str = "/etc/palisade/witness.key";

@@ -324,8 +324,9 @@ fn with_new(listed: &[KeyRef], path: &Path) -> String {
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
-    use super::*;
     use palisade_agent::testing::TempDir;
+
+    use super::*;
 
     const NO_CONFIG: &str = "/nonexistent/cluster.toml";
 

@@ -301,8 +301,9 @@ fn release(cluster: &Cluster) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use palisade_agent::testing::TempDir;
+
+    use super::*;
 
     #[test]
     fn a_configuration_is_seen_however_an_editor_has_saved_it() {

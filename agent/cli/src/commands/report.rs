@@ -15,8 +15,7 @@ use crate::command::{Ended, Failure, failed, print};
 use crate::files::{CONFIG, configuration};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::report::{self, File};
-use crate::tasks;
-use crate::{socket, this_host};
+use crate::{socket, tasks, this_host};
 
 /// Write one archive from all hosts for a person who helps you, without keys, passwords and tokens.
 ///

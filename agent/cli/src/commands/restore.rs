@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::SystemTime;
 
 use clap::Args;
+use live::LiveWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
 use palisade_jobs::Run;
@@ -18,7 +19,6 @@ use palisade_jobs::backup::{BackupHere, Fetched, Snapshot, Which};
 use crate::backups::{Backups, by_operator, show_progress};
 use crate::command::{Ended, Failure, failed, print};
 use crate::terminal;
-use live::LiveWorkload;
 
 /// Restore data from a backup. The command shows what it will do, and asks before it changes anything.
 ///

@@ -18,9 +18,7 @@ use crate::commands::status;
 use crate::facts::{have_units, look_at};
 use crate::files::{CONFIG, written};
 use crate::hosts::{Hosts, of_cluster, together};
-use crate::socket;
-use crate::tasks;
-use crate::{fence_paths, terminal};
+use crate::{fence_paths, socket, tasks, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
 const ABOUT: &str = "10 s";

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use files::Folder;
 use palisade_client::tokens::Role;
 use palisade_core::config::Web;
 use palisade_os::destroy::{Content, Owner as _};
@@ -18,7 +19,6 @@ use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
 use crate::this_host;
-use files::Folder;
 
 commands! {
     Token(token),

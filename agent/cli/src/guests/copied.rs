@@ -3,18 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_client::SOCKET;
-use palisade_client::jobs;
-use palisade_client::size;
 use palisade_client::status::WorkloadStatus;
+use palisade_client::{SOCKET, jobs, size};
 use palisade_core::config::Cluster;
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress};
 use palisade_os::wait::{self, Poll, Unreached};
 
 use crate::command::{Failure, print};
 use crate::hosts::{Host, Hosts};
-use crate::tasks;
-use crate::{backups, socket, terminal};
+use crate::{backups, socket, tasks, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For so long a command waits until the hosts or the agents have done their part of a step.

@@ -125,7 +125,7 @@ impl Drbd {
         self.report_disk(state.disk, agent)?;
         // Without the other disk no write succeeds. Then this disk lacks nothing if it comes back.
         let was_copied =
-            before.map_or(self.file()?.register.complete.len() > 1, |before| before.peer_has_all());
+            before.map_or(self.file()?.sync_set.complete.len() > 1, |before| before.peer_has_all());
         self.has_missed_writes |= state.peer_has_all() || was_copied;
         if self.has_missed_writes { self.write_state(CopyState::Usable, CopyState::Partial) } else { Ok(()) }
     }
@@ -145,7 +145,7 @@ impl Drbd {
 
     fn write_state(&self, from: CopyState, to: CopyState) -> Result<(), String> {
         let file = self.file()?;
-        if file.state == from { self.write(&CopyFile::new(file.host, to, file.register)) } else { Ok(()) }
+        if file.state == from { self.write(&CopyFile::new(file.host, to, file.sync_set)) } else { Ok(()) }
     }
 
     /// This standby has all data of the primary.

@@ -85,9 +85,9 @@ impl Drbd {
             return Ok(());
         }
         self.has_tried = true;
-        // The primary has left this copy out. From now on DRBD may change the disk, so its old register is removed.
+        // The primary has left this copy out. From now on DRBD may change the disk, so its old sync set is removed.
         let file = self.file()?;
-        self.write(&CopyFile { register: SyncSet::default(), ..file })?;
+        self.write(&CopyFile { sync_set: SyncSet::default(), ..file })?;
         self.resource.adm(&["connect"]).map(drop)
     }
 

@@ -9,18 +9,17 @@ mod own;
 use std::collections::BTreeSet;
 use std::fs;
 
+pub(super) use mirror::{Mirror, Primary};
 use nix::sys::signal::{Signal, kill};
+pub(super) use own::OwnSlots;
 use palisade_os::destroy::{Owner as _, rename};
-use palisade_postgres::files::Generated;
-use palisade_postgres::files::SLOTS_FILE;
+use palisade_postgres::files::{Generated, SLOTS_FILE};
 use palisade_postgres::{Lsn, Running};
 use serde::Deserialize;
 
 use super::server::ROLE;
 use super::upkeep::{Connection, Instance, Shared};
 use crate::files::{at, write_if_changed};
-pub(super) use mirror::{Mirror, Primary};
-pub(super) use own::OwnSlots;
 
 /// The first version of PostgreSQL with failover slots.
 const FAILOVER_SLOTS: u32 = 17;

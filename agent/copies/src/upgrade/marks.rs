@@ -11,16 +11,16 @@ fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
     CopyFile::read(data, host, data.join("PG_VERSION").exists())
 }
 
-/// Marks the empty data in `new` as a partial copy. With its register, the host counts as one that has kept its disk, so the upgraded copy
+/// Marks the empty data in `new` as a partial copy. With its sync set, the host counts as one that has kept its disk, so the upgraded copy
 /// can also start after a reboot.
 pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    CopyFile::new(host, CopyState::Partial, read(old, host)?.register).write(new)
+    CopyFile::new(host, CopyState::Partial, read(old, host)?.sync_set).write(new)
 }
 
 /// Lets the upgraded data in `new` count as the data in `old` did.
 pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
     let file = read(old, host)?;
-    if file.state != CopyState::Usable || file.register.by.is_none_or(|by| by.host != host) {
+    if file.state != CopyState::Usable || file.sync_set.by.is_none_or(|by| by.host != host) {
         return Err(format!("{} is not the data of the last primary", old.display()));
     }
     file.write(new)
@@ -36,9 +36,9 @@ pub(super) fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
     Ok(read(data, host)?.state == CopyState::Usable)
 }
 
-/// Whether the data in `new` may have writes that `old` lacks. A new register is on the disk before each start.
+/// Whether the data in `new` may have writes that `old` lacks. A new sync set is on the disk before each start.
 pub(super) fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
-    Ok(is_usable(new, host)? && read(new, host)?.register != read(old, host)?.register)
+    Ok(is_usable(new, host)? && read(new, host)?.sync_set != read(old, host)?.sync_set)
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ fn bench_of(parts: &str, admitted: bool) -> Bench {
     Bench::start(cluster, SavedState::Found(Box::new(saved)), BEGIN)
 }
 
-fn register(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
+fn sync_set(term: u64, version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let complete = complete.iter().copied().collect();
     SyncSet { term, version, by: Some(by), complete, ..SyncSet::default() }
 }
@@ -45,13 +45,13 @@ fn report(bench: &mut Bench, report: CopyReport) {
     bench.drain();
 }
 
-fn found(bench: &mut Bench, register: &SyncSet) {
-    report(bench, CopyReport::Found { state: CopyState::Usable, register: register.clone() });
+fn found(bench: &mut Bench, sync_set: &SyncSet) {
+    report(bench, CopyReport::Found { state: CopyState::Usable, sync_set: sync_set.clone() });
 }
 
-/// Host b tells this register for a while, and runs the workload under it or not. Host c has no copy.
-fn live(bench: &mut Bench, ms: u64, register: &SyncSet, runs: bool) {
-    live_with(bench, ms, &[life(1, 1), life(2, 1)], Some(&notice(register, runs)));
+/// Host b tells this sync set for a while, and runs the workload under it or not. Host c has no copy.
+fn live(bench: &mut Bench, ms: u64, sync_set: &SyncSet, runs: bool) {
+    live_with(bench, ms, &[life(1, 1), life(2, 1)], Some(&notice(sync_set, runs)));
 }
 
 /// Host b is dead.
@@ -69,7 +69,7 @@ fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Opt
             if let Some(notice) = told_by_b.filter(|_| from == life(1, 1)) {
                 word.copies = [notice.clone()].into_iter().collect();
                 // It may lack what this host has written after its own loss.
-                word.refused = [SHOP].into_iter().filter(|_| !notice.register.losses.is_empty()).collect();
+                word.refused = [SHOP].into_iter().filter(|_| !notice.sync_set.losses.is_empty()).collect();
                 word.busy = [SHOP].into_iter().filter(|_| notice.in_force).collect();
             }
             bench.hear(word);
@@ -77,11 +77,11 @@ fn live_with(bench: &mut Bench, ms: u64, members: &[Incarnation], told_by_b: Opt
     }
 }
 
-fn notice(register: &SyncSet, in_force: bool) -> CopyNotice {
+fn notice(sync_set: &SyncSet, in_force: bool) -> CopyNotice {
     let state = CopyState::Usable;
     CopyNotice {
         workload: SHOP,
-        register: register.clone(),
+        sync_set: sync_set.clone(),
         state,
         behind: None,
         in_force,
@@ -101,7 +101,7 @@ fn accept_loss(bench: &mut Bench) {
 }
 
 fn told(bench: &Bench) -> SyncSet {
-    bench.told().copies.first().expect("a notice").register.clone()
+    bench.told().copies.first().expect("a notice").sync_set.clone()
 }
 
 fn orders(bench: &Bench, is_wanted: fn(&CopyOrder) -> bool) -> usize {
@@ -124,7 +124,7 @@ fn starts(bench: &Bench) -> bool {
 pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_copy_knows_it() {
     let mut bench = bench("", true);
     let me = bench.me();
-    let before = register(3, 7, life(0, 9), &[me, life(1, 1)]);
+    let before = sync_set(3, 7, life(0, 9), &[me, life(1, 1)]);
     found(&mut bench, &before);
     live(&mut bench, 3000, &before, false);
     let proposed = told(&bench);
@@ -139,7 +139,7 @@ pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_copy_knows_it() {
 pub(crate) fn safe_13_a_notice_that_has_changed_since_decides_nothing() {
     let mut bench = bench("", true);
     let (b, c) = (life(1, 1), life(2, 1));
-    let before = register(3, 7, b, &[life(0, 9), b]);
+    let before = sync_set(3, 7, b, &[life(0, 9), b]);
     found(&mut bench, &before);
     let mut seq = 0;
     let mut live = |bench: &mut Bench, sent: Option<CopyNotice>, age| {
@@ -169,13 +169,13 @@ pub(crate) fn safe_13_a_notice_that_has_changed_since_decides_nothing() {
     assert_eq!((proposed.by, stores(&bench)), (Some(bench.me()), 0));
 }
 
-/// Host b goes on alone as soon as this host repeats its register. By then, no guest may arrive here any more.
+/// Host b goes on alone as soon as this host repeats its sync set. By then, no guest may arrive here any more.
 #[test]
 pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
     let parts = r#"parts = [{ drbd = "shop" }, { libvirt = { domain = "shop", migrate = true, state = "/dev/drbd100" } }]"#;
     let mut bench = bench_of(parts, true);
     let (b, c) = (life(1, 1), life(2, 1));
-    let (both, alone) = (register(3, 7, b, &[bench.me(), b]), register(3, 8, b, &[b]));
+    let (both, alone) = (sync_set(3, 7, b, &[bench.me(), b]), sync_set(3, 8, b, &[b]));
     let tell = |bench: &mut Bench, report| {
         bench.engine.handle_workload(SHOP, report, Time(bench.now));
         bench.drain();
@@ -207,7 +207,7 @@ pub(crate) fn safe_13_an_open_copy_is_closed_before_it_is_left_out() {
 pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_by_step() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let before = register(3, 0, life(0, 9), &[me, b]);
+    let before = sync_set(3, 0, life(0, 9), &[me, b]);
     found(&mut bench, &before);
     live(&mut bench, 3000, &before, false);
     let both = told(&bench);
@@ -252,7 +252,7 @@ pub(crate) fn safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_
     report(&mut bench, CopyReport::CaughtUp { host: b.host, order });
     live(&mut bench, 100, &alone, false);
     assert_eq!((stores(&bench), told(&bench)), (stored + 2, alone.clone()), "b learns it only from the disk");
-    let again = register(alone.term, alone.version + 1, me, &both.complete);
+    let again = sync_set(alone.term, alone.version + 1, me, &both.complete);
     report(&mut bench, CopyReport::Stored(again.clone()));
     live(&mut bench, 100, &alone, false);
     assert_eq!(told(&bench), again);
@@ -272,9 +272,9 @@ fn waits_for(bench: &Bench) -> (Vec<HostId>, u64) {
 pub(crate) fn safe_13_a_restarted_agent_knows_that_its_copy_was_left_out() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let before = register(3, 0, b, &[me, b]);
+    let before = sync_set(3, 0, b, &[me, b]);
     found(&mut bench, &before);
-    let without = register(3, 1, b, &[b]);
+    let without = sync_set(3, 1, b, &[b]);
     live(&mut bench, 1000, &without, true);
     assert_eq!(told(&bench), without);
     assert_eq!(stores(&bench), 0, "only a primary writes beside its copy");
@@ -294,11 +294,11 @@ pub(crate) fn safe_13_a_restarted_agent_knows_that_its_copy_was_left_out() {
 
 /// All hosts have lost their power, and this one returns in a new life.
 #[test]
-pub(crate) fn safe_13_after_a_power_failure_only_the_newest_register_counts() {
+pub(crate) fn safe_13_after_a_power_failure_only_the_newest_sync_set_counts() {
     let (old, b) = (life(0, 9), life(1, 1));
-    let (own, both) = (register(3, 0, old, &[old]), register(3, 0, old, &[old, life(1, 9)]));
-    let newer = register(4, 0, life(1, 9), &[life(1, 9)]);
-    let disk = |register: &SyncSet, state| Some(CopyNotice { state, ..notice(register, false) });
+    let (own, both) = (sync_set(3, 0, old, &[old]), sync_set(3, 0, old, &[old, life(1, 9)]));
+    let newer = sync_set(4, 0, life(1, 9), &[life(1, 9)]);
+    let disk = |sync_set: &SyncSet, state| Some(CopyNotice { state, ..notice(sync_set, false) });
     let with_successor = SyncSet { successors: Successors(0b11), ..own.clone() };
     for (why, extra, stored, other, may_start) in [
         ("only this copy counted", "", &own, None, true),
@@ -340,8 +340,8 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
     {
         let mut bench = bench("max_loss = \"1min\"\n", true);
         let b = life(1, 1);
-        let alone = SyncSet { successors: Successors(successors), ..register(3, 1, b, &[b]) };
-        found(&mut bench, &register(2, 0, b, &[b]));
+        let alone = SyncSet { successors: Successors(successors), ..sync_set(3, 1, b, &[b]) };
+        found(&mut bench, &sync_set(2, 0, b, &[b]));
         live(&mut bench, 500, &alone, true);
         report(&mut bench, CopyReport::Behind { ms: behind });
         live(&mut bench, 500, &alone, true);
@@ -365,22 +365,22 @@ pub(crate) fn safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
 pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
     let shop = "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\nmax_loss = \"1min\"\n";
     let (mut world, b) = (World::new(&(config(2, 0) + shop), 1), life(1, 1));
-    let register = SyncSet { successors: Successors(0b11), ..register(3, 1, b, &[b]) };
-    world.report_all_copies(0, &CopyReport::Found { state: CopyState::Usable, register });
+    let sync_set = SyncSet { successors: Successors(0b11), ..sync_set(3, 1, b, &[b]) };
+    world.report_all_copies(0, &CopyReport::Found { state: CopyState::Usable, sync_set });
     world.report_all_copies(0, &CopyReport::Behind { ms: 1_000 });
     world.until(10_000, "a is quorate", World::all_quorate);
     world.run(2_000);
     assert_eq!(world.runs_on(0), None, "{}", world.story());
 }
 
-/// Host c is taken out of `hosts`, and the primary's agent restarts. If c is cut off, it can still take over by the register that it knows.
+/// Host c is taken out of `hosts`, and the primary's agent restarts. If c is cut off, it can still take over by the sync set that it knows.
 #[test]
 pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let before = bench("max_loss = \"1min\"\n", true);
     let (me, b) = (before.me(), life(1, 1));
     let saved = SavedState::Found(Box::new(before.saved.clone()));
     let mut bench = Bench::start_unseen(Arc::clone(&before.cluster), saved, before.now);
-    let with_c = SyncSet { successors: Successors(0b111), ..register(3, 1, me, &[me]) };
+    let with_c = SyncSet { successors: Successors(0b111), ..sync_set(3, 1, me, &[me]) };
     found(&mut bench, &with_c);
     bench.report(WorkloadReport::Seen(RunState::Running));
     live_with(&mut bench, 1500, &[b], Some(&notice(&with_c, false)));
@@ -392,16 +392,16 @@ pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     assert_eq!(stores(&bench), 1, "c has no copy");
 }
 
-/// A register that b wrote before its death, and that no other host has confirmed, is not in force.
+/// A sync set that b wrote before its death, and that no other host has confirmed, is not in force.
 #[test]
-pub(crate) fn safe_13_a_delayed_word_of_a_dead_host_changes_no_register() {
+pub(crate) fn safe_13_a_delayed_word_of_a_dead_host_changes_no_sync_set() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let before = register(3, 0, b, &[me, b]);
+    let before = sync_set(3, 0, b, &[me, b]);
     found(&mut bench, &before);
     live(&mut bench, 1000, &before, true);
     let mut late = bench.word(b, (bench.now + 10) * 1000, &[b, life(2, 1)]);
-    late.copies = [notice(&register(3, 1, b, &[b]), true)].into_iter().collect();
+    late.copies = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
     late.speaks = HEARTBEAT_VERSION;
     bench.wait(3000);
     bench.confirm(1).unwrap();
@@ -411,12 +411,12 @@ pub(crate) fn safe_13_a_delayed_word_of_a_dead_host_changes_no_register() {
     assert!(told(&bench).complete.contains(&me), "{:?}", told(&bench));
 }
 
-/// The members do not wait for the word of a host that joins, so it must not pass a register on.
+/// The members do not wait for the word of a host that joins, so it must not pass a sync set on.
 #[test]
-pub(crate) fn safe_13_a_host_that_joins_takes_no_register() {
+pub(crate) fn safe_13_a_host_that_joins_takes_no_sync_set() {
     let mut bench = bench("", false);
     let (me, b) = (bench.me(), life(1, 1));
-    let old = register(2, 0, life(0, 9), &[life(0, 9), b]);
+    let old = sync_set(2, 0, life(0, 9), &[life(0, 9), b]);
     found(&mut bench, &old);
     bench.wait(2000);
     for _ in 0..5 {
@@ -425,7 +425,7 @@ pub(crate) fn safe_13_a_host_that_joins_takes_no_register() {
         word.speaks = HEARTBEAT_VERSION;
         word.view = [b].into_iter().collect();
         word.electorate = [me, b, life(2, 1)].into_iter().collect();
-        word.copies = [notice(&register(3, 1, b, &[b]), true)].into_iter().collect();
+        word.copies = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
         bench.hear(word);
     }
     assert_eq!(bench.told().presence, Presence::Joining);
@@ -438,7 +438,7 @@ pub(crate) fn safe_13_a_host_that_joins_takes_no_register() {
 pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let both = register(3, 0, b, &[me, b]);
+    let both = sync_set(3, 0, b, &[me, b]);
     found(&mut bench, &both);
     live(&mut bench, 500, &both, true);
     report(&mut bench, CopyReport::CannotFollow);
@@ -446,7 +446,7 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
         |bench: &Bench| orders(bench, |order| matches!(order, CopyOrder::Reinitialise { .. }));
     live(&mut bench, 500, &both, true);
     assert_eq!(reinitialises(&bench), 0);
-    live(&mut bench, 500, &register(3, 1, b, &[b]), true);
+    live(&mut bench, 500, &sync_set(3, 1, b, &[b]), true);
     assert_eq!(reinitialises(&bench), 1);
 }
 
@@ -455,7 +455,7 @@ pub(crate) fn safe_13_a_copy_that_counts_is_not_made_anew() {
 fn safe_13_after_two_accepted_losses_an_operator_chooses() {
     let mut bench = bench("", true);
     let (me, b) = (bench.me(), life(1, 1));
-    let after = |loss: u64, by| SyncSet { losses: [loss].into_iter().collect(), ..register(4, 0, by, &[by]) };
+    let after = |loss: u64, by| SyncSet { losses: [loss].into_iter().collect(), ..sync_set(4, 0, by, &[by]) };
     let (own, other) = (after(1 << 32 | 7, me), after(1 << 32 | 8, b));
     found(&mut bench, &own);
     live(&mut bench, 3000, &other, false);
@@ -483,7 +483,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     }
     // With copies, a host says nothing about them that an older agent cannot read.
     let mut copied = bench("", true);
-    let before = register(3, 0, b, &[copied.me(), b]);
+    let before = sync_set(3, 0, b, &[copied.me(), b]);
     found(&mut copied, &before);
     copied.live(3000, &[b, life(2, 1)]);
     assert_eq!((copied.told().speaks, copied.told().copies.len()), (HEARTBEAT_VERSION, 0));
@@ -494,7 +494,7 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
 #[test]
 fn a_standby_says_what_would_hold_up_its_takeover() {
     let mut bench = bench("", true);
-    let before = register(3, 0, life(0, 9), &[bench.me(), life(1, 1)]);
+    let before = sync_set(3, 0, life(0, 9), &[bench.me(), life(1, 1)]);
     found(&mut bench, &before);
     live(&mut bench, 3000, &before, false);
     for _ in 0..3 {
@@ -519,7 +519,7 @@ fn a_standby_says_what_would_hold_up_its_takeover() {
 #[test]
 pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody() {
     let (mut bench, b) = (bench("", true), life(1, 1));
-    let before = register(3, 7, life(0, 9), &[bench.me()]);
+    let before = sync_set(3, 7, life(0, 9), &[bench.me()]);
     found(&mut bench, &before);
     live(&mut bench, 3000, &before, false);
     let proposed = told(&bench);
@@ -535,7 +535,7 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     live(&mut bench, 200, &proposed, false);
     assert!(bench.told().runs(SHOP));
 
-    let theirs = register(9, 0, b, &[b]);
+    let theirs = sync_set(9, 0, b, &[b]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
     (word.found, word.copies) =
         (Some(Founding { decider: b, epoch: 1 }), [notice(&theirs, true)].into_iter().collect());
@@ -544,7 +544,7 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     bench.report(WorkloadReport::Stopped);
     bench.wait(100);
     let stored = bench.done.iter().rev().find_map(|(_, action)| match action {
-        Action::Copy { order: CopyOrder::Store(register), .. } => Some(register.clone()),
+        Action::Copy { order: CopyOrder::Store(sync_set), .. } => Some(sync_set.clone()),
         _ => None,
     });
 
@@ -563,19 +563,19 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
 
 /// This host went on alone, with a loss that an operator accepted. It has rebooted, and b has run the workload all the time.
 #[test]
-fn safe_13_a_split_brain_that_a_reboot_has_ended_is_found_by_the_registers() {
+fn safe_13_a_split_brain_that_a_reboot_has_ended_is_found_by_the_sync_sets() {
     let (mut bench, b, before) = (bench("", true), life(1, 1), life(0, 9));
     found(
         &mut bench,
-        &SyncSet { losses: [1 << 32].into_iter().collect(), ..register(4, 0, before, &[before]) },
+        &SyncSet { losses: [1 << 32].into_iter().collect(), ..sync_set(4, 0, before, &[before]) },
     );
-    live(&mut bench, 3000, &register(3, 9, b, &[b]), true);
+    live(&mut bench, 3000, &sync_set(3, 9, b, &[b]), true);
     assert_eq!(
         bench.recorded(|event| event.to_string().contains("split brain: workload shop has run on a while b")),
         1
     );
     assert_eq!(
-        orders(&bench, |order| matches!(order, CopyOrder::Store(register) if register.is_disputed())),
+        orders(&bench, |order| matches!(order, CopyOrder::Store(sync_set) if sync_set.is_disputed())),
         1
     );
 }

@@ -25,7 +25,7 @@ fn c() -> Incarnation {
     life(2, 1)
 }
 
-fn register(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
+fn sync_set(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
     let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
     SyncSet { losses, term: 2, version, by: Some(by), complete, ..SyncSet::default() }
 }
@@ -34,11 +34,11 @@ fn register(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnati
 struct Shop(Bench);
 
 impl Shop {
-    fn new(register: SyncSet) -> Self {
-        Self::of(WORKLOAD, register)
+    fn new(sync_set: SyncSet) -> Self {
+        Self::of(WORKLOAD, sync_set)
     }
 
-    fn of(workload: &str, register: SyncSet) -> Self {
+    fn of(workload: &str, sync_set: SyncSet) -> Self {
         let cluster = parsed(&(text(3, "", &[]) + workload));
         let mut saved = Saved::new(0);
         (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
@@ -48,7 +48,7 @@ impl Shop {
         bench.report(WorkloadReport::Seen(RunState::Stopped));
         bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
         let mut shop = Self(bench);
-        shop.report(CopyReport::Found { state: CopyState::Usable, register });
+        shop.report(CopyReport::Found { state: CopyState::Usable, sync_set });
         shop
     }
 
@@ -85,8 +85,8 @@ impl Shop {
         let is_order = |action: &Action| matches!(action, Action::Copy { .. } | Action::Workload { .. });
         while let Some(at) = self.0.done.iter().position(|(_, action)| is_order(action)) {
             match self.0.done.remove(at).1 {
-                Action::Copy { order: CopyOrder::Store(register), .. } => {
-                    self.report(CopyReport::Stored(register));
+                Action::Copy { order: CopyOrder::Store(sync_set), .. } => {
+                    self.report(CopyReport::Stored(sync_set));
                 }
                 Action::Copy { order: CopyOrder::WaitFor { order, .. }, .. } => {
                     self.report(CopyReport::Waits(order));
@@ -109,7 +109,7 @@ impl Shop {
     fn follow_behind(&mut self, ms: u64, behind: Option<Duration>) {
         for _ in 0..ms / 50 {
             let told = self.0.sent.last().and_then(|told| told.copies.first());
-            let known = told.map(|notice| notice.register.clone());
+            let known = told.map(|notice| notice.sync_set.clone());
             let notice = notice(known.unwrap_or_default(), CopyState::Usable, false);
             self.live(50, Some(&CopyNotice { behind, ..notice }));
         }
@@ -152,8 +152,8 @@ impl Shop {
     }
 }
 
-fn notice(register: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
-    CopyNotice { workload: SHOP, register, state, behind: None, in_force, migration: Default::default() }
+fn notice(sync_set: SyncSet, state: CopyState, in_force: bool) -> CopyNotice {
+    CopyNotice { workload: SHOP, sync_set, state, behind: None, in_force, migration: Default::default() }
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
-        notice(register(&[], version, b(), complete), CopyState::Usable, true)
+        notice(sync_set(&[], version, b(), complete), CopyState::Usable, true)
     };
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let copies = shop.copies();
@@ -201,7 +201,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
 
 /// The data on a was there before it was copied.
 fn origin() -> SyncSet {
-    SyncSet { by: None, ..register(&[], 0, life(0, 0), &[life(0, 0)]) }
+    SyncSet { by: None, ..sync_set(&[], 0, life(0, 0), &[life(0, 0)]) }
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.0.me();
     let runs = |version, complete: &[Incarnation]| {
-        notice(register(&[], version, b(), complete), CopyState::Usable, true)
+        notice(sync_set(&[], version, b(), complete), CopyState::Usable, true)
     };
     shop.live(2_500, Some(&runs(0, &[a, b()])));
     let (reason, by) = ("no room".to_owned(), "root".to_owned());
@@ -289,8 +289,8 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
 
 #[test]
 fn after_two_accepted_losses_an_operator_chooses_the_data() {
-    let mut shop = Shop::new(register(&[1], 0, life(0, 8), &[life(0, 8)]));
-    let of_b = notice(register(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
+    let mut shop = Shop::new(sync_set(&[1], 0, life(0, 8), &[life(0, 8)]));
+    let of_b = notice(sync_set(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
     shop.live(15_000, Some(&of_b));
     let words = "the copies of shop have different writes, because two hosts have written without each other";
     assert!(shop.alarm(AlarmCode::CopiesDiverged).unwrap().starts_with(words));
@@ -304,10 +304,10 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
 /// Seed 173334 of the simulation: b was taken out of `hosts` while it had the only complete copy. Starting b would not help.
 #[test]
 fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
-    let only_b = register(&[], 1, life(1, 8), &[life(1, 8)]);
+    let only_b = sync_set(&[], 1, life(1, 8), &[life(1, 8)]);
     for (hosts, way_out) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
         let mut shop = Shop::of(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
-        shop.report(CopyReport::Found { state: CopyState::Partial, register: SyncSet::default() });
+        shop.report(CopyReport::Found { state: CopyState::Partial, sync_set: SyncSet::default() });
         shop.live(15_000, Some(&notice(only_b.clone(), CopyState::Usable, false)));
         let waits = shop.copies().waits.unwrap();
         assert!(waits.contains(way_out), "{waits}");

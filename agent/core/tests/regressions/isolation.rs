@@ -483,7 +483,7 @@ fn a_later_cut_of_the_same_life_counts_anew() {
     assert_eq!(counted, [(c, true)]);
 }
 
-/// A cluster in which c is cut from `lun` by its reservation keys, which each life registers itself.
+/// A cluster in which c is cut from `lun` by its reservation keys, which each life sync sets itself.
 fn reserved() -> Arc<Cluster> {
     let agent = "kind = \"agent\"\nfences = \"c\"\nagent = \"fence_san\"\noptions = { plug = 3 }\nproof = \"storage_revoked\"\n";
     let mut text = text(3, "", &[0, 1, 2]).replace("hosts = [\"a\", \"b\"]", "hosts = [\"c\", \"a\"]").replacen(

@@ -44,7 +44,7 @@ fn a_broken_rule_fails_its_test() {
                 copies::safe_13_a_primary_goes_on_without_a_copy_and_counts_it_again_step_by_step
             }
             Mutant::CopyEmptyCounts | Mutant::CopyOwnEmptyCounts | Mutant::CopySuccessorForgotten => {
-                copies::safe_13_after_a_power_failure_only_the_newest_register_counts
+                copies::safe_13_after_a_power_failure_only_the_newest_sync_set_counts
             }
             Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {
                 copies::safe_13_a_restarted_agent_knows_that_its_copy_was_left_out
@@ -52,8 +52,8 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopySuccessorUnheard => copies::safe_13_a_successor_is_removed_only_when_it_is_heard,
             Mutant::CopyOldNoticeCounts => copies::safe_13_a_notice_that_has_changed_since_decides_nothing,
             Mutant::CopyOpenLearns => copies::safe_13_an_open_copy_is_closed_before_it_is_left_out,
-            Mutant::CopyDeadSpeak => copies::safe_13_a_delayed_word_of_a_dead_host_changes_no_register,
-            Mutant::CopyNewcomerTakes => copies::safe_13_a_host_that_joins_takes_no_register,
+            Mutant::CopyDeadSpeak => copies::safe_13_a_delayed_word_of_a_dead_host_changes_no_sync_set,
+            Mutant::CopyNewcomerTakes => copies::safe_13_a_host_that_joins_takes_no_sync_set,
             Mutant::CopyRemadeWhileNamed => copies::safe_13_a_copy_that_counts_is_not_made_anew,
             Mutant::SiteChangesLive | Mutant::SiteChangeUnwritten => {
                 sites::rule_3_a_host_counts_by_the_former_sites_too_until_all_members_have_the_new_ones

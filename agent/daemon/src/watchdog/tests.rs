@@ -1,11 +1,12 @@
 //! Against a device that answers as the kernel does, and in a guest with real ones.
 
+use std::cell::RefCell;
+use std::rc::Rc;
+
 use palisade_os::wait;
 
 use super::*;
 use crate::testing::TempDir;
-use std::cell::RefCell;
-use std::rc::Rc;
 
 /// SAFE-4
 #[test]

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use async_trait::async_trait;
+use link::{BEGIN_TIMEOUT, Keeper, Link};
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
@@ -25,7 +26,6 @@ use super::command::{Command, LSB};
 use super::driver::{Connect, Drive, Driver, Limits, Of, StartError};
 use super::report::Report;
 use super::{Autostart, Observed};
-use link::{BEGIN_TIMEOUT, Keeper, Link};
 
 const PROGRAM: &str = "palisade";
 

@@ -4,14 +4,16 @@
 //! At most one [`Task`] is under way with each workload. [`Executor::order`] and [`Precedence::of`] say what happens to a second one.
 //! An order may take hours, so the executor runs beside the run loop.
 
+mod outcomes;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::guests::{FromKeeper, has_arrived};
-use palisade_core::action::{Answering, CopyOrder, RunState, WorkloadAction, WorkloadReport};
+use palisade_core::action::{CopyOrder, WorkloadAction};
 use palisade_core::config::{Cluster, PartKind};
-use palisade_core::guest::{Condition, GuestReport};
+use palisade_core::guest::Condition;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -21,10 +23,10 @@ use super::autostart::AutostartSettings;
 use super::driver::{Host, Stops};
 use super::parts::Parts;
 use super::readings::Readings;
-use super::report::{Report, migrated, not_begun, stopped};
+use super::report::{Report, not_begun};
 use super::task::{Outcome, Precedence, Running, Task, carry_out};
-use super::{Observed, Options, Spec, TaskError};
-use crate::service_checks::{Checked, ServiceChecks};
+use super::{Options, Spec};
+use crate::service_checks::ServiceChecks;
 
 /// Orders that may wait: a kill of every workload while each has another order queued, twice over.
 pub(crate) const WORK_MAX: usize = 4 * MAX_WORKLOADS;
@@ -421,194 +423,6 @@ impl Executor {
             self.autostart.postpone(id);
         }
         self.begin_if_idle(id, Task::ReadAutostart);
-    }
-
-    /// Takes the result of a task, and begins what has waited for its end.
-    fn ended(&mut self, Ended { id, number, outcome }: Ended) -> Vec<Report> {
-        // No report about a workload that is gone from the configuration, nor about a task that was interrupted just after its end. The
-        // task that has interrupted it reports.
-        let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
-        if entry.task.take_if(|running| running.number == number).is_none() {
-            return Vec::new();
-        }
-        let waiting = entry.waiting.take();
-        if matches!(outcome, Outcome::Started(Ok(_))) {
-            entry.condition = Condition::Ordinary;
-        }
-        let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
-        let mut reports = match outcome {
-            Outcome::Autostart(found, lacks) => {
-                let mut reports = self.autostart.take(&self.cluster, self.me, id, &found);
-                reports.extend(self.autostart.take_lack(&self.cluster, self.me, id, lacks));
-                if self.autostart.are_known(&self.cluster)
-                    && self.entries.values().any(|entry| !entry.was_read)
-                {
-                    self.look();
-                }
-                reports
-            }
-            // The look is older than the order that waits.
-            Outcome::Looked(_) if waiting.is_some() => Vec::new(),
-            Outcome::Looked(found) => self.condition(id).into_iter().chain(self.looked(id, found)).collect(),
-            // The stop comes next, and reports.
-            Outcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
-            Outcome::Started(result) => self.started(id, result).into_iter().collect(),
-            Outcome::NotAdded(why) => {
-                self.begin_checks(id, false);
-                vec![Report::Workload(id, WorkloadReport::NotAdded(why))]
-            }
-            // The next look reports.
-            Outcome::StoppedRemoved(Ok(())) => Vec::new(),
-            Outcome::StoppedRemoved(Err(error)) => {
-                let why = format!("a part that was removed cannot be stopped: {error}");
-                self.looked(id, Observed::Unknown { why }).into_iter().collect()
-            }
-            Outcome::Stopped(result) => {
-                self.migration(id).into_iter().chain([Report::Workload(id, stopped(result))]).collect()
-            }
-            Outcome::Killed(result) => self
-                .migration(id)
-                .into_iter()
-                .chain([Report::Workload(id, self.killed(id, result))])
-                .collect(),
-            Outcome::Migrated(result) => {
-                let left = result.is_ok().then(|| self.migration(id)).flatten();
-                left.into_iter().chain([Report::Workload(id, migrated(result))]).collect()
-            }
-        };
-        if let Some(act) = waiting {
-            reports.extend(self.order(id, act));
-        } else if self.autostart.is_outdated(id, has_stopped) {
-            self.begin_if_idle(id, Task::ReadAutostart);
-        }
-        reports
-    }
-
-    /// A pause is reported at each look, because the engine may have dropped the last report for an order.
-    fn condition(&mut self, id: WorkloadId) -> Option<Report> {
-        let entry = self.entries.get_mut(&id)?;
-        let condition = entry.parts.condition()?;
-        let before = std::mem::replace(&mut entry.condition, condition.clone());
-        let is_news = match condition {
-            Condition::Ordinary | Condition::ShutDown | Condition::MigratedAway | Condition::Arrived => {
-                condition != before
-            }
-            Condition::StorageFailed(_) | Condition::PausedByHand | Condition::Asleep => true,
-        };
-        is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
-    }
-
-    /// SAFE-1: a guest that reads as stopped after an order may have been migrated away just before it.
-    fn migration(&mut self, id: WorkloadId) -> Option<Report> {
-        let has_left = self.entries.get(&id)?.parts.condition() == Some(Condition::MigratedAway);
-        has_left.then(|| self.condition(id)).flatten()
-    }
-
-    fn looked(&mut self, id: WorkloadId, found: Observed) -> Option<Report> {
-        let seen = match found {
-            Observed::Running => RunState::Running,
-            Observed::Paused => RunState::Paused,
-            Observed::Stopped if self.guests.is_awaited(id) => return None,
-            Observed::Stopped => RunState::Stopped,
-            Observed::Partly { what } => RunState::Partly(what),
-            // The workload has ended only when the rest is cleared away, too.
-            Observed::Left { what } => {
-                tracing::warn!(
-                    what,
-                    workload = id.0,
-                    "a workload has stopped only partly. The agent now stops the rest"
-                );
-                self.kill_leftover(id, format!("the workload stopped by itself, but {what}"));
-                return None;
-            }
-            Observed::Missing { what } => {
-                RunState::Unknown(format!("cannot run the workload's status program {what}"))
-            }
-            Observed::Unknown { why } => RunState::Unknown(why),
-        };
-        let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
-        match &seen {
-            RunState::Running => self.begin_checks(id, false),
-            RunState::Unknown(_) => {}
-            // A paused workload cannot answer, and one that has ended is dealt with as such.
-            RunState::Paused | RunState::Partly(_) | RunState::Stopped => self.checks.end(id),
-        }
-        if may_run_here || !matches!(seen, RunState::Unknown(_)) {
-            let entry = self.entries.get_mut(&id)?;
-            (entry.was_read, entry.was_found) = (true, seen != RunState::Stopped);
-        }
-        let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == RunState::Running);
-        let added = added.and_then(|from| Some(WorkloadReport::Added { from: u8::try_from(from).ok()? }));
-        Some(Report::Workload(id, added.unwrap_or(WorkloadReport::Seen(seen))))
-    }
-
-    fn started(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> Option<Report> {
-        let (why, after) = match result {
-            Ok(Observed::Running) => {
-                self.begin_checks(id, true);
-                return Some(Report::Workload(id, WorkloadReport::Started));
-            }
-            Ok(after) => (format!("the workload was started, but then was {after}"), after),
-            Err(error) => (error.why, error.after),
-        };
-        match after {
-            Observed::Stopped => Some(Report::Workload(id, WorkloadReport::StartFailed(why))),
-            Observed::Running
-            | Observed::Paused
-            | Observed::Left { .. }
-            | Observed::Partly { .. }
-            | Observed::Unknown { .. }
-            | Observed::Missing { .. } => {
-                self.kill_leftover(id, why);
-                None
-            }
-        }
-    }
-
-    /// SAFE-1: a start has failed only once nothing reads as running.
-    fn kill_leftover(&mut self, id: WorkloadId, why: String) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.leftover = Some(why);
-            self.begin_or_wait(id, WorkloadAction::Kill);
-        }
-    }
-
-    fn killed(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> WorkloadReport {
-        let report = stopped(result);
-        let Some(leftover) = self.entries.get_mut(&id).map(|entry| &mut entry.leftover) else {
-            return report;
-        };
-        match (leftover.take(), report) {
-            (Some(why), WorkloadReport::Stopped | WorkloadReport::Killed(_)) => {
-                WorkloadReport::StartFailed(why)
-            }
-            // It is killed again at the next look.
-            (Some(why), _) => {
-                let unknown =
-                    format!("the workload failed to start ({why}), and has not been stopped completely yet");
-                *leftover = Some(why);
-                WorkloadReport::Seen(RunState::Unknown(unknown))
-            }
-            (None, report) => report,
-        }
-    }
-
-    /// A part that waits for its first start is not checked, because its silence would move the workload.
-    fn begin_checks(&mut self, id: WorkloadId, started: bool) {
-        let Some((workload, entry)) = self.cluster.workload(id).zip(self.entries.get(&id)) else { return };
-        let mut workload = workload.clone();
-        workload.parts.truncate(entry.parts.added().unwrap_or(usize::MAX));
-        self.checks.begin(&workload, started);
-    }
-
-    /// Takes the result of a service check.
-    fn checked(&mut self, checked: &Checked) -> Option<Report> {
-        let answering = self.checks.take(checked)?;
-        if matches!(answering, Answering::Fails(_)) {
-            // The process of the workload may have ended.
-            self.begin_if_idle(checked.id, Task::Order(WorkloadAction::Look));
-        }
-        Some(Report::Workload(checked.id, WorkloadReport::Answering(answering)))
     }
 }
 

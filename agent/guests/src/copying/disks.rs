@@ -5,12 +5,12 @@ use std::io::{Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use palisade_libvirt::definition::{Definition, Disk, Source};
 use serde::{Deserialize, Serialize};
 
 use super::{Layout, Volume, host};
 use crate::libvirt::{self, Domain};
 use crate::{at, tool};
-use palisade_libvirt::definition::{Definition, Disk, Source};
 
 /// A running guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use palisade_drbd::{Connection, Disk, Error, State, Volumes};
+use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program;
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::{Layout, Volume};
 use crate::needs::Host;
 use crate::{at, libvirt, scratch_file, tool};
-use palisade_libvirt::definition::Definition;
 
 const RESOURCES: &str = "/etc/drbd.d";
 const MODULES: &str = "/etc/modules-load.d/palisade-drbd.conf";

@@ -5,14 +5,13 @@ use std::io::Read as _;
 use std::time::Instant;
 
 use palisade_client::guests::Start;
+use palisade_libvirt::definition::{Definition, XML_MAX};
 use ring::digest::{SHA256, digest};
 
 use super::{Custody, Saved};
-use crate::images;
 use crate::libvirt::{self, Domain};
 use crate::state::State;
-use crate::{at, hexadecimal};
-use palisade_libvirt::definition::{Definition, XML_MAX};
+use crate::{at, hexadecimal, images};
 
 impl Custody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.

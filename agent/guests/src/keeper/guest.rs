@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use palisade_client::guests::{FromKeeper, Start, Step, waits_in_migration};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::RUNNING;
+use palisade_libvirt::definition::Definition;
 
 use super::{Keeper, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
 use crate::images::Stamp;
 use crate::libvirt::{self, DEFINITIONS, SNAPSHOTS};
 use crate::state::{State, is_standby};
-use palisade_libvirt::definition::Definition;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the guest is read while something is wrong, so that a repair counts soon.

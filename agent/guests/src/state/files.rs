@@ -9,12 +9,12 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::statfs::statfs;
+use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{CopiedTo, Owner as _};
 use palisade_os::file::{self, Access, Survives};
 
 use super::{LocalGuestState, Reader, State};
 use crate::{at, libvirt};
-use palisade_libvirt::definition::Definition;
 
 /// NFS, SMB 2, CIFS, Ceph, GFS2, OCFS2 and FUSE (as for Gluster), by their numbers in `man 2 statfs`.
 const SHARED: [u32; 7] =

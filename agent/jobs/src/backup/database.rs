@@ -21,8 +21,7 @@ use palisade_os::destroy::Owner as _;
 use palisade_os::file::{self, Access, Survives};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::Cluster;
-use palisade_postgres::files::Generated;
-use palisade_postgres::files::RESTORING_FILE;
+use palisade_postgres::files::{Generated, RESTORING_FILE};
 use serde::{Deserialize, Serialize};
 
 use crate::at;

@@ -13,8 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::jobs::Cause;
-use palisade_libvirt::description;
-use palisade_libvirt::{DomainRef, Pause, SYSTEM, State, connect};
+use palisade_libvirt::{DomainRef, Pause, SYSTEM, State, connect, description};
 use serde_json::Value;
 
 use super::BackupHere;

@@ -3,8 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use maud::{Markup, html};
-use palisade_client::size;
-use palisade_client::span;
+use palisade_client::{size, span};
 
 use crate::orders::Share;
 use crate::view::State;

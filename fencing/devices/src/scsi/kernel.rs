@@ -8,8 +8,7 @@ use std::path::{Path as FilePath, PathBuf};
 
 use palisade_ladder::Failure;
 
-use super::io_path::Fabric;
-use super::io_path::IoPath;
+use super::io_path::{Fabric, IoPath};
 use super::passthrough::Namespace;
 use super::sg::Disk;
 

@@ -7,9 +7,6 @@
     reason = "clippy knows a test only inside #[test]"
 )]
 
-use crate::common;
-use crate::outcome;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -26,6 +23,7 @@ use tokio::net::unix::pipe;
 use tokio::time::Instant;
 
 use crate::configured::configured;
+use crate::{common, outcome};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 const SECRET: &str = "hunter2";

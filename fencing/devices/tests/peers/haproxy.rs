@@ -7,9 +7,6 @@
     reason = "clippy knows a test only inside #[test]"
 )]
 
-use crate::haproxy_peers;
-use crate::outcome;
-
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -22,6 +19,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::time::Instant;
+
+use crate::{haproxy_peers, outcome};
 
 async fn run(device: &mut HaProxy, command: Command) -> Result<Response, Failure> {
     device.run(command, (Instant::now() + DEADLINE).into()).await

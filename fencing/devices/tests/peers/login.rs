@@ -6,9 +6,6 @@
     reason = "clippy knows a test only inside #[test]"
 )]
 
-use crate::common;
-use crate::outcome;
-
 use std::time::Duration;
 
 use common::proxy::{Direction, Proxy};
@@ -20,6 +17,8 @@ use palisade_devices::Device;
 use palisade_devices::ipmi::{Ipmi, IpmiConfig};
 use palisade_ladder::{Command, Failure, Identity, Proven, Reading, Response};
 use tokio::time::Instant;
+
+use crate::{common, outcome};
 
 const DEADLINE: Duration = Duration::from_secs(4);
 

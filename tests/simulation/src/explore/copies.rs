@@ -18,7 +18,7 @@ const MOST_WRITES: usize = 3;
 pub(super) struct Copy {
     pub(super) writes: Vec<u8>,
     pub(super) state: CopyState,
-    register: SyncSet,
+    sync_set: SyncSet,
     pub(super) waits_for: Vec<HostId>,
     /// The primary that it was told to follow.
     pub(super) follows: Option<HostId>,
@@ -34,11 +34,11 @@ impl Copy {
     pub(super) fn all(hosts: usize) -> Vec<Self> {
         let host = |id: usize| HostId::new(id as u8).expect("few hosts");
         let complete = (0..hosts).map(|id| Incarnation { host: host(id), life: LifeName([0; 8]) });
-        let register = SyncSet { term: 1, complete: complete.collect(), ..SyncSet::default() };
+        let sync_set = SyncSet { term: 1, complete: complete.collect(), ..SyncSet::default() };
         let copy = Self {
             writes: Vec::new(),
             state: CopyState::Usable,
-            register,
+            sync_set,
             waits_for: Vec::new(),
             follows: None,
             asks_to_reinitialise: false,
@@ -63,7 +63,7 @@ impl World {
         }
         if let Some(copy) = self.body.copies.get_mut(host) {
             copy.asks_to_reinitialise = false;
-            let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
+            let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
             self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
         }
     }
@@ -72,9 +72,9 @@ impl World {
         self.tell(|| format!("{}: copy: {order:?}", NAMES[host]));
         let Some(copy) = self.body.copies.get_mut(host) else { return };
         let report = match order {
-            CopyOrder::Store(register) => {
-                copy.register = register.clone();
-                CopyReport::Stored(register)
+            CopyOrder::Store(sync_set) => {
+                copy.sync_set = sync_set.clone();
+                CopyReport::Stored(sync_set)
             }
             CopyOrder::WaitFor { hosts, order } => {
                 copy.waits_for = hosts;
@@ -92,9 +92,9 @@ impl World {
             CopyOrder::Reinitialise { from, .. } if std::mem::take(&mut copy.asks_to_reinitialise) => {
                 copy.follows = Some(from);
                 copy.state = CopyState::Partial;
-                copy.register = SyncSet::default();
+                copy.sync_set = SyncSet::default();
                 copy.writes.clear();
-                CopyReport::Found { state: copy.state, register: copy.register.clone() }
+                CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() }
             }
             CopyOrder::Open => return self.open_copy(host),
             CopyOrder::Reinitialise { .. } | CopyOrder::Rebuild | CopyOrder::End | CopyOrder::Task(_) => {
@@ -163,7 +163,7 @@ impl World {
         } else if is_reached && is_told && copy.state == CopyState::Partial && !copy.asks_to_reinitialise {
             copy.writes = from;
             copy.state = CopyState::Usable;
-            report = Some(CopyReport::Found { state: copy.state, register: copy.register.clone() });
+            report = Some(CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() });
         } else if is_reached && is_told && !copy.asks_to_reinitialise {
             copy.asks_to_reinitialise = true;
             report = Some(CopyReport::CannotFollow);
@@ -200,8 +200,8 @@ impl World {
             return Some(format!("the copy of {} is open", NAMES[host]));
         }
         let primary = (0..all).find(|host| self.body.machines[*host].runs.contains(&DATA))?;
-        let register = self.engines[primary].as_ref().and_then(|engine| engine.copies_in_force(DATA));
-        let complete = register.map_or(0, |register| register.complete.len());
+        let sync_set = self.engines[primary].as_ref().and_then(|engine| engine.copies_in_force(DATA));
+        let complete = sync_set.map_or(0, |sync_set| sync_set.complete.len());
         (complete != all).then(|| format!("only {complete} of {all} copies count"))
     }
 }

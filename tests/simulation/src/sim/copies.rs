@@ -25,7 +25,7 @@ const DATA: WorkloadId = WorkloadId(0);
 struct Copy {
     writes: Vec<u32>,
     state: CopyState,
-    register: SyncSet,
+    sync_set: SyncSet,
     /// The hosts that the program on this host waits for as the primary, and the last order about them.
     waits_for: Vec<usize>,
     /// The standby's program stands still until then.
@@ -149,11 +149,11 @@ impl Database {
         // Where data is copied now and then, only the first copy is complete.
         let complete = if setup.copied_every.is_some() { 1 } else { setup.copies as u8 };
         let lives = (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
-        let register = SyncSet { term: 1, complete: lives.collect(), ..SyncSet::default() };
+        let sync_set = SyncSet { term: 1, complete: lives.collect(), ..SyncSet::default() };
         let copy = |_| Copy {
             writes: Vec::new(),
             state: CopyState::Usable,
-            register: register.clone(),
+            sync_set: sync_set.clone(),
             waits_for: Vec::new(),
             hangs_until: 0,
             failure: None,
@@ -207,7 +207,7 @@ impl World {
         let Some(copy) = self.database.as_ref().and_then(|database| database.copies.get(host)) else {
             return;
         };
-        let found = CopyReport::Found { state: copy.state, register: copy.register.clone() };
+        let found = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
         for report in self.is_copy_open(host).then_some(CopyReport::Opened).into_iter().chain([found]) {
             self.with_engine(host, |engine, now| engine.handle_copy(DATA, report, now));
         }
@@ -274,12 +274,12 @@ impl World {
         match order {
             // The agent has ended before it could write.
             CopyOrder::Store(_) if !is_alive => None,
-            CopyOrder::Store(register) => {
-                let left_out = copy.register.complete.iter().filter(|who| !register.complete.contains(who));
+            CopyOrder::Store(sync_set) => {
+                let left_out = copy.sync_set.complete.iter().filter(|who| !sync_set.complete.contains(who));
                 database.events.left_out +=
                     left_out.filter(|who| lives.contains(&Some(**who))).count() as u64;
-                copy.register = register.clone();
-                Some(CopyReport::Stored(register))
+                copy.sync_set = sync_set.clone();
+                Some(CopyReport::Stored(sync_set))
             }
             CopyOrder::WaitFor { hosts, order } => {
                 copy.open_in = None;
@@ -304,11 +304,11 @@ impl World {
                 }
                 (copy.state, copy.failure) = (CopyState::Partial, None);
                 // The file beside the data is replaced with the data.
-                copy.register = SyncSet::default();
+                copy.sync_set = SyncSet::default();
                 copy.remade_by = Some(process);
                 copy.writes.clear();
                 database.events.remade += 1;
-                Some(CopyReport::Found { state: copy.state, register: copy.register.clone() })
+                Some(CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() })
             }
             CopyOrder::CatchUp { host, order } => {
                 if is_alive {
@@ -348,7 +348,7 @@ impl World {
         let copy = &mut database.copies[host];
         copy.writes.clear();
         copy.state = CopyState::Absent;
-        copy.register = SyncSet::default();
+        copy.sync_set = SyncSet::default();
         self.trace(|| format!("{}: has an empty disk", NAMES[host]));
     }
 
@@ -356,9 +356,9 @@ impl World {
     pub(super) fn operator_looks_after_copies(&mut self) {
         let Some(database) = &self.database else { return };
         if let Some(primary) = (0..database.copies.len()).find(|host| self.is_primary(*host)) {
-            let own = &database.copies[primary].register;
+            let own = &database.copies[primary].sync_set;
             let is_apart =
-                |copy: &Copy| !copy.register.knows_losses_of(own) && !own.knows_losses_of(&copy.register);
+                |copy: &Copy| !copy.sync_set.knows_losses_of(own) && !own.knows_losses_of(&copy.sync_set);
             if self.copies_that_may_run().any(|(_, copy)| is_apart(copy)) {
                 self.operator_desires(primary, usize::from(DATA.0), false);
             } else if database.copies[primary].runs_without_disk() {
@@ -444,7 +444,7 @@ impl World {
         let Some(database) = &mut self.database else { return };
         let copy = &database.copies[primary];
         let new: Vec<u64> =
-            copy.register.losses.iter().copied().filter(|loss| !database.losses.contains(loss)).collect();
+            copy.sync_set.losses.iter().copied().filter(|loss| !database.losses.contains(loss)).collect();
         if new.is_empty() {
             return;
         }
@@ -534,7 +534,7 @@ impl World {
             return Some(format!("the copy of {} is still open", NAMES[host]));
         }
         let process = self.machines[primary].process.as_ref();
-        let Some(register) = process.and_then(|process| process.engine.copies_in_force(DATA)) else {
+        let Some(sync_set) = process.and_then(|process| process.engine.copies_in_force(DATA)) else {
             return Some("the register is not in force".to_owned());
         };
         // A workload that runs on a host that the configuration no longer names for it goes on there.
@@ -544,9 +544,9 @@ impl World {
         let counts = |host: usize| {
             let is_this =
                 |who: &Incarnation| who.host.index() == host && self.machines[host].me == Some(*who);
-            register.complete.iter().any(is_this)
+            sync_set.complete.iter().any(is_this)
         };
-        if register.complete.len() > living.len() {
+        if sync_set.complete.len() > living.len() {
             return Some("a lost copy still counts".to_owned());
         }
         // A copy that is made now and then, or asynchronously, does not count, but it has to be of use when the primary is lost.
@@ -565,10 +565,10 @@ impl World {
 
 fn in_words(order: &CopyOrder) -> String {
     match order {
-        CopyOrder::Store(register) => {
-            let by = register.by.map(super::world::name).unwrap_or_default();
-            let complete = super::world::names(register.complete.iter().copied());
-            format!("store {}.{} by {by} {complete}", register.term, register.version)
+        CopyOrder::Store(sync_set) => {
+            let by = sync_set.by.map(super::world::name).unwrap_or_default();
+            let complete = super::world::names(sync_set.complete.iter().copied());
+            format!("store {}.{} by {by} {complete}", sync_set.term, sync_set.version)
         }
         CopyOrder::WaitFor { hosts, .. } => {
             format!("wait for {:?}", hosts.iter().map(|host| NAMES[host.index()]).collect::<Vec<_>>())

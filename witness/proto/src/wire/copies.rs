@@ -14,7 +14,7 @@ use crate::{Duration, Heartbeat, WorkloadId, WorkloadSet};
 /// heartbeat's table does not have them.
 pub(super) type Copies = Vec<Notice, MAX_NOTICES>;
 
-/// What version 9 says beyond version 8: the successors of each notice's register. It is written only if a register has any.
+/// What version 9 says beyond version 8: the successors of each notice's sync set. It is written only if a sync set has any.
 pub(super) type AllSuccessors = Vec<Successors, MAX_NOTICES>;
 
 /// What version 10 says beyond version 9: the workloads of which the sender has copies, and the age of each notice. Its notices also have the
@@ -41,7 +41,7 @@ pub(super) struct Notice {
 /// The first `count` notices.
 pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
     let notice = |notice: &CopyNotice| {
-        let SyncSet { losses, term, version, by, complete, successors: _ } = &notice.register;
+        let SyncSet { losses, term, version, by, complete, successors: _ } = &notice.sync_set;
         Notice {
             workload: notice.workload.0,
             state: match notice.state {
@@ -68,7 +68,7 @@ pub(super) fn copies(heartbeat: &Heartbeat, count: usize) -> Copies {
 
 /// The successors of the first `count` notices.
 pub(super) fn successors(heartbeat: &Heartbeat, count: usize) -> AllSuccessors {
-    heartbeat.copies.iter().take(count).map(|notice| notice.register.successors).collect()
+    heartbeat.copies.iter().take(count).map(|notice| notice.sync_set.successors).collect()
 }
 
 pub(super) fn has_successors(all: &AllSuccessors) -> bool {
@@ -126,7 +126,7 @@ pub(super) fn read_copies(
         };
         let by = names_from_wire(notice.by.as_slice())?.iter().next();
         let complete = names_from_wire(&notice.complete)?.iter().collect();
-        let register = SyncSet {
+        let sync_set = SyncSet {
             losses: notice.losses.clone(),
             term: notice.term,
             version: notice.version,
@@ -138,7 +138,7 @@ pub(super) fn read_copies(
         // No longer than what it is taken from.
         let _ = copies.push(CopyNotice {
             workload,
-            register,
+            sync_set,
             state,
             behind: notice.behind_ms.map(Duration),
             in_force,

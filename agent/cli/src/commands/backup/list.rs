@@ -6,8 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
-use palisade_client::size;
-use palisade_client::time;
+use palisade_client::{size, time};
 use palisade_core::config::{Backup, BackupTask, READY_FOR_BACKUPS};
 use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
 use serde::Serialize;

@@ -9,17 +9,15 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
-use palisade_client::size;
-use palisade_client::{SOCKET, is_absent};
+use palisade_client::{SOCKET, is_absent, size};
 use palisade_copies::setup::{DatabaseFacts, Origin};
+use plan::Plan;
+pub(crate) use plan::is_database;
 
 use crate::command::{Ended, Failure, print, span};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, of_cluster};
-use crate::tasks;
-use crate::{socket, terminal};
-use plan::Plan;
-pub(crate) use plan::is_database;
+use crate::{socket, tasks, terminal};
 
 /// Sent to the other host to see how fast the network is.
 const SAMPLE: usize = 32 << 20;

@@ -6,9 +6,9 @@ mod steps;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use database::Database;
 
 use crate::command::{Ended, print};
-use database::Database;
 
 /// The steps of a major upgrade of PostgreSQL. `palisade plan run upgrade-WORKLOAD` runs them in their order.
 ///

@@ -11,8 +11,7 @@ use palisade_ladder::Effect;
 
 use crate::command::{Ended, Failure, ago, print, table};
 use crate::files::configuration;
-use crate::orders;
-use crate::socket;
+use crate::{orders, socket};
 
 pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
     let cluster = configuration(config)?;

@@ -15,15 +15,14 @@ use palisade_core::config::Written;
 use palisade_core::guest::StatePlace;
 use palisade_guests::adoption::{Candidate, Fitness};
 use palisade_os::wait;
+use plan::{Plan, SurveyedGuest};
 
 use super::{ask, file_to_push};
 use crate::command::{Ended, Failure, print};
 use crate::commands::push::push_with;
 use crate::guests::configured;
 use crate::hosts::{Host, Hosts, of_cluster};
-use crate::socket;
-use crate::tasks;
-use plan::{Plan, SurveyedGuest};
+use crate::{socket, tasks};
 
 /// For so long the command waits until the hosts have checked the new guests.
 const CHECKED_WITHIN: Duration = Duration::from_secs(60);

@@ -15,8 +15,7 @@ use crate::facts::HostFacts;
 use crate::files::CONFIG;
 use crate::generated_config::is_free;
 use crate::hosts::{Host, Hosts};
-use crate::tasks;
-use crate::{socket, terminal};
+use crate::{socket, tasks, terminal};
 
 /// A new `cluster.toml`, and the lines by which it differs from the present one.
 pub(in crate::commands) struct Changed {

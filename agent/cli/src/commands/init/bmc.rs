@@ -18,9 +18,8 @@ use crate::command::{Failure, print};
 use crate::facts::HostFacts;
 use crate::fence_paths::hint;
 use crate::hosts::{Host, Hosts, together};
-use crate::tasks;
-use crate::terminal;
 use crate::this_host::{BMC_PORT, PORT};
+use crate::{tasks, terminal};
 
 /// Where Redfish services listen (DSP0266, section 6.1).
 const REDFISH_PORT: u16 = 443;

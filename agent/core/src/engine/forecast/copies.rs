@@ -21,7 +21,7 @@ impl Forecast<'_> {
         let Some(copies) = self.engine.copies_status(workload) else { return Ok(false) };
         let notice = self.notice(workload, on).ok_or(Obstacle::Unreported)?;
         let is_complete =
-            !lacks_writes && self.is_complete(&copies, on) && notice.register.complete.contains(&on);
+            !lacks_writes && self.is_complete(&copies, on) && notice.sync_set.complete.contains(&on);
         let catches_up = self.catches_up(workload, on.host) && notice.state == CopyState::Usable;
         let loses_writes = !is_complete && !catches_up;
         if loses_writes {
@@ -91,8 +91,8 @@ impl Forecast<'_> {
         let is_allowed = workload.max_loss > Duration(0)
             && self.departure != Departure::Drain
             && notice.state == CopyState::Usable
-            && notice.register.successors.contains(on.host)
-            && notice.register.by.is_some_and(|by| self.lives.contains(&by))
+            && notice.sync_set.successors.contains(on.host)
+            && notice.sync_set.by.is_some_and(|by| self.lives.contains(&by))
             && !self.survivors.iter().any(|who| self.is_complete(copies, *who));
         let behind =
             notice.behind.filter(|_| is_allowed).ok_or(Obstacle::Refuses(StartRefusal::LacksWrites))?;

@@ -1,11 +1,11 @@
 //! Workloads whose data each of their hosts copies, as PostgreSQL and DRBD do it: which copy lacks no acknowledged write (SAFE-13).
 //!
 //! SAFE-1 already lets only one host run such a workload, the primary. In addition, a [`SyncSet`] names the **lives** whose copies are
-//! complete. If a life is named in the newest register that it knows, then its copy lacks nothing: a primary goes on without a copy only
-//! after the life with this copy has reported that it knows the newer register, or after that life is proven dead.
+//! complete. If a life is named in the newest sync set that it knows, then its copy lacks nothing: a primary goes on without a copy only
+//! after the life with this copy has reported that it knows the newer sync set, or after that life is proven dead.
 //!
 //! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. The data program itself is
-//! the task of the workload's driver. `notices` exchanges the registers, and `migration` lets a guest move live.
+//! the task of the workload's driver. `notices` exchanges the sync sets, and `migration` lets a guest move live.
 //! `shown`, `alarms`, `loss` and `records` tell people.
 
 mod alarms;
@@ -22,6 +22,8 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use migration::Opening;
+pub(super) use notices::Notices;
 use palisade_proto::copies::{CopyNotice, CopyState, SyncSet};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::SUCCESSORS_VERSION;
@@ -33,20 +35,18 @@ use crate::action::{Action, CopyOrder, CopyReport};
 use crate::config::Cluster;
 use crate::engine::Engine;
 use crate::persisted::Saved;
-use migration::Opening;
-pub(super) use notices::Notices;
 
 /// This host's copy of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LocalCopy {
-    /// The newest register that this life knows. It is saved in `/run`, so that a restart of the agent does not forget it.
+    /// The newest sync set that this life knows. It is saved in `/run`, so that a restart of the agent does not forget it.
     known: SyncSet,
-    /// The register beside the copy on the disk: the last one under which this host was the primary.
+    /// The sync set beside the copy on the disk: the last one under which this host was the primary.
     stored: SyncSet,
     state: CopyState,
     /// Whether the driver has reported what is on the disk.
     looked: bool,
-    /// The register that is on its way to the disk.
+    /// The sync set that is on its way to the disk.
     storing: Option<SyncSet>,
     /// An operator accepts the loss of writes if this host becomes the primary: a random number for this loss.
     accepted_loss: Option<u64>,
@@ -97,7 +97,7 @@ pub(super) fn restore(cluster: &Cluster, saved: &Saved, me: HostId) -> BTreeMap<
     let copied = cluster.workloads.iter().filter(|one| one.copies_data() && one.hosts.contains(&me));
     let mut copies: BTreeMap<WorkloadId, LocalCopy> =
         copied.map(|one| (one.id, LocalCopy::default())).collect();
-    for (id, known) in saved.registers.iter().filter(|_| !mutant::on(Mutant::CopyRestartForgets)) {
+    for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::on(Mutant::CopyRestartForgets)) {
         copies.insert(*id, LocalCopy { known: known.clone(), ..LocalCopy::default() });
     }
     copies
@@ -109,12 +109,12 @@ impl LocalCopy {
     }
 
     /// The configuration names other data, as in a major upgrade of PostgreSQL. Its driver has reported nothing yet, and has got no order.
-    /// The registers still hold (SAFE-13).
+    /// The sync sets still hold (SAFE-13).
     pub(super) fn turn_to_other_data(&mut self) {
         *self = Self { known: self.known.clone(), last_order: self.last_order, ..Self::default() };
     }
 
-    /// Without a register beside it, a copy does not say which registers its host has written before: its disk is another one, or it was
+    /// Without a sync set beside it, a copy does not say which sync sets its host has written before: its disk is another one, or it was
     /// just made anew. Then it counts as absent.
     fn told_state(&self) -> CopyState {
         if self.stored == SyncSet::default() { CopyState::Absent } else { self.state }
@@ -145,24 +145,24 @@ impl Engine {
         }
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
             match report {
-                CopyReport::Found { state, register } => {
+                CopyReport::Found { state, sync_set } => {
                     self.dirty |= !copy.looked || copy.state != state;
                     copy.looked = true;
                     copy.state = state;
-                    copy.stored = register;
+                    copy.stored = sync_set;
                     if copy.stored.is_newer(&copy.known) {
                         copy.known = copy.stored.clone();
                     }
                 }
-                CopyReport::Stored(register) => {
-                    copy.storing.take_if(|storing| *storing == register);
-                    let before = std::mem::replace(&mut copy.stored, register);
+                CopyReport::Stored(sync_set) => {
+                    copy.storing.take_if(|storing| *storing == sync_set);
+                    let before = std::mem::replace(&mut copy.stored, sync_set);
                     // The other hosts learn only now which copy counts again.
                     if copy.stored.is_newer(&copy.known) && copy.stored.by == Some(me) {
                         copy.known = copy.stored.clone();
                     }
                     self.dirty = true;
-                    self.record_register(id, &before);
+                    self.record_sync_set(id, &before);
                 }
                 CopyReport::CannotFollow => copy.cannot_follow = true,
                 CopyReport::Problem(_) => {}
@@ -211,7 +211,7 @@ impl Engine {
                 && !copy.stored.is_disputed()
                 && !self.workloads.disputed.contains(*id);
             let primary = is_new.then(|| self.runner(*id)).flatten()?;
-            let theirs = &self.notice_in(self.heartbeat_of(primary)?, *id)?.register;
+            let theirs = &self.notice_in(self.heartbeat_of(primary)?, *id)?.sync_set;
             let is_unheard = theirs.by == Some(primary)
                 && copy.stored.knows_losses_of(theirs)
                 && !theirs.knows_losses_of(&copy.stored);
@@ -242,9 +242,9 @@ impl Engine {
             match self.workloads.copies.get(&id) {
                 Some(copy) if !copy.looked || copy.storing.is_some() => {}
                 Some(copy) if !copy.stored.is_disputed() => {
-                    let register = copy.stored.disputed(u64::from_le_bytes(self.me.life.0));
-                    self.write_register(id, register.clone());
-                    self.store_register(id, register);
+                    let sync_set = copy.stored.disputed(u64::from_le_bytes(self.me.life.0));
+                    self.write_sync_set(id, sync_set.clone());
+                    self.store_sync_set(id, sync_set);
                 }
                 Some(_) | None => drop(self.workloads.disputed.remove(id)),
             }
@@ -262,21 +262,21 @@ impl Engine {
             self.workloads.copies.get(&id).map(|copy| (copy.told_state(), &copy.known))
         } else {
             let notice = self.heartbeat_of(who).and_then(|said| self.notice_in(said, id));
-            notice.map(|notice| (notice.state, &notice.register))
+            notice.map(|notice| (notice.state, &notice.sync_set))
         };
-        told.is_some_and(|(state, register)| state == CopyState::Usable && register.complete.contains(&who))
+        told.is_some_and(|(state, sync_set)| state == CopyState::Usable && sync_set.complete.contains(&who))
     }
 
-    /// The register under which this life is the primary.
+    /// The sync set under which this life is the primary.
     #[must_use]
     pub fn copies_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
         let copy = self.workloads.copies.get(&id)?;
         (copy.known == copy.stored && copy.known.by == Some(self.me)).then_some(&copy.known)
     }
 
-    /// Takes over the newer registers of a member that claims or runs a workload. A delayed heartbeat of a dead host does not count. A host
+    /// Takes over the newer sync sets of a member that claims or runs a workload. A delayed heartbeat of a dead host does not count. A host
     /// that is not a member yet takes over none, because the members do not wait for its word.
-    pub(in crate::engine) fn merge_registers(&mut self, heartbeat: &Heartbeat) {
+    pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
         let is_member = self.is_admitted() || mutant::on(Mutant::CopyNewcomerTakes);
         let is_living = self.electorate.is_living(heartbeat.from) || mutant::on(Mutant::CopyDeadSpeak);
         if !is_member || !is_living || heartbeat.found != self.membership.found() {
@@ -291,18 +291,18 @@ impl Engine {
                 continue;
             };
             if copy.opening == Opening::Closed || mutant::on(Mutant::CopyOpenLearns) {
-                let before = std::mem::replace(&mut copy.known, notice.register.clone());
+                let before = std::mem::replace(&mut copy.known, notice.sync_set.clone());
                 self.dirty = true;
                 if mutant::on(Mutant::CopyMembersStore) {
-                    let register = copy.known.clone();
-                    self.store_register(notice.workload, register);
+                    let sync_set = copy.known.clone();
+                    self.store_sync_set(notice.workload, sync_set);
                 }
                 self.record_left_out(notice.workload, &before);
             }
         }
     }
 
-    /// The other living members that have a copy or should have one, each with its last notice about it. A host that a register names counts
+    /// The other living members that have a copy or should have one, each with its last notice about it. A host that a sync set names counts
     /// too, even if the configuration no longer has it. A successor counts until its heartbeat shows that it has no copy.
     fn other_copies(&self, id: WorkloadId) -> impl Iterator<Item = (Incarnation, Option<&CopyNotice>)> {
         let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
@@ -313,7 +313,7 @@ impl Engine {
         // SAFE-13: a successor without a notice may still have its copy. An agent that has restarted has no heartbeat of a host that is
         // cut off, and no host tells its copies while it hears an older agent.
         let may_succeed = move |who: &Incarnation| {
-            let names = |register: &SyncSet| register.successors.contains(who.host);
+            let names = |sync_set: &SyncSet| sync_set.successors.contains(who.host);
             copy.is_some_and(|copy| names(&copy.stored) || names(&copy.known))
                 && (self.heartbeat_of(*who).is_none() || self.speaks_to_older(SUCCESSORS_VERSION))
                 && !mutant::on(Mutant::CopySuccessorUnheard)
@@ -326,37 +326,37 @@ impl Engine {
         )
     }
 
-    /// Whether every other living member with a copy knows exactly this register. Then none of them can go on from an older one.
+    /// Whether every other living member with a copy knows exactly this sync set. Then none of them can go on from an older one.
     fn is_in_force(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         mutant::on(Mutant::CopyUnconfirmed)
             || self
                 .other_copies(id)
-                .all(|(_, notice)| notice.is_some_and(|notice| notice.register == copy.known))
+                .all(|(_, notice)| notice.is_some_and(|notice| notice.sync_set == copy.known))
     }
 
-    /// Writes a new register, which the next heartbeat tells. It is saved in `/run` before.
-    fn write_register(&mut self, id: WorkloadId, register: SyncSet) {
+    /// Writes a new sync set, which the next heartbeat tells. It is saved in `/run` before.
+    fn write_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
-            copy.known = register;
+            copy.known = sync_set;
             self.dirty = true;
             self.save();
         }
     }
 
-    fn store_register(&mut self, id: WorkloadId, register: SyncSet) {
+    fn store_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
         if let Some(copy) = self.workloads.copies.get_mut(&id) {
-            copy.storing = Some(register.clone());
-            self.actions.push_back(Action::Copy { id, order: CopyOrder::Store(register) });
+            copy.storing = Some(sync_set.clone());
+            self.actions.push_back(Action::Copy { id, order: CopyOrder::Store(sync_set) });
         }
     }
 
-    /// Stores the register that this life knows beside the copy. True once it is there.
+    /// Stores the sync set that this life knows beside the copy. True once it is there.
     fn store_known(&mut self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.copies.get(&id) else { return true };
         if copy.known != copy.stored && copy.storing.is_none() {
-            let register = copy.known.clone();
-            self.store_register(id, register);
+            let sync_set = copy.known.clone();
+            self.store_sync_set(id, sync_set);
             return false;
         }
         copy.known == copy.stored

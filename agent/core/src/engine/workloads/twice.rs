@@ -43,7 +43,7 @@ impl Engine {
     /// SAFE-13: this host gives way to the sender. Its copies may have writes that only they have.
     pub(in crate::engine) fn dispute_copies(&mut self, said: &Heartbeat, is_rival: bool) {
         let has_written = |id| {
-            let by = self.notice_in(said, id).and_then(|notice| notice.register.by);
+            let by = self.notice_in(said, id).and_then(|notice| notice.sync_set.by);
             said.busy.contains(id) || by.is_some_and(|by| said.view.contains(by))
         };
         let copies = self.workloads.copies.keys().copied();

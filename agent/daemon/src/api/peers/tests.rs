@@ -128,6 +128,9 @@ fn a_host_that_cannot_be_reached_is_named_with_the_reason() {
         assert_eq!(refused.0, 409);
         let told = "h1 has to carry out this order, and this host cannot pass it on (TCP 127.0.0.1:";
         assert!(refused.1.contains(told) && refused.1.contains("\"run_on\":\"h1\""), "{}", refused.1);
+        // That an order takes nothing away is known only from the host that carries it out.
+        let unknown = ask(&a, "/v1/workload/move/losses", r#"{"host":"db","reason":"x"}"#).await;
+        assert!(unknown.0 == 502 && unknown.1.contains("h1 cannot be asked"), "{unknown:?}");
         // SAFE-7: another key. The host that asks notices before it has sent anything.
         let (_b, mut told, _) = second(&cluster, 2);
         let refused = ask(&a, "/v1/host/drain", ORDER).await;

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palisade_libvirt::description::{self, WrittenDisk};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::virsh_for;
 use crate::job::Stopped;
 use crate::run::Run;
-use palisade_libvirt::description::{self, WrittenDisk};
 
 /// Begins the names of the tool's checkpoints, and of their bitmaps.
 const CHECKPOINT: &str = "virtnbdbackup";

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_libvirt::definition::Source;
+use palisade_libvirt::description::{self, WrittenDisk, escaped};
 use palisade_os::destroy::WORK_MARK;
 use palisade_os::program::Running;
 
@@ -15,7 +16,6 @@ use super::{ANSWER, ask, has_agent, socket, thaw, virsh, virsh_for};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::{leftovers, program};
-use palisade_libvirt::description::{self, WrittenDisk, escaped};
 
 /// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
 const NETWORK: &str = "/dev/network";

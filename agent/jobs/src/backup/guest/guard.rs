@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
-use palisade_libvirt::description;
-use palisade_libvirt::{SYSTEM, connect};
+use palisade_client::size;
+use palisade_libvirt::{SYSTEM, connect, description};
 use palisade_os::destroy::{Made, NoData, Owner as _};
 
 use super::{backup_job, domain, end_backup, has_agent, is_frozen, release, socket, thaw};
@@ -25,7 +25,6 @@ use crate::job::Stopped;
 use crate::leftovers::Leftover;
 use crate::run::Run;
 use crate::trouble::Trouble;
-use palisade_client::size;
 
 /// Where the scratch files are.
 const SCRATCH: &str = "/var/tmp";

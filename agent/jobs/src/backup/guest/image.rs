@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use palisade_libvirt::description::WrittenDisk;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::program::Running;
 use serde_json::Value;
@@ -13,7 +14,6 @@ use serde_json::Value;
 use crate::job::Stopped;
 use crate::program;
 use crate::run::Run;
-use palisade_libvirt::description::WrittenDisk;
 
 /// qemu-nbd starts and ends within this time.
 const START: Duration = Duration::from_secs(60);

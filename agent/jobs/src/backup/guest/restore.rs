@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use palisade_core::config::Workload;
 use palisade_guests::backup as state;
 use palisade_libvirt::definition::Source;
+use palisade_libvirt::description::{self, WrittenDisk};
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 
 use crate::at;
@@ -15,7 +16,6 @@ use crate::backup::restore::{STAGE, make_stage};
 use crate::backup::tool::{Fetch, below};
 use crate::job::Stopped;
 use crate::run::Run;
-use palisade_libvirt::description::{self, WrittenDisk};
 
 /// For files that only this host needs, and only until it restarts.
 pub(crate) const RUNS: &str = "/run/palisade/jobs";

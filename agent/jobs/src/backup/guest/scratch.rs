@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use palisade_client::jobs::ms;
 use palisade_client::span;
+use palisade_libvirt::description::{self, WrittenDisk};
 use palisade_libvirt::{DomainRef, SYSTEM, State};
 use palisade_os::program::Running;
 use palisade_os::wait;
@@ -20,7 +21,6 @@ use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
 use crate::{at, one_line, program};
-use palisade_libvirt::description::{self, WrittenDisk};
 
 /// The folders that libvirt writes to, and its settings. Images and ISO files in /var/lib/libvirt stay visible.
 const FOLDERS: [(&str, &str); 6] = [

@@ -21,6 +21,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use chains::Chains;
+use intact::Intact;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::Cause;
 use palisade_core::config::Repository;
@@ -33,8 +35,6 @@ use crate::backup::guest::{self, scratch, virsh_for};
 use crate::backup::{BackupHere, prove};
 use crate::job::Stopped;
 use crate::run::Run;
-use chains::Chains;
-use intact::Intact;
 
 #[derive(Clone)]
 pub(super) struct VirtNbdBackup<'a> {

@@ -15,8 +15,8 @@ pub(super) struct Failure {
     repaired_at: Micros,
     /// The workload has run here ever since.
     is_running: bool,
-    /// The register that was in force when the agent heard of the failure.
-    register: Option<SyncSet>,
+    /// The sync set that was in force when the agent heard of the failure.
+    sync_set: Option<SyncSet>,
 }
 
 impl Copy {
@@ -48,8 +48,8 @@ impl World {
         database.events.failed_disks += 1;
         let copy = &mut database.copies[host];
         copy.state = CopyState::Partial;
-        copy.failure = Some(Failure { repaired_at: self.now + length, is_running: true, register: None });
-        let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
+        copy.failure = Some(Failure { repaired_at: self.now + length, is_running: true, sync_set: None });
+        let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
         self.trace(|| format!("{}: the disk with the copy fails", NAMES[host]));
         self.report_copy(host, report, LOOK);
     }
@@ -68,14 +68,14 @@ impl World {
         let engine = self.machines[host].process.as_ref().map(|process| &process.engine);
         let failure = self.database.as_mut().and_then(|database| database.copies[host].failure.as_mut());
         if let (Some(engine), Some(failure), CopyReport::Found { .. }) = (engine, failure, report) {
-            failure.register = engine.copies_in_force(DATA).cloned();
+            failure.sync_set = engine.copies_in_force(DATA).cloned();
         }
     }
 
     /// Checks D4.
     pub(super) fn check_needed_copies(&mut self, host: usize, order: &CopyOrder) {
         let failure = self.database.as_ref().and_then(|database| database.copies[host].failure.as_ref());
-        let (Some(before), CopyOrder::Store(after)) = (failure.and_then(|one| one.register.as_ref()), order)
+        let (Some(before), CopyOrder::Store(after)) = (failure.and_then(|one| one.sync_set.as_ref()), order)
         else {
             return;
         };

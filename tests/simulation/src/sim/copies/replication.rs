@@ -86,7 +86,7 @@ impl World {
                 copy.state = CopyState::Usable;
                 copy.remade_by = None;
                 writes = from;
-                let report = CopyReport::Found { state: copy.state, register: copy.register.clone() };
+                let report = CopyReport::Found { state: copy.state, sync_set: copy.sync_set.clone() };
                 reports.push((standby, report));
             }
         }

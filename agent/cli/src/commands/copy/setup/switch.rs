@@ -13,8 +13,7 @@ use crate::commands::push::{Agree, push_with};
 use crate::effect::{Effect, Waiting};
 use crate::hosts::Host;
 use crate::parcel::Packed;
-use crate::tasks;
-use crate::{orders, socket};
+use crate::{orders, socket, tasks};
 
 /// The part of the journal's sentence about the reload.
 const REASON: &str = "palisade copy setup";

@@ -130,7 +130,7 @@ impl Database {
             )));
         }
         if has_writes && is_switched {
-            // SAFE-13: the newer registers say nothing about the previous data of these hosts.
+            // SAFE-13: the newer sync sets say nothing about the previous data of these hosts.
             self.on(
                 self.copy_hosts().filter(|host| host.name != *origin),
                 &tasks::outdate_old_data(&upgrade),

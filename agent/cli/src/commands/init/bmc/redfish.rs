@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Password, REDFISH_PORT, Refusal, Target, host_part, prove, with_any_password};
 use crate::command::print;
 use crate::commands::init::draft::{self, Bmc, DraftHost, Service};
-use crate::tasks;
-use crate::terminal;
+use crate::{tasks, terminal};
 
 /// The slowest BMCs take seconds for TLS.
 const LIMIT: Duration = Duration::from_secs(10);

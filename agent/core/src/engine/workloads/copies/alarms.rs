@@ -129,7 +129,7 @@ impl Engine {
         let first = late.iter().find(|host| !self.awaits_power_off(**host))?;
         // The primary goes on without it as soon as all of these know about it, or are proven dead.
         let unaware = |(_, notice): &(Incarnation, Option<&CopyNotice>)| {
-            notice.is_none_or(|notice| notice.register != copy.known)
+            notice.is_none_or(|notice| notice.sync_set != copy.known)
         };
         let unaware: Vec<Incarnation> = self.other_copies(id).filter(unaware).map(|(who, _)| who).collect();
         let why = unaware.first().map_or_else(

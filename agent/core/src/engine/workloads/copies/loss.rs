@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::record;
 
 impl Engine {
-    /// This host is about to write a register with a new loss. `last` is the newest register before it.
+    /// This host is about to write a sync set with a new loss. `last` is the newest sync set before it.
     pub(super) fn record_loss(&mut self, id: WorkloadId, last: &SyncSet) {
         let Some((workload, copy)) = self.cluster.workload(id).zip(self.workloads.copies.get(&id)) else {
             return;

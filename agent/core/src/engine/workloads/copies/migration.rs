@@ -83,12 +83,12 @@ impl Engine {
         Ok(is_open && self.has_current_notices(id))
     }
 
-    /// Whether the primary under the register that this host knows wants to send the guest here.
+    /// Whether the primary under the sync set that this host knows wants to send the guest here.
     fn is_invited(&self, id: WorkloadId, copy: &LocalCopy) -> bool {
         let primary = copy.known.by.filter(|by| *by != self.me && self.electorate.is_living(*by));
         let notice = primary.and_then(|by| self.notice_in(self.heartbeat_of(by)?, id));
         notice
-            .is_some_and(|notice| notice.migration == CopyMigration::Invites && notice.register == copy.known)
+            .is_some_and(|notice| notice.migration == CopyMigration::Invites && notice.sync_set == copy.known)
             && copy.known.complete.contains(&self.me)
             && copy.state == CopyState::Usable
             && self.is_quorate(self.now)

@@ -42,7 +42,7 @@ struct Heard {
 }
 
 impl Engine {
-    /// The notices about this host's copies. None while an agent is heard that could not read them. Then no register comes into force: a
+    /// The notices about this host's copies. None while an agent is heard that could not read them. Then no sync set comes into force: a
     /// primary goes on, and no other host takes over.
     pub(in crate::engine) fn own_notices(&self) -> impl Iterator<Item = CopyNotice> {
         let copies = &self.workloads.copies;
@@ -55,7 +55,7 @@ impl Engine {
         let tells_migrations = is_read && !self.speaks_to_older(GUESTS_VERSION);
         copies.iter().take(if is_read { MAX_COPIED } else { 0 }).map(move |(id, copy)| CopyNotice {
             workload: *id,
-            register: copy.known.clone(),
+            sync_set: copy.known.clone(),
             state: copy.told_state(),
             behind: copy.behind_at(self.now),
             in_force: copy.known == copy.stored
@@ -137,12 +137,12 @@ impl Engine {
             || self.electorate.living().filter_map(|who| self.heartbeat_of(who)).all(is_current)
     }
 
-    /// The notices with a register that the host of this heartbeat has written, and that is newer than the one which this host knows.
+    /// The notices with a sync set that the host of this heartbeat has written, and that is newer than the one which this host knows.
     pub(super) fn newer_notices(&self, said: &Heartbeat) -> Vec<CopyNotice> {
         let newer = self.workloads.copies.iter().filter_map(|(id, copy)| {
             self.notice_in(said, *id).filter(|notice| {
-                let register = &notice.register;
-                register.by == Some(said.from) && register.is_newer(&copy.known) && !register.is_disputed()
+                let sync_set = &notice.sync_set;
+                sync_set.by == Some(said.from) && sync_set.is_newer(&copy.known) && !sync_set.is_disputed()
             })
         });
         newer.cloned().collect()

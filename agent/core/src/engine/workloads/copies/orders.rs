@@ -63,15 +63,15 @@ impl Engine {
         ))
     }
 
-    /// Whether a member's copy has all data, and its register has every accepted loss that this host knows.
+    /// Whether a member's copy has all data, and its sync set has every accepted loss that this host knows.
     fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&CopyNotice>)) -> bool {
         let known = self.workloads.copies.get(&id).map(|copy| &copy.known);
         let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&who.host));
         may_run
             && notice.is_some_and(|notice| {
                 notice.state == CopyState::Usable
-                    && notice.register.complete.contains(&who)
-                    && known.is_none_or(|known| notice.register.knows_losses_of(known))
+                    && notice.sync_set.complete.contains(&who)
+                    && known.is_none_or(|known| notice.sync_set.knows_losses_of(known))
             })
     }
 

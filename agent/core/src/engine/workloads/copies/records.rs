@@ -7,8 +7,8 @@ use crate::engine::Engine;
 use crate::record::{self, CopyChange};
 
 impl Engine {
-    /// The register beside this host's copy has replaced the one from before.
-    pub(super) fn record_register(&mut self, id: WorkloadId, before: &SyncSet) {
+    /// The sync set beside this host's copy has replaced the one from before.
+    pub(super) fn record_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(copy) = self.workloads.copies.get(&id).filter(|copy| copy.stored.by == Some(self.me)) else {
             return;
         };
@@ -16,7 +16,7 @@ impl Engine {
         if stored.term != before.term || stored.by != before.by {
             return self.record_copy(id, CopyChange::TakenOver, self.me.host, &stored);
         }
-        let lacks = |register: &SyncSet, who: &Incarnation| !register.complete.contains(who);
+        let lacks = |sync_set: &SyncSet, who: &Incarnation| !sync_set.complete.contains(who);
         for who in before.complete.iter().filter(|who| lacks(&stored, who)) {
             self.record_copy(id, CopyChange::LeftOut, who.host, &stored);
         }
@@ -25,7 +25,7 @@ impl Engine {
         }
     }
 
-    /// This host has learned a newer register. If the primary is lost later, only this record tells since when this copy lacks writes.
+    /// This host has learned a newer sync set. If the primary is lost later, only this record tells since when this copy lacks writes.
     pub(super) fn record_left_out(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
         if before.complete.contains(&self.me) && !copy.known.complete.contains(&self.me) {

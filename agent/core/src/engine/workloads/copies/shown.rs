@@ -16,7 +16,7 @@ impl Engine {
         if !workload.copies_data() {
             return None;
         }
-        let newest = self.newest_register(workload.id);
+        let newest = self.newest_sync_set(workload.id);
         let hosts: BTreeSet<HostId> =
             workload.hosts.iter().copied().chain(newest.complete.iter().map(|who| who.host)).collect();
         let hosts = hosts.into_iter().map(|host| self.copy_status(workload.id, host, &newest)).collect();
@@ -41,7 +41,7 @@ impl Engine {
             true => self.workloads.here.get(&id) == Some(&LocalWorkload::Running),
             false => heard.is_some_and(|said| said.runs(id)),
         };
-        // A register goes on naming a copy for a while whose disk has failed.
+        // A sync set goes on naming a copy for a while whose disk has failed.
         let is_partial = state == Some(CopyState::Partial);
         let state = match state {
             _ if runs => CopyRole::Primary,
@@ -77,10 +77,10 @@ impl Engine {
         }
     }
 
-    /// The newest register that this host has heard of.
-    fn newest_register(&self, id: WorkloadId) -> SyncSet {
+    /// The newest sync set that this host has heard of.
+    fn newest_sync_set(&self, id: WorkloadId) -> SyncSet {
         let own = self.workloads.copies.get(&id).map(|copy| &copy.known);
-        let told = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.register));
+        let told = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let newest = own.into_iter().chain(told);
         newest.reduce(|one, other| if other.is_newer(one) { other } else { one }).cloned().unwrap_or_default()
     }
@@ -111,7 +111,7 @@ impl Engine {
         }
         Some(match lack {
             Lack::NoCopy => {
-                let others = self.newest_register(workload.id).complete;
+                let others = self.newest_sync_set(workload.id).complete;
                 let others: Vec<HostId> =
                     others.iter().map(|who| who.host).filter(|host| *host != self.me.host).collect();
                 let is_database =
@@ -162,10 +162,10 @@ impl Engine {
         let Some(copy) = self.workloads.copies.get(&id) else { return false };
         let is_apart = |notice: &CopyNotice| {
             let is_open = |one: &SyncSet, other: &SyncSet| one.is_disputed() && !other.is_newer(one);
-            is_open(&notice.register, &copy.known)
-                || is_open(&copy.known, &notice.register)
-                || !(notice.register.knows_losses_of(&copy.known)
-                    || copy.known.knows_losses_of(&notice.register))
+            is_open(&notice.sync_set, &copy.known)
+                || is_open(&copy.known, &notice.sync_set)
+                || !(notice.sync_set.knows_losses_of(&copy.known)
+                    || copy.known.knows_losses_of(&notice.sync_set))
         };
         self.other_copies(id).any(|(_, notice)| notice.is_some_and(is_apart))
     }

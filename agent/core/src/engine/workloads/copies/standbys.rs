@@ -82,11 +82,11 @@ impl Engine {
             return;
         };
         // The primary goes on without this copy, so no host needs it any more.
-        let is_left_out = !copy.known.names(self.me.host) && notice.register == copy.known;
+        let is_left_out = !copy.known.names(self.me.host) && notice.sync_set == copy.known;
         let may_reinitialise = is_left_out || mutant::on(Mutant::CopyRemadeWhileNamed);
         let Some(host) = copy.known.by.map(|by| by.host) else { return };
-        // The register that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
-        let needs_register =
+        // The sync set that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
+        let needs_sync_set =
             copy.state == CopyState::Usable && copy.told_state() == CopyState::Absent && is_left_out;
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return };
         if copy.following != Some(host) {
@@ -106,7 +106,7 @@ impl Engine {
             self.actions.push_back(Action::Copy { id, order });
             self.record_copy(id, CopyChange::MadeAnew, me, &known);
         }
-        if needs_register {
+        if needs_sync_set {
             self.store_known(id);
         }
     }
@@ -134,15 +134,15 @@ impl Engine {
             let (wanted, named) = (self.wanted_successors(id), next.successors);
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
             if complete != next.complete || successors != named {
-                self.write_register(id, SyncSet { complete, successors, ..next });
+                self.write_sync_set(id, SyncSet { complete, successors, ..next });
             } else if wanted != named && !self.speaks_to_older(SUCCESSORS_VERSION) {
-                // A new successor learns of this register only when it is on the disk.
-                self.store_register(id, SyncSet { successors: wanted, ..next });
+                // A new successor learns of this sync set only when it is on the disk.
+                self.store_sync_set(id, SyncSet { successors: wanted, ..next });
             } else {
                 self.look_for_copies(id);
             }
         }
-        // Until the new register is in force and on the disk, writes go on waiting for the copy that is left out.
+        // Until the new sync set is in force and on the disk, writes go on waiting for the copy that is left out.
         if self.is_in_force(id) || mutant::on(Mutant::CopyRemovalStoredFirst) {
             self.store_known(id);
         }
@@ -196,7 +196,7 @@ impl Engine {
     }
 
     /// Lets one copy at a time count again, in these steps: the data program waits for it; it has every write up to a position that was read
-    /// after that; the register that names it is on the disk; and only then the other hosts are told.
+    /// after that; the sync set that names it is on the disk; and only then the other hosts are told.
     fn look_for_copies(&mut self, id: WorkloadId) {
         let Some(copy) = self.workloads.copies.get(&id) else { return };
         let is_fit = |(who, notice): &(Incarnation, Option<&CopyNotice>)| {
@@ -242,12 +242,12 @@ impl Engine {
         }
         let complete: BTreeSet<Incarnation> = copy.known.complete.iter().copied().chain([who]).collect();
         let complete = complete.into_iter().collect();
-        let register = SyncSet { version: copy.known.version + 1, complete, ..copy.known.clone() };
+        let sync_set = SyncSet { version: copy.known.version + 1, complete, ..copy.known.clone() };
         copy.joining = None;
         if mutant::on(Mutant::CopyToldFirst) {
-            return self.write_register(id, register);
+            return self.write_sync_set(id, sync_set);
         }
-        self.store_register(id, register);
+        self.store_sync_set(id, sync_set);
     }
 
     /// Tells the data program which copies to wait for, if that has changed. True once the data program waits for them.
@@ -257,7 +257,7 @@ impl Engine {
             return false;
         }
         let Some(copy) = self.workloads.copies.get_mut(&id) else { return true };
-        // A copy that the stored register names can still become the primary after a power failure of all hosts.
+        // A copy that the stored sync set names can still become the primary after a power failure of all hosts.
         let is_own = copy.stored.by == Some(me) && !mutant::on(Mutant::CopyReleasedEarly);
         let stored = copy.stored.complete.iter().filter(|_| is_own);
         let storing = copy.storing.iter().flat_map(|storing| &storing.complete);

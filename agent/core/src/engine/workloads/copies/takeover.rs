@@ -56,12 +56,12 @@ impl Engine {
             self.other_copies(id).filter_map(|(who, notice)| Some((who, notice?))).collect();
         let mut newest = &copy.known;
         for (_, notice) in &notices {
-            if notice.register.is_newer(newest) && !mutant::on(Mutant::CopyOthersIgnored) {
-                newest = &notice.register;
+            if notice.sync_set.is_newer(newest) && !mutant::on(Mutant::CopyOthersIgnored) {
+                newest = &notice.sync_set;
             }
         }
         let after_loss = |random: u64| {
-            let known = notices.iter().flat_map(|(_, notice)| &notice.register.losses);
+            let known = notices.iter().flat_map(|(_, notice)| &notice.sync_set.losses);
             let known = known.chain(&copy.known.losses).copied();
             let next = SyncSet::next_loss(known.clone(), random);
             let losses: BTreeSet<u64> = known.chain([next]).collect();
@@ -73,16 +73,16 @@ impl Engine {
         }
         // Two hosts have written apart from each other, each after a loss was accepted there.
         let is_disputed = newest.is_disputed() || self.workloads.disputed.contains(id);
-        if is_disputed || !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.register)) {
+        if is_disputed || !notices.iter().all(|(_, notice)| newest.knows_losses_of(&notice.sync_set)) {
             return Err(Lack::WrittenApart);
         }
-        let names = |register: &SyncSet, who: Incarnation| {
-            register.complete.contains(&who)
-                || (mutant::on(Mutant::CopyLivesAreOne) && register.names(who.host))
+        let names = |sync_set: &SyncSet, who: Incarnation| {
+            sync_set.complete.contains(&who)
+                || (mutant::on(Mutant::CopyLivesAreOne) && sync_set.names(who.host))
         };
         // Either no primary has gone on without this life.
         let is_named = names(&copy.known, self.me);
-        // Or no host can know a newer register, because all hosts that could have written one are here, and have not.
+        // Or no host can know a newer sync set, because all hosts that could have written one are here, and have not.
         let is_here = |host: HostId| {
             let has_disk = |notice: &CopyNotice| {
                 notice.state != CopyState::Absent || mutant::on(Mutant::CopyEmptyCounts)
@@ -91,23 +91,23 @@ impl Engine {
                 || mutant::on(Mutant::CopyColdAlone)
                 || notices.iter().any(|(who, notice)| who.host == host && has_disk(notice))
         };
-        // A successor may have taken over with a loss, whatever the configuration says now. Registers of heartbeat version 8 name no
+        // A successor may have taken over with a loss, whatever the configuration says now. Sync sets of heartbeat version 8 name no
         // successors, so the hosts of the configuration count too.
         let configured = hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.by.is_some());
         let named = newest.successors.iter().filter(|_| !mutant::on(Mutant::CopySuccessorForgotten));
         let successors = configured.chain(named).filter(|_| !mutant::on(Mutant::CopyGivenUpStarts));
         let knows_newest =
-            |host: HostId| notices.iter().any(|(who, notice)| who.host == host && notice.register == *newest);
+            |host: HostId| notices.iter().any(|(who, notice)| who.host == host && notice.sync_set == *newest);
         let complete = || newest.complete.iter().map(|who| who.host);
         let given_up = successors.filter(|host| !knows_newest(*host));
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
-        // SAFE-13, PROTOCOL, "A copy without a register beside it counts as absent": this host may itself have written a newer register,
+        // SAFE-13, PROTOCOL, "A copy without a sync set beside it counts as absent": this host may itself have written a newer sync set,
         // before its copy was made anew.
-        let has_register = copy.told_state() != CopyState::Absent || mutant::on(Mutant::CopyOwnEmptyCounts);
-        let all_are_here = has_register && newest.names(self.me.host) && missing.is_empty();
+        let has_sync_set = copy.told_state() != CopyState::Absent || mutant::on(Mutant::CopyOwnEmptyCounts);
+        let all_are_here = has_sync_set && newest.names(self.me.host) && missing.is_empty();
         if !is_named && !all_are_here && !mutant::on(Mutant::CopyAnyStarts) {
             let other_is_complete =
-                complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.register, *who));
+                complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.sync_set, *who));
             if !other_is_complete && *newest == copy.known && self.allows_loss(copy, &notices, max_loss) {
                 // Another number for each life and claim, and the same one in a replay.
                 let life = self.me.life.0.iter().map(|byte| u64::from(*byte));
@@ -121,17 +121,17 @@ impl Engine {
             });
         }
         let are_complete = notices.iter().filter(|(who, notice)| {
-            (names(&notice.register, *who) && notice.state != CopyState::Partial)
+            (names(&notice.sync_set, *who) && notice.state != CopyState::Partial)
                 || (all_are_here && newest.names(who.host) && notice.state == CopyState::Usable)
         });
         let complete = are_complete.map(|(who, _)| *who).chain([self.me]).collect();
         Ok(Basis { losses: newest.losses.clone(), newest: newest.clone(), complete })
     }
 
-    /// The host that has written the newest register which this host or another member knows. `None` also if no data is copied.
+    /// The host that has written the newest sync set which this host or another member knows. `None` also if no data is copied.
     pub(in crate::engine::workloads) fn last_primary(&self, id: WorkloadId) -> Option<HostId> {
         let own = self.workloads.copies.get(&id).map(|copy| &copy.known);
-        let others = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.register));
+        let others = self.other_copies(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let newest =
             own.into_iter().chain(others).reduce(|one, other| if other.is_newer(one) { other } else { one });
         Some(newest?.by?.host)
@@ -163,7 +163,7 @@ impl Engine {
             .iter()
             .any(|(_, notice)| notice.state == CopyState::Usable && notice.behind.is_some_and(is_better));
         let is_allowed = lost <= max_loss || mutant::on(Mutant::CopyLossUnlimited);
-        // SAFE-13: when the last primary returns, it waits only for the successors in its register.
+        // SAFE-13: when the last primary returns, it waits only for the successors in its sync set.
         let is_successor = copy.known.successors.contains(self.me.host);
         max_loss > Duration(0) && is_successor && is_lost && is_allowed && !better
     }
@@ -186,8 +186,8 @@ impl Engine {
         }
     }
 
-    /// The claim is cleared, so every member has answered since it was made. True once the workload may start here: the new register is in
-    /// force and on the disk, and the data program waits for every copy that the register names.
+    /// The claim is cleared, so every member has answered since it was made. True once the workload may start here: the new sync set is in
+    /// force and on the disk, and the data program waits for every copy that the sync set names.
     pub(in crate::engine::workloads) fn takes_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
         // This host still answers for a copy that the workload had in an earlier configuration.
         if !self.cluster.workload(id).is_some_and(Workload::copies_data) {
@@ -197,7 +197,7 @@ impl Engine {
         if copy.storing.is_some() || !self.has_current_notices(id) {
             return false;
         }
-        let is_newer = |notice: &CopyNotice| notice.register.is_newer(&copy.known);
+        let is_newer = |notice: &CopyNotice| notice.sync_set.is_newer(&copy.known);
         let is_outdated = self.other_copies(id).any(|(_, notice)| notice.is_some_and(is_newer));
         if copy.proposed_for != Some(claim) || copy.known.by != Some(self.me) || is_outdated {
             let Ok(Basis { losses, newest, mut complete }) = self.basis_of(id, claim) else { return false };
@@ -210,9 +210,9 @@ impl Engine {
             }
             complete.sort_unstable();
             let complete = complete.into_iter().take(MAX_COPIES).collect();
-            // The other hosts learn this register before it is on the disk, so it must not name a new successor.
+            // The other hosts learn this sync set before it is on the disk, so it must not name a new successor.
             let successors = newest.successors;
-            let register = SyncSet { losses, term, version, by: Some(self.me), complete, successors };
+            let sync_set = SyncSet { losses, term, version, by: Some(self.me), complete, successors };
             if let Some(copy) = self.workloads.copies.get_mut(&id) {
                 copy.proposed_for = Some(claim);
                 copy.accepted_loss = None;
@@ -225,7 +225,7 @@ impl Engine {
                 copy.follows.clear();
                 copy.behind = None;
             }
-            self.write_register(id, register);
+            self.write_sync_set(id, sync_set);
         }
         if !self.is_in_force(id) {
             if mutant::on(Mutant::CopyTakeoverStoredFirst) {

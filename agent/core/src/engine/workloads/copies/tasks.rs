@@ -63,7 +63,7 @@ impl Engine {
         Ok(format!("workload {name} stops on {here}, and starts there again"))
     }
 
-    /// SAFE-13: the standby leaves the register like any other that the primary goes on without.
+    /// SAFE-13: the standby leaves the sync set like any other that the primary goes on without.
     fn release(&mut self, workload: &Workload, standby: HostId) -> Result<String, RequestRefused> {
         let (id, name, until) = (workload.id, &workload.name, self.now.after(RELEASE));
         let is_primary = self.workloads.here.contains_key(&id) && standby != self.me.host;

@@ -6,6 +6,7 @@ mod save;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use archive::{FILE, Head};
 use palisade_core::config::Repository;
 use palisade_libvirt::description;
 
@@ -17,7 +18,6 @@ use crate::backup::prove::Check;
 use crate::backup::tool::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below};
 use crate::job::Stopped;
 use crate::run::Run;
-use archive::{FILE, Head};
 
 /// Begins a tag with the path of a disk or of the state. So a list of the backups needs none of their data.
 const PATH: &str = "palisade-path=";

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
+use palisade_libvirt::description;
 use palisade_os::destroy::{self, Owner as _, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,6 @@ use crate::backup::tool::Identity;
 use crate::backup::{Maker, Owner};
 use crate::trouble::Trouble;
 use crate::{at, time};
-use palisade_libvirt::description;
 
 /// Has the id of the repository.
 const IDENTITY: &str = "palisade-repository";

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use palisade_os::destroy::Owner as _;
 
-use super::VirtNbdBackup;
-use super::chains;
+use super::{VirtNbdBackup, chains};
 use crate::at;
 use crate::backup::save::SAVING;
 use crate::backup::tool::{Saved, Snapshot, Tool};

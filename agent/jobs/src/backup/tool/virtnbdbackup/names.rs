@@ -1,8 +1,9 @@
 //! The names that virtnbdbackup gives its files. A file with another name was put there by hand, and is never deleted.
 
+use palisade_libvirt::description::WrittenDisk;
+
 use super::stream::Layer;
 use crate::backup::guest::bitmaps::checkpoint;
-use palisade_libvirt::description::WrittenDisk;
 
 /// Stands in names for the checkpoint, if a backup has none.
 const COPY: &str = "copy";

@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use palisade_libvirt::description;
+
 use super::blocks::Blocks;
 use super::intact::{self, Intact};
 use super::names;
@@ -14,7 +16,6 @@ use crate::at;
 use crate::backup::guest::bitmaps::Guest;
 use crate::job::Stopped;
 use crate::run::Run;
-use palisade_libvirt::description;
 
 /// The backup that is to be made.
 pub(super) struct Next {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_client::format::GUEST_REPOSITORY;
+use palisade_libvirt::description::{self, WrittenDisk};
 use serde::{Deserialize, Serialize};
 
 use super::names;
@@ -14,7 +15,6 @@ use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
 use crate::trouble::Trouble;
-use palisade_libvirt::description::{self, WrittenDisk};
 
 /// A chain with more backups is not valid (SAFE-12). A backup each minute makes half as many in a year.
 const CHAIN_MAX: u32 = 1 << 20;

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palisade_libvirt::description::WrittenDisk;
 use serde_json::Value;
 
 use super::point::Point;
@@ -13,7 +14,6 @@ use super::{blocks, names};
 use crate::backup::guest::image::Image;
 use crate::job::Stopped;
 use crate::run::Run;
-use palisade_libvirt::description::WrittenDisk;
 
 /// Makes the image `target` of a disk. If a file of the backup is damaged, the image is not usable.
 pub(super) fn disk(

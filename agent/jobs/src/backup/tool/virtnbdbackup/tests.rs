@@ -1,6 +1,5 @@
-use std::fs;
-
 use std::collections::BTreeMap;
+use std::fs;
 use std::sync::LazyLock;
 
 use super::point::{Point, sum_of};

@@ -5,10 +5,10 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use palisade_client::format::GUEST_ARCHIVE;
+use palisade_libvirt::description::{self, WrittenDisk};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::guest::restore::Ownership;
-use palisade_libvirt::description::{self, WrittenDisk};
 
 pub(super) const FILE: &str = "/guest.tar";
 const CONTENTS: &str = "guest.json";
