@@ -3,11 +3,15 @@
 use std::fs;
 use std::sync::Mutex;
 
+use palisade_core::action::{RunState, WorkloadReport};
+use palisade_core::guest::{Condition, GuestReport};
+
 use super::super::Autostart;
 use super::super::driver::{Drive, StartError};
 use super::super::tests::{Bench, SERVICE, STUBBORN, alive};
 use super::*;
 use crate::testing::run;
+use crate::workload::Observed;
 
 const W: WorkloadId = WorkloadId(1);
 
