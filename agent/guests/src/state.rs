@@ -199,16 +199,14 @@ impl LocalGuestState {
 
     /// Keeps a file that is about to be replaced. The first one of each name stays for good, and so does the last one.
     pub(crate) fn set_aside(&self, name: &str, content: &[u8]) -> Result<(), String> {
-        let first = self.0.join(format!("first-{name}"));
-        let path = if first.exists() { self.0.join(format!("last-{name}")) } else { first };
+        let path = self.aside(name);
         file::replace(&path, content, Access::Private, Survives::PowerFailure).map_err(at(&path))
     }
 
-    /// Where the file with this name was set aside last.
-    pub(crate) fn newest_aside(&self, name: &str) -> PathBuf {
-        Some(self.0.join(format!("last-{name}")))
-            .filter(|last| last.exists())
-            .unwrap_or_else(|| self.0.join(format!("first-{name}")))
+    /// Where the next file with this name is set aside.
+    pub(crate) fn aside(&self, name: &str) -> PathBuf {
+        let first = self.0.join(format!("first-{name}"));
+        if first.exists() { self.0.join(format!("last-{name}")) } else { first }
     }
 
     /// Forgets the guest, but not the files that were set aside.

@@ -57,8 +57,8 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
         }
         // An administrator may have written one of the files that go now.
         let undone = saved.with_extension("undone-setup");
-        Private.remove_all(&undone).map_err(at(&undone))?;
-        save_in(&undone, cluster)?;
+        // If this fails, the previous files still come back, and only the new ones stay.
+        drop(Private.remove_all(&undone).map_err(at(&undone)).and_then(|()| save_in(&undone, cluster)));
         let remove = |file: &Path, copy: PathBuf| CopiedTo(&undone.join(copy)).remove(file).map_err(at(file));
         if etc.exists() {
             copy(&etc.join("."), &config.join("."))?;

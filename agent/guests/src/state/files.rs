@@ -110,9 +110,9 @@ impl State {
             present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
         outdated.try_for_each(|(name, path)| {
             // A TPM of a guest with this UUID may have been here before Palisade.
-            let content = fs::read(&path).map_err(at(&path))?;
+            let (content, aside) = (fs::read(&path).map_err(at(&path))?, own.aside(&name));
             own.set_aside(&name, &content)?;
-            CopiedTo(&own.newest_aside(&name)).remove(&path).map_err(at(&path))
+            CopiedTo(&aside).remove(&path).map_err(at(&path))
         })
     }
 }
