@@ -338,7 +338,7 @@ async fn forward<T: Talk>(
     }
 }
 
-/// While there is no connection, hands each message of `outbox` to `talk`, which keeps it for later.
+/// While the broker is disconnected, hands each message of `outbox` to `talk`, which keeps it for later.
 async fn pass_over<T: Talk>(outbox: &mut mpsc::Receiver<T::Out>, talk: &RefCell<T>) {
     while let Some(out) = outbox.recv().await {
         talk.borrow_mut().keep(out);

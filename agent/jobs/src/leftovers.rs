@@ -54,7 +54,7 @@ impl Leftover {
             Self::Path(path) if Private.owns(path) || !exists(path) => remove(path)?,
             Self::Path(path) => match Generated(path.parent().unwrap_or(path)).claim(path) {
                 Ok(file) => file.remove().map_err(at(path))?,
-                // Release 0.3 has noted paths that anybody may have used since.
+                // Release 0.3 has noted paths that an administrator may have used since.
                 Err(_) => {
                     return Ok(Some(format!(
                         "an interrupted run may have left {}. If so, delete it",

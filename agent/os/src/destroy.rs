@@ -75,7 +75,7 @@ pub struct Owned {
 }
 
 impl Owned {
-    /// Removes a file, but never a folder. It is no error if nothing is there.
+    /// Removes a file, but never a folder. It also succeeds if the file is missing.
     ///
     /// # Errors
     /// The error of the system, which does not name the file.

@@ -254,7 +254,7 @@ fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let made = Made::at(path)?;
     let written = file.write_all(text).and_then(|()| file.sync_all());
     if let Err(error) = written {
-        // Half a key is none.
+        // An incomplete key is useless.
         drop(made.remove(path));
         return Err(error);
     }

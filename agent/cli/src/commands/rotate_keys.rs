@@ -79,7 +79,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes a key that is no longer in use. False: the file has another content, and stays.
+/// Removes the previous key. False: the file has another content, and stays.
 pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
     let Ok(key) = Content(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
         return Ok(false);

@@ -351,7 +351,7 @@ struct Line {
 }
 
 impl Line {
-    /// Sends one request, and passes over whatever is no answer to it. Nothing vouches for a denial, so it stands only
+    /// Sends one request, and ignores each datagram that does not answer it. A denial is not authenticated, so it stands only
     /// if nothing better follows.
     async fn ask<T>(
         &mut self,

@@ -43,7 +43,7 @@ impl Orders {
             | CopyOrder::End => {}
         }
         let kind = std::mem::discriminant(order);
-        // A host that waits for other copies follows none any more. SAFE-13: a standby must never be told again to wait for nobody.
+        // A host that waits for other copies follows none any more. SAFE-13: a standby must never get an earlier `WaitFor` without hosts again.
         let is_over = |open: &CopyOrder| {
             matches!(
                 (open, order),
