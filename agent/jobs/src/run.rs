@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -23,6 +24,8 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const QUESTION: Duration = Duration::from_secs(90);
 /// The time limit of a question whose answer is only nice to have.
 const QUICK_QUESTION: Duration = Duration::from_secs(15);
+/// How often a run looks whether its second thread has ended.
+const THREAD_POLL: Duration = Duration::from_millis(10);
 /// So many of the last lines of a program are kept for a record, with so many bytes each.
 const LINES_MAX: usize = 4;
 const LINE_MAX: usize = 200;
@@ -41,6 +44,8 @@ pub struct Run<'a> {
     job: Option<&'a dyn Job>,
     /// The run ends if another host has to run its job.
     follows_job: Cell<bool>,
+    /// On the second thread of [`Self::both`]: the first one has failed.
+    is_given_up: Option<&'a AtomicBool>,
     /// How long the answer to a question may take.
     patience: Duration,
     begun: Instant,
@@ -83,6 +88,7 @@ impl<'a> Run<'a> {
             inherited: RefCell::default(),
             job: None,
             follows_job: Cell::new(true),
+            is_given_up: None,
             patience: QUESTION,
             begun: now,
             looked: Cell::new(now),
@@ -99,6 +105,28 @@ impl<'a> Run<'a> {
     /// From now on, the run goes on even if another host has to run its job. Its time limit still holds.
     pub(crate) fn stays_here(&self) {
         self.follows_job.set(false);
+    }
+
+    /// Does two things at a time. If both fail, the failure of the first one counts. The second one may only ask questions.
+    pub(crate) fn both<A, B: Send>(
+        &self,
+        first: impl FnOnce() -> Result<A, Stopped>,
+        second: impl FnOnce(&Run<'_>) -> Result<B, Stopped> + Send,
+    ) -> Result<(A, B), Stopped> {
+        let (name, patience, flag) = (self.files.0, self.patience, &AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            let thread = scope
+                .spawn(move || second(&Run { patience, is_given_up: Some(flag), ..Run::unlocked(name) }));
+            let first = first().and_then(|first| {
+                while !thread.is_finished() {
+                    self.pause(THREAD_POLL)?;
+                }
+                Ok(first)
+            });
+            flag.store(true, Relaxed);
+            let second = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            Ok((first?, second?))
+        })
     }
 
     /// Runs a program to its end, and hands each line of its standard output to `line`. It ends early if the run must end.
@@ -292,6 +320,9 @@ impl<'a> Run<'a> {
     }
 
     fn may_go_on(&self) -> Result<(), Stopped> {
+        if self.is_given_up.is_some_and(|flag| flag.load(Relaxed)) {
+            return Err("the answer is no longer needed".to_owned().into());
+        }
         if let Some(room) = &*self.room.borrow() {
             let (done_bytes, step) = (room.check()?, self.told.borrow().step.clone());
             self.tell(Progress { step, done_bytes, total_bytes: room.needed, unchanged_ms: None }, false);
@@ -347,6 +378,15 @@ mod tests {
             run.program(Command::new("/bin/sleep").arg("1000"), &mut |_| {})?;
             Ok(Succeeded::default())
         }
+    }
+
+    #[test]
+    fn the_second_of_two_programs_ends_with_a_failure_of_the_first_and_at_the_time_limit() {
+        let hangs = |run: &Run<'_>| run.does(Command::new("/bin/sleep").arg("1000"));
+        let failed = Run::for_questions().both(|| Err::<(), _>("the first".to_owned().into()), hangs);
+        assert_eq!(failed.unwrap_err().to_string(), "the first");
+        let late = Run::unlocked("late-job").of(&Late, JobMemory::default()).both(|| Ok(()), hangs);
+        assert!(late.unwrap_err().to_string().starts_with("the run was ended after 0 ms"));
     }
 
     #[test]

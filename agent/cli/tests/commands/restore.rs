@@ -268,6 +268,28 @@ fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are(
 
 #[test]
 #[ignore = "needs root and restic"]
+fn paths_beside_each_other_are_restored_by_one_call_with_the_directories_on_their_ways() {
+    let paths = r#"paths = ["/run/shop/a/disk", "/run/shop/b/files", "/run/shop/disk"], "#;
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", paths));
+    shell(
+        &host,
+        r##"mkdir -p small bin shop/a shop/b/files && truncate -s 24M disk && mkfs.ext4 -q disk && mount disk small
+        for disk in shop/a/disk shop/disk; do echo $disk >$disk && truncate -s 40M $disk; done
+        echo saved | tee shop/b/files/one shop/b/other shop/other && chown 12:34 shop/a && chmod 710 shop/b
+        palisade backup run shop --init
+        echo "#!/bin/sh
+        echo \$1 \$2 >>/run/calls && exec $(command -v restic) \"\$@\"" >bin/restic
+        chmod +x bin/restic && PATH=/run/bin:$PATH
+        palisade restore shop --as /run/small/all --yes
+        test "$(grep -cx 'restore --no-lock' calls) $(grep -c '^ls' calls)" = '1 1'
+        about() { (cd "$1" && find . ! -name other -printf '%p %U:%G %m\n' -type f -exec cksum {} \; | sort); }
+        test "$(about shop)" = "$(about small/all/run/shop)"
+        test -z "$(find small -name other -o -name '.palisade-*')""##,
+    );
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn a_success_of_restic_counts_only_if_the_files_are_as_they_were_saved() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     // As on a file system that ignores a mode, and after an error that restic ignores.

@@ -84,7 +84,11 @@ impl<'a> Adoption<'a> {
                 Identity::Id(id) => drop(ids.insert(id.clone())),
                 Identity::Unnamed | Identity::Missing => ids.clear(),
             }
+            // Their proofs are older than this cluster's last one.
+            let last_passed_ms = ledger.stored_mut(backup, place).last_passed_ms;
             snapshots.iter().filter(|one| one.proven).for_each(|one| ledger.note_proof(backup, one, true));
+            let stored = ledger.stored_mut(backup, place);
+            stored.last_passed_ms = last_passed_ms.or(stored.last_passed_ms);
             if !tool.names_maker() {
                 ledger.claim(backup, place, snapshots, &before);
             }

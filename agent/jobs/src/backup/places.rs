@@ -195,6 +195,23 @@ pub(super) fn of(
     Ok((places, left_out))
 }
 
+/// Each place with the others that one call of the tool restores with it. These have their stages in the same directory, so that their
+/// files can be renamed, and no file system is mounted in them.
+pub(super) fn grouped(places: &[RestoredPath], is_shared: bool) -> Vec<(&RestoredPath, Vec<&RestoredPath>)> {
+    let is_plain =
+        |place: &RestoredPath| is_shared && place.inner.is_empty() && place.staged_around.is_none();
+    let mut groups: Vec<(&RestoredPath, Vec<_>)> = Vec::new();
+    for place in places {
+        let is_beside =
+            |first: &RestoredPath| is_plain(first) && first.stage.parent() == place.stage.parent();
+        match groups.iter_mut().find(|(first, _)| is_plain(place) && is_beside(first)) {
+            Some((_, others)) => others.push(place),
+            None => groups.push((place, Vec::new())),
+        }
+    }
+    groups
+}
+
 /// The paths without those that lie inside another one. A backup of version 0.3 can have both.
 pub(super) fn outermost(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut outermost = paths.to_vec();

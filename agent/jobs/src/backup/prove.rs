@@ -113,6 +113,7 @@ fn prove(
                 snapshot,
                 at: None,
                 path,
+                others: &[],
                 without: &[],
                 host: &backup.host,
                 images: &[],

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use palisade_client::jobs::Cause;
 use palisade_core::config::BackupTool;
 
+use super::attributes::Attributes;
 use super::choice::{self, Chosen, Which};
 pub use super::places::RestoredPath;
 use super::swap::{Exchange, Swap};
@@ -155,12 +156,15 @@ impl<'a> Restore<'a> {
         self.check_room(run)?;
         let bytes = self.bytes(run).filter(|_| self.paths.len() == 1);
         let (mut reached, mut gaps, mut advice) = (SystemTime::now(), Vec::<Trouble>::new(), None);
-        for place in &self.paths {
-            let (path, mount) = (place.stage.clone(), place.mount.clone());
-            run.will_remove(Leftover::Stage { path, mount, since_ms: time::now_ms() })?;
-            make_empty(&place.stage)?;
+        let is_shared = self.is_restic() && !self.wanted.salvages;
+        for (place, others) in places::grouped(&self.paths, is_shared) {
+            for place in [place].iter().chain(&others) {
+                let (path, mount) = (place.stage.clone(), place.mount.clone());
+                run.will_remove(Leftover::Stage { path, mount, since_ms: time::now_ms() })?;
+                make_empty(&place.stage)?;
+            }
             run.room.replace(Some(Room::new(&place.stage, bytes.unwrap_or(0), u64::MAX)?));
-            if let Some(fetched) = self.fetch_one(place, run)? {
+            if let Some(fetched) = self.fetch_with(place, &others, run)? {
                 (reached, advice) = (reached.min(fetched.reached), advice.or(fetched.advice));
                 gaps.extend(fetched.gap);
             }
@@ -178,9 +182,18 @@ impl<'a> Restore<'a> {
         Ok(Fetched { reached, gap: Trouble::joined(gaps), advice })
     }
 
-    fn fetch_one(&self, place: &RestoredPath, run: &Run<'_>) -> Result<Option<Fetched>, Stopped> {
-        let (staged, is_restic) =
-            (place.staged(), matches!(self.backup.settings.tool, BackupTool::Restic { .. }));
+    fn is_restic(&self) -> bool {
+        matches!(self.backup.settings.tool, BackupTool::Restic { .. })
+    }
+
+    /// Restores a place, and `others` by the same call of the tool.
+    fn fetch_with(
+        &self,
+        place: &RestoredPath,
+        others: &[&RestoredPath],
+        run: &Run<'_>,
+    ) -> Result<Option<Fetched>, Stopped> {
+        let (staged, is_restic) = (place.staged(), self.is_restic());
         // A link in the backup could lead out of the stage.
         let is_inside = |path: &Path| resolved_way(path) == path;
         match &place.staged_around {
@@ -210,6 +223,7 @@ impl<'a> Restore<'a> {
             snapshot: &self.snapshot,
             at: self.wanted.at,
             path: lost.unwrap_or(&place.saved),
+            others: &others.iter().map(|other| other.saved.clone()).collect::<Vec<_>>(),
             without: &without,
             stage: &place.stage,
             destination: &place.target,
@@ -218,9 +232,13 @@ impl<'a> Restore<'a> {
         };
         let tool = self.tool.as_ref();
         let fetched = repository::read(self.backup, tool, self.lock.as_ref(), || fetch(tool, &wanted, run))?;
-        if !exists(&staged) || !is_inside(&staged) {
-            return Err(format!("the backup has no {}", place.saved.display()).into());
+        for one in [place].iter().chain(others) {
+            let staged = tool::below(&place.stage, &one.saved);
+            if !exists(&staged) || !is_inside(&staged) {
+                return Err(format!("the backup has no {}", one.saved.display()).into());
+            }
         }
+        others.iter().try_for_each(|other| move_to_own_stage(other, &place.stage))?;
         Ok(Some(fetched))
     }
 
@@ -338,6 +356,18 @@ impl InPlace {
         database.iter().try_for_each(|database| database.detach_tablespaces(&written))?;
         Ok(written)
     }
+}
+
+/// Moves the files of a place out of the stage `shared`. Both stages keep the directories on the way as the backup has them.
+fn move_to_own_stage(place: &RestoredPath, shared: &Path) -> Result<(), String> {
+    let way = place.saved.ancestors().skip(1).filter(|folder| folder.parent().is_some());
+    let way = way.map(|folder| Ok((folder, Attributes::of(&tool::below(shared, folder))?)));
+    let (way, staged) = (way.collect::<Result<Vec<_>, String>>()?, place.staged());
+    staged.parent().iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(at(folder)))?;
+    palisade_os::destroy::rename(&tool::below(shared, &place.saved), &staged).map_err(at(&staged))?;
+    way.iter().try_for_each(|(folder, saved)| {
+        [shared, &place.stage].iter().try_for_each(|stage| saved.give_to(&tool::below(stage, folder)))
+    })
 }
 
 /// Takes back a swap that is noted as a leftover, before the workload is started again.

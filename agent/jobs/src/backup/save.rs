@@ -118,11 +118,14 @@ fn or_ended(turn: Result<Turn, Stopped>) -> Result<Turn, Stopped> {
 impl Saving<'_> {
     fn look(&mut self, tool: &dyn Tool) -> Result<Turn, Stopped> {
         let Self { backup, run, ledger, unknown, .. } = self;
-        let (identity, place) = (repository::find(backup, tool, ledger, run)?, &tool.repository().place);
+        let (find, place) = (|| repository::find(backup, tool, ledger, run), &tool.repository().place);
+        let (identity, earlier) = match tool.for_threads() {
+            Some(tool) => run.both(find, |run| repository::list(backup, tool, ledger, run))?,
+            None => (find()?, repository::list(backup, tool, ledger, run)?),
+        };
         unknown.extend(
             repository::unknown(&identity, backup, tool.repository(), ledger).map(|why| (place.clone(), why)),
         );
-        let earlier = repository::list(backup, tool, ledger, run)?;
         // The repository tells also if the last host died before it could tell the others.
         let last = earlier.iter().rfind(|one| one.owner == Owner::Own && one.complete && one.age().is_some());
         let is_recent = |age: &Duration| match &backup.settings.schedule {

@@ -140,6 +140,8 @@ pub(super) struct Fetch<'a> {
     /// A tool with a log goes on from the backup to this moment. `None`: to the end of the log.
     pub(super) at: Option<SystemTime>,
     pub(super) path: &'a Path,
+    /// Further paths that come to lie below the same stage. Only restic gets any.
+    pub(super) others: &'a [PathBuf],
     /// The content of these directories below the path is not needed.
     pub(super) without: &'a [PathBuf],
     /// The path comes to lie below this folder, which exists.
@@ -182,6 +184,10 @@ impl Fetch<'_> {
         below(self.stage, self.path)
     }
 
+    fn paths(&self) -> impl Iterator<Item = &Path> {
+        [self.path].into_iter().chain(self.others.iter().map(PathBuf::as_path))
+    }
+
     /// Whether the path replaces the live one.
     pub(super) fn is_live(&self) -> bool {
         !self.images.is_empty() || self.destination == crate::layout::resolved(self.path)
@@ -210,6 +216,11 @@ pub(super) trait Tool {
     /// What this host lacks for a backup or a restore, beyond a repository that tells its identity. The workload may run on another host.
     fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
         Ok(())
+    }
+
+    /// This tool, if two threads may ask it at a time, and that saves time.
+    fn for_threads(&self) -> Option<&(dyn Tool + Sync)> {
+        None
     }
 
     /// Creates the repository.

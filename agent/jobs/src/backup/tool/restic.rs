@@ -270,6 +270,11 @@ impl Tool for Restic<'_> {
         }
     }
 
+    /// restic takes half a second for its key, on one processor.
+    fn for_threads(&self) -> Option<&(dyn Tool + Sync)> {
+        Some(self)
+    }
+
     fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
         let Some(directory) = self.repository.directory() else { return Ok(()) };
         nix::unistd::access(&directory.join("data"), nix::unistd::AccessFlags::W_OK).map_err(|error| {

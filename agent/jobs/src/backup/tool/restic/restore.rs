@@ -4,6 +4,7 @@ mod listing;
 mod sparse;
 mod zeros;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, BufReader, PipeReader};
 use std::os::fd::AsRawFd;
@@ -21,7 +22,6 @@ use crate::job::Stopped;
 use crate::program::Ended;
 use crate::run::Run;
 use crate::trouble::Trouble;
-use listing::Listing;
 use sparse::Sparse;
 
 impl Restic<'_> {
@@ -64,18 +64,17 @@ impl Restic<'_> {
     }
 
     fn restore_all(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
-        let listing = Listing::read(self, fetch, run)?;
-        let sparse = Sparse::plan(self, fetch, &listing, run)?;
+        let (listing, sparse) = Sparse::plan(self, fetch, run)?;
         run.room.borrow_mut().iter_mut().try_for_each(|room| room.expect(sparse.needed))?;
 
         let mut restore = self.command(&["restore", "--no-lock", "--verify", &fetch.snapshot.id])?;
         restore.arg("--target").arg(fetch.stage).args(sparse.is_by_restic.then_some("--sparse"));
-        let mut patterns =
-            match fetch.path.parent().filter(|_| sparse.dumped().any(|file| file == fetch.path)) {
-                // Only the directories on the way to the file.
-                Some(folder) => vec![pattern("", folder, ""), pattern("!", folder, "/*")],
-                None => vec![pattern("", fetch.path, "")],
-            };
+        // Of a path that is a dumped file, only the directories on the way. The last pattern that matches counts, so outer ones come first.
+        let dumped = fetch.paths().filter(|path| sparse.dumped().any(|file| file == path));
+        let folders: BTreeSet<&Path> = dumped.filter_map(Path::parent).collect();
+        let mut patterns: Vec<_> =
+            folders.iter().flat_map(|folder| [pattern("", folder, ""), pattern("!", folder, "/*")]).collect();
+        patterns.extend(fetch.paths().map(|path| pattern("", path, "")));
         patterns.extend(fetch.without.iter().map(|folder| pattern("!", folder, "/*")));
         patterns.extend(sparse.dumped().map(|file| pattern("!", file, "")));
         restore.args(patterns.iter().flat_map(|pattern| ["--include".as_ref(), pattern.as_os_str()]));

@@ -79,7 +79,8 @@ pub(super) struct Listing {
 impl Listing {
     pub(super) fn read(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Self, Stopped> {
         let mut listing = Self { nodes: Some(Vec::new()), bytes: 0, large_bytes: 0, links: HashSet::new() };
-        let (mut identities, hasher, mut is_empty) = (HashSet::new(), RandomState::new(), true);
+        let (mut identities, hasher) = (HashSet::new(), RandomState::new());
+        let mut missing: Vec<String> = fetch.paths().map(|path| as_listed(path.as_os_str())).collect();
         each(restic, fetch, run, &mut |node| {
             // Without an inode, files that were changed in the same ns count as one. The room is also watched during the restore.
             let identity = hasher.hash_one((node.inode, node.size, &node.mtime, &node.ctime));
@@ -92,17 +93,14 @@ impl Listing {
             } else if is_large && listing.links.len() < NODES_MAX {
                 listing.links.insert(node.path.clone());
             }
+            missing.retain(|path| !Path::new(&node.path).starts_with(path));
             listing.nodes.take_if(|nodes| nodes.len() == NODES_MAX);
             if let Some(nodes) = &mut listing.nodes {
                 nodes.push(node);
             }
-            is_empty = false;
             Ok(())
         })?;
-        if is_empty {
-            return Err(format!("the backup has no {}", fetch.path.display()).into());
-        }
-        Ok(listing)
+        missing.first().map_or(Ok(listing), |path| Err(format!("the backup has no {path}").into()))
     }
 
     /// Reads each restored file's kind, size, owner, mode and time, and hands the regular files with their sizes to `then`. Returns in which
@@ -186,7 +184,7 @@ fn each(
     take: &mut (dyn FnMut(Node) -> Result<(), String> + Send),
 ) -> Result<(), Stopped> {
     let mut list = restic.command(&["ls", "--no-lock", "--json", "--recursive", &fetch.snapshot.id])?;
-    list.arg(fetch.path);
+    list.args(fetch.paths());
     let without: Vec<String> =
         fetch.without.iter().map(|folder| as_listed(folder.as_os_str()) + "/").collect();
     restic.output(list, run, |mut lines| {

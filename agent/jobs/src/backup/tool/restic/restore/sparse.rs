@@ -88,18 +88,20 @@ impl Sparse {
     pub(super) fn plan(
         restic: &Restic<'_>,
         fetch: &Fetch<'_>,
-        listing: &Listing,
         run: &Run<'_>,
-    ) -> Result<Self, Stopped> {
+    ) -> Result<(Listing, Self), Stopped> {
         // This needs no repository.
-        let is_by_restic = listing.large_bytes > 0
-            && run.ask(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
+        let has_option = run.ask(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
+        // The search reads the whole snapshot, so for a part of it, it waits until it is known to be needed.
+        let early = |run: &Run<'_>| Ok((fetch.is_whole && !has_option).then(|| find(restic, fetch, run)));
+        let (listing, holes) = run.both(|| Listing::read(restic, fetch, run), early)?;
+        let is_by_restic = listing.large_bytes > 0 && has_option;
         let mut plan = Self { needed: listing.bytes, is_by_restic, dumped: BTreeMap::new(), later: None };
         let fits = run.room.borrow().iter().all(|room| room.takes(listing.bytes));
         if listing.large_bytes == 0 || fits && (is_by_restic || listing.large_bytes <= READ_MAX) {
-            return Ok(plan);
+            return Ok((listing, plan));
         }
-        let holes = find(restic, fetch, run)?;
+        let holes = holes.unwrap_or_else(|| find(restic, fetch, run))?;
         let mut sizes: Vec<u64> = holes.values().map(|holes| holes.bytes).collect();
         sizes.sort_unstable_by(|one, other| other.cmp(one));
         // By the size alone, so that all names of a file are restored in the same way.
@@ -117,7 +119,7 @@ impl Sparse {
                 plan.dumped.entry(tree).or_default().push(file);
             }
         }
-        Ok(Self { later: Some(later), ..plan })
+        Ok((listing, Self { later: Some(later), ..plan }))
     }
 
     /// The files that `restic restore` has to leave out.
@@ -211,7 +213,7 @@ fn find(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<HashMap
                 (Some(mut path), Some(tree)) => {
                     path.pop();
                     let file = PathBuf::from(OsString::from_vec(path));
-                    let is_wanted = file.starts_with(fetch.path)
+                    let is_wanted = fetch.paths().any(|path| file.starts_with(path))
                         && !fetch.without.iter().any(|folder| file.starts_with(folder));
                     if is_wanted
                         && !file.iter().any(|name| name == "..")
