@@ -188,6 +188,7 @@ labs_deep() {
     step "guests: DRBD" "$lab" guests drbd-rounds drbd-disks drbd-keeper drbd-scrub drbd-guest drbd-second-day drbd-rebuilt \
         drbd-guest-disks drbd-adding drbd-migrations
     step "guests: whole clusters" "$lab" guests storage-frozen fences-itself
+    step "guests: a short watchdog, 30 rounds" "$lab" guests feeder-rounds
 }
 
 # These measure a time, or build for minutes on all processors, so nothing runs beside them.

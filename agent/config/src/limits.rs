@@ -108,7 +108,7 @@ pub(crate) fn harms(
             require(
                 suspect,
                 Below,
-                (by_watchdog, end(Duration(watchdog.timeout.0 / 4 * 3))),
+                (by_watchdog, end(watchdog.bears())),
                 &["timing.suspect", "watchdog.timeout", "timing.broker_round_trip"],
                 "if half of the hosts are lost, the watchdogs reset the other half before the witness votes for it",
             );

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Drift, Duration};
 use serde::Deserialize;
 
@@ -9,7 +10,7 @@ use crate::canonical::Canonical;
 use crate::error::ConfigError;
 use crate::setting::{Setting, Table};
 use crate::source::{Source, Text};
-use crate::timing::Settings;
+use crate::timing::{Settings, Timing};
 
 pub(crate) const TABLE: Table = Table::new(
         "[watchdog]",
@@ -18,6 +19,9 @@ pub(crate) const TABLE: Table = Table::new(
             Setting::needed("device", "path", "\"/dev/watchdog0\"").means("the watchdog's device"),
             Setting::new("timeout", "whole seconds", "10s", "\"10s\"")
                 .means("how long the agent may hang before the watchdog resets the host"),
+            Setting::new("device_timeout", "whole seconds", "3s", "\"3s\"").means(
+                "how long the whole host may freeze before the watchdog resets it. A host uses it after `palisade check watchdog` has passed there, and its workloads then recover sooner. A value above half of `timeout` switches this off",
+            ),
             Setting::new("margin", "time", "2s", "\"2s\"").means("how long a reset by the watchdog takes"),
             Setting::needed("runs_while_frozen", "true or false", "true").means(
                 "whether the watchdog keeps running while the host is frozen. Only such a watchdog can prove that an unreachable host is off",
@@ -36,6 +40,8 @@ pub struct Watchdog {
     pub device: PathBuf,
     /// T: whole seconds.
     pub timeout: Duration,
+    /// See [`Self::short_timeout`].
+    device_timeout: Duration,
     /// Added to the bound for the reset itself.
     pub margin: Duration,
     /// Whether it keeps running when the host is frozen; without that it never proves a death.
@@ -52,9 +58,45 @@ impl Watchdog {
         Duration(drift.stretch(self.timeout.times(3)).0.saturating_add(self.margin.0))
     }
 
-    /// Whether it may count is each host's own to say.
+    /// The time-out that the device gets on a host on which it is proven. `None`: it would not shorten a proof.
+    #[must_use]
+    pub fn short_timeout(&self) -> Option<Duration> {
+        Some(self.device_timeout).filter(|short| self.runs_while_frozen && short.0 <= self.timeout.0 / 2)
+    }
+
+    /// The time between two feeds of the agent, with a `short` time-out or with `timeout`.
+    #[must_use]
+    pub fn feed_interval(&self, short: Option<Duration>, timing: &Timing) -> Duration {
+        short.map_or(Duration(self.timeout.0 / 4), |short| timing.heartbeat.min(Duration(short.0 / 4)))
+    }
+
+    /// How long a host bears a loss of its quorum for certain, with either time-out.
+    #[must_use]
+    pub fn bears(&self) -> Duration {
+        Duration(self.timeout.0 - self.timeout.0 / 4)
+    }
+
+    /// For how long after a check of the quorum a device with a `short` time-out is fed.
+    #[must_use]
+    pub fn hold(&self, short: Duration, timing: &Timing) -> Duration {
+        Duration(
+            self.bears().0.saturating_sub(short.0).saturating_add(self.feed_interval(Some(short), timing).0),
+        )
+    }
+
+    /// [`Self::bound`] with a `short` time-out: `(hold + 3*t)*(1+drift) + margin`.
+    #[must_use]
+    pub fn short_bound(&self, short: Duration, timing: &Timing) -> Duration {
+        let hold = if mutant::on(Mutant::WatchdogBoundWithoutHold) { 0 } else { self.hold(short, timing).0 };
+        let timeouts = short.times(if mutant::on(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
+        Duration(
+            timing.drift.stretch(Duration(hold.saturating_add(timeouts.0))).0.saturating_add(self.margin.0),
+        )
+    }
+
+    /// Whether it may count, and with which time-out of the device, is each host's own to say.
     pub(crate) fn digest(&self, canonical: &mut Canonical) {
-        let Self { device: _, timeout, margin, runs_while_frozen, never_paused: _ } = self;
+        let Self { device: _, timeout, device_timeout: _, margin, runs_while_frozen, never_paused: _ } = self;
         canonical.number(timeout.0);
         canonical.number(margin.0);
         canonical.number(u64::from(*runs_while_frozen));
@@ -66,6 +108,7 @@ impl Watchdog {
 pub(crate) struct RawWatchdog {
     device: Text,
     timeout: Option<Text>,
+    device_timeout: Option<Text>,
     margin: Option<Text>,
     runs_while_frozen: bool,
     #[serde(default)]
@@ -78,17 +121,19 @@ impl Source<'_> {
         raw: &RawWatchdog,
         settings: &mut Settings,
     ) -> Result<Watchdog, ConfigError> {
-        let timeout = self.duration_or(raw.timeout.as_ref(), Duration::secs(10))?;
-        if let Some(text) = &raw.timeout {
-            settings.insert("watchdog.timeout".to_owned(), text.span());
-            if !timeout.0.is_multiple_of(1000) {
-                let what = format!("the watchdog's `timeout` of {timeout} is not a whole number of seconds");
-                return Err(self.error(text.span(), what, "write whole seconds, such as \"10s\""));
-            }
-        }
+        let seconds = |name: &str, text: Option<&Text>, default| {
+            let time = self.duration_or(text, Duration::secs(default))?;
+            let Some(text) = text.filter(|_| time.0 == 0 || !time.0.is_multiple_of(1000)) else {
+                return Ok(time);
+            };
+            let what = format!("the watchdog's `{name}` of {time} is not a whole number of seconds");
+            Err(self.error(text.span(), what, format!("write whole seconds, such as \"{default}s\"")))
+        };
+        settings.extend(raw.timeout.as_ref().map(|text| ("watchdog.timeout".to_owned(), text.span())));
         Ok(Watchdog {
             device: self.absolute(&raw.device)?,
-            timeout,
+            timeout: seconds("timeout", raw.timeout.as_ref(), 10)?,
+            device_timeout: seconds("device_timeout", raw.device_timeout.as_ref(), 3)?,
             margin: self.duration_or(raw.margin.as_ref(), Duration::secs(2))?,
             runs_while_frozen: raw.runs_while_frozen,
             never_paused: raw.never_paused,

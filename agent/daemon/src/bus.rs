@@ -2,18 +2,19 @@
 //! workloads are not systemd's never pays for it.
 
 mod states;
+mod transient;
 
 use std::fmt;
 use std::future::poll_fn;
-use std::os::fd::BorrowedFd;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use zbus::export::futures_core::Stream;
 use zbus::wire::{OwnedObjectPath, OwnedVariant, Variant};
-use zbus::{Connection, Fd, MatchRule, Message, MessageStream};
+use zbus::{Connection, MatchRule, Message, MessageStream};
 
 pub(crate) use states::{ActiveState, JobResult, JobType, UnitFileState};
+pub(crate) use transient::Transient;
 
 const SYSTEMD: &str = "org.freedesktop.systemd1";
 const MANAGER: &str = "/org/freedesktop/systemd1";
@@ -78,33 +79,6 @@ fn error(what: &'static str, of: &str) -> impl Fn(zbus::Error) -> BusError {
 /// A connection to the manager.
 #[derive(Clone, Debug)]
 pub(crate) struct Systemd(Connection);
-
-/// A unit that exists until it ends.
-pub(crate) struct Transient<'a> {
-    /// With its suffix: `x.service`.
-    pub(crate) name: &'a str,
-    /// For people.
-    pub(crate) description: &'a str,
-    /// Program and arguments.
-    pub(crate) start: &'a [String],
-    /// The command that `StopUnit` runs first.
-    pub(crate) stop: Option<&'a [String]>,
-    /// `NAME=value`.
-    pub(crate) environment: &'a [String],
-    /// Where its output goes; `None`: to the system's journal.
-    pub(crate) output: Option<BorrowedFd<'a>>,
-    /// Processes that its program leaves behind keep running when the unit ends.
-    pub(crate) leaves: bool,
-    /// systemd kills a start that takes longer.
-    pub(crate) start_timeout: Duration,
-    /// systemd kills what a stop leaves after this.
-    pub(crate) stop_timeout: Duration,
-    /// It runs so often that the journal is to hold no word of its starts and ends.
-    pub(crate) quiet: bool,
-}
-
-/// syslog's level for what is normal and yet worth a line.
-const NOTICE: i32 = 5;
 
 impl Systemd {
     /// Connects to the system bus.
@@ -294,6 +268,62 @@ impl Systemd {
         Ok((state, cgroup))
     }
 
+    /// Like [`Self::state`]. A unit that systemd is about to start, as in the middle of `systemctl restart`, counts as activating.
+    pub(crate) async fn state_with_job(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
+        let (state, cgroup) = self.state(unit).await?;
+        if !matches!(state, ActiveState::Inactive | ActiveState::Failed) {
+            return Ok((state, cgroup));
+        }
+        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        match self.queued_job(&path).await {
+            Ok(Some(JobType::Start | JobType::Restart)) => Ok((ActiveState::Activating, cgroup)),
+            Err(error) if !error.is_named("UnknownObject") => Err(error),
+            // The job may just have ended.
+            Ok(_) | Err(_) => self.state(unit).await,
+        }
+    }
+
+    /// Calls `ended` whenever systemd's signal is followed by a reading that this service has ended. Returns only with an error.
+    pub(crate) async fn watch(&self, unit: &str, ended: &(dyn Fn() + Sync)) -> Result<(), BusError> {
+        let fail = error("watch", unit);
+        // The signals of an alias come from the unit's own name.
+        let alias = self.manager_path("LoadUnit", unit, &unit).await?;
+        let own: String = self.property(unit, &alias, UNIT_INTERFACE, "Id").await?;
+        let path = self.manager_path("LoadUnit", &own, &own).await?;
+        let rule = MatchRule::builder().msg_type(zbus::message::Type::Signal).member("PropertiesChanged");
+        let mut signals = self.signals(rule.path(path.as_str()).build().map_err(&fail)?, unit).await?;
+        loop {
+            next(&mut signals).await.map_err(&fail)?;
+            // A connection with unread signals reads no answers either.
+            let mut reading = pin!(self.state_with_job(unit));
+            let (mut is_outdated, mut state) = (false, None);
+            while state.is_none() || is_outdated {
+                if state.take().is_some() {
+                    reading.set(self.state_with_job(unit));
+                    is_outdated = false;
+                }
+                tokio::select! {
+                    biased;
+                    signal = next(&mut signals) => is_outdated = signal.map(|_| true).map_err(&fail)?,
+                    read = &mut reading => state = Some(read?.0),
+                }
+            }
+            if matches!(state, Some(ActiveState::Inactive | ActiveState::Failed)) {
+                ended();
+            }
+        }
+    }
+
+    async fn signals(&self, rule: MatchRule<'_>, unit: &str) -> Result<MessageStream, BusError> {
+        let signals =
+            MessageStream::for_match_rule(rule, &self.0, None).await.map_err(error("AddMatch", unit))?;
+        // Once a connection is enough; systemd refuses further ones, which is as good.
+        match self.manager("Subscribe", unit, &()).await {
+            Err(error) if !error.is_named("AlreadySubscribed") => Err(error),
+            Ok(_) | Err(_) => Ok(signals),
+        }
+    }
+
     /// How a oneshot unit's main process ended: its exit status, or `None` if it was killed.
     pub(crate) async fn exit_status(&self, unit: &str) -> Result<Option<i32>, BusError> {
         const CLD_EXITED: i32 = 1;
@@ -377,108 +407,6 @@ impl Systemd {
         }
     }
 
-    /// Makes and starts a oneshot service that stays active after its program has ended, and waits for the job. One of this
-    /// name that is still there is stopped first.
-    pub(crate) async fn run(&self, unit: &Transient<'_>) -> Result<JobResult, BusError> {
-        let usec = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let mut properties = vec![
-            ("Description", Variant::from(unit.description)),
-            ("Type", Variant::from("oneshot")),
-            ("RemainAfterExit", Variant::from(true)),
-            // While the host shuts down systemd starts nothing that conflicts with that, as every unit does by default, or needs what is
-            // being stopped: a status program could not be asked any more, and the agent would never say that it leaves.
-            ("DefaultDependencies", Variant::from(false)),
-            ("ExecStart", exec(unit.start)),
-            ("Environment", Variant::from(unit.environment.to_vec())),
-            ("TimeoutStartUSec", Variant::from(usec(unit.start_timeout))),
-            ("TimeoutStopUSec", Variant::from(usec(unit.stop_timeout))),
-        ];
-        if let Some(stop) = unit.stop {
-            properties.push(("ExecStop", exec(stop)));
-        }
-        if let Some(output) = unit.output {
-            properties.push(("StandardOutputFileDescriptor", Variant::from(Fd::from(output))));
-            properties.push(("StandardErrorFileDescriptor", Variant::from(Fd::from(output))));
-        }
-        if unit.leaves {
-            properties.push(("KillMode", Variant::from("process")));
-        }
-        if unit.quiet {
-            properties.push(("LogLevelMax", Variant::from(NOTICE)));
-            // Each exit status is an answer, which systemd must not log as an error.
-            let any: Vec<i32> = (0..=255).collect();
-            properties.push(("SuccessExitStatus", Variant::from((any, Vec::<i32>::new()))));
-        }
-        self.start_transient(unit.name, properties).await
-    }
-
-    /// Starts a program that has `stream` as its standard input and output. Unlike a child of the agent, it may open any disk. Of root's powers
-    /// it has only those over files. It may write to the paths that a drop-in has opened for the agent.
-    pub(crate) async fn run_beside(
-        &self,
-        name: &str,
-        start: &[String],
-        stream: BorrowedFd<'_>,
-    ) -> Result<JobResult, BusError> {
-        // CAP_CHOWN, CAP_DAC_OVERRIDE and CAP_FOWNER.
-        const OVER_FILES: u64 = 0b1011;
-        let own = self.unit_of_process(std::process::id()).await?;
-        let opened: Vec<String> = self.property(name, &own, SERVICE_INTERFACE, "ReadWritePaths").await?;
-        let properties = vec![
-            ("Type", Variant::from("exec")),
-            // The agent needs it while the host shuts down.
-            ("DefaultDependencies", Variant::from(false)),
-            ("CollectMode", Variant::from("inactive-or-failed")),
-            ("ExecStart", exec(start)),
-            ("Environment", Variant::from(vec!["LANG=C"])),
-            ("StandardInputFileDescriptor", Variant::from(Fd::from(stream))),
-            ("StandardOutputFileDescriptor", Variant::from(Fd::from(stream))),
-            ("StandardError", Variant::from("journal")),
-            ("TimeoutStopUSec", Variant::from(1_000_000_u64)),
-            ("CPUWeight", Variant::from(10_000_u64)),
-            ("MemoryMax", Variant::from(1_u64 << 30)),
-            ("OOMPolicy", Variant::from("continue")),
-            ("LimitNOFILESoft", Variant::from(4096_u64)),
-            ("UMask", Variant::from(0o077_u32)),
-            ("CapabilityBoundingSet", Variant::from(OVER_FILES)),
-            ("NoNewPrivileges", Variant::from(true)),
-            ("ProtectSystem", Variant::from("full")),
-            ("ReadWritePaths", Variant::from(opened)),
-            ("ProtectControlGroups", Variant::from(true)),
-            ("ProtectKernelModules", Variant::from(true)),
-            ("LockPersonality", Variant::from(true)),
-            // The kinds of namespaces that it may make.
-            ("RestrictNamespaces", Variant::from(0_u64)),
-            ("RestrictSUIDSGID", Variant::from(true)),
-            ("SystemCallArchitectures", Variant::from(vec!["native"])),
-            ("SystemCallFilter", Variant::from((true, vec!["@system-service"]))),
-            ("SystemCallErrorNumber", Variant::from(nix::errno::Errno::EPERM as i32)),
-        ];
-        self.start_transient(name, properties).await
-    }
-
-    async fn start_transient(
-        &self,
-        name: &str,
-        properties: Vec<(&str, Variant<'_>)>,
-    ) -> Result<JobResult, BusError> {
-        let no_others: &[(&str, Vec<(&str, Variant<'_>)>)] = &[];
-        let body = (name, "replace", properties, no_others);
-        match self.job("StartTransientUnit", name, &body).await {
-            // An earlier one of this name stays after its program has ended, failed or been cut short.
-            Err(error) if error.is_unit_exists() => {
-                match self.stop(name).await {
-                    // It has just ended by itself.
-                    Err(error) if error.is_no_such_unit() => {}
-                    stopped => drop(stopped?),
-                }
-                self.reset_failed(name).await?;
-                self.job("StartTransientUnit", name, &body).await
-            }
-            other => other,
-        }
-    }
-
     /// Asks for a job and waits until systemd says how it ended. Without a limit of its own: the caller sets one.
     async fn job<B>(&self, method: &'static str, unit: &str, body: &B) -> Result<JobResult, BusError>
     where
@@ -492,17 +420,10 @@ impl Systemd {
             .build()
             .map_err(&fail)?;
         // Listening first: a short job ends before its reply is read.
-        let mut signals = MessageStream::for_match_rule(rule, &self.0, None).await.map_err(&fail)?;
-        // Once a connection is enough; systemd refuses further ones, which is as good.
-        if let Err(error) = self.manager("Subscribe", unit, &()).await
-            && !error.is_named("AlreadySubscribed")
-        {
-            return Err(error);
-        }
+        let mut signals = self.signals(rule, unit).await?;
         let job = self.manager_path(method, unit, body).await?;
         loop {
-            let signal = poll_fn(|context| Pin::new(&mut signals).poll_next(context));
-            let Ok(signal) = tokio::time::timeout(JOB_LOOK, signal).await else {
+            let Ok(signal) = tokio::time::timeout(JOB_LOOK, next(&mut signals)).await else {
                 match self.property::<String>(unit, &job, JOB_INTERFACE, "State").await {
                     // The caller reads what has become of the unit.
                     Err(error) if error.is_named("UnknownObject") => {
@@ -511,8 +432,7 @@ impl Systemd {
                     Ok(_) | Err(_) => continue,
                 }
             };
-            let closed = || zbus::Error::Failure("the D-Bus daemon closed the connection".into());
-            let signal = signal.ok_or_else(closed).flatten().map_err(&fail)?;
+            let signal = signal.map_err(&fail)?;
             let body = signal.body();
             let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
                 body.deserialize().map_err(&fail)?;
@@ -535,8 +455,7 @@ impl Systemd {
     }
 }
 
-/// `ExecStart=` as D-Bus wants it: program, arguments, and whether a failure is ignored.
-fn exec(command: &[String]) -> Variant<'static> {
-    let program = command.first().cloned().unwrap_or_default();
-    Variant::from(vec![(program, command.to_vec(), false)])
+async fn next(signals: &mut MessageStream) -> Result<Message, zbus::Error> {
+    let signal = poll_fn(|context| Pin::new(&mut *signals).poll_next(context)).await;
+    signal.ok_or_else(|| zbus::Error::Failure("the D-Bus daemon closed the connection".into())).flatten()
 }

@@ -14,6 +14,8 @@ pub(crate) const THREAD_STACK_BYTES: usize = 256 * 1024;
 /// Above ordinary processes and below the kernel's own threads (50).
 const PRIORITY: libc::c_int = 20;
 const OOM_SCORE: &str = "-1000";
+/// Linux 4.4; nix has no name for it on every target.
+const ON_FAULT: MlockAllFlags = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
 
 /// A protection that the system refused, and the right that it needs.
 #[derive(Debug)]
@@ -39,8 +41,20 @@ impl std::error::Error for Missing {
 /// already are read in whole, of later ones what they touch. Returns what was refused.
 #[must_use]
 pub(crate) fn apply() -> Vec<Missing> {
+    with_memory(lock_memory())
+}
+
+/// Like [`apply`], for a process that uses little of the program. It locks only the memory that it touches.
+#[must_use]
+pub(crate) fn apply_to_small_process() -> Vec<Missing> {
+    with_memory(
+        mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | ON_FAULT).map_err(Into::into),
+    )
+}
+
+fn with_memory(locked: io::Result<()>) -> Vec<Missing> {
     let wanted: [(&'static str, &'static str, io::Result<()>); 3] = [
-        ("the agent's memory is not locked", "CAP_IPC_LOCK or LimitMEMLOCK=infinity", lock_memory()),
+        ("the agent's memory is not locked", "CAP_IPC_LOCK or LimitMEMLOCK=infinity", locked),
         (
             "the agent has no real-time priority",
             "CAP_SYS_NICE or LimitRTPRIO=20, and no RestrictRealtime=",
@@ -62,9 +76,7 @@ pub(crate) fn apply() -> Vec<Missing> {
 /// of every thread would count whole.
 fn lock_memory() -> io::Result<()> {
     mlockall(MlockAllFlags::MCL_CURRENT)?;
-    // MCL_ONFAULT (Linux 4.4); nix has no name for it on every target.
-    let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
-    mlockall(MlockAllFlags::MCL_FUTURE | on_fault)?;
+    mlockall(MlockAllFlags::MCL_FUTURE | ON_FAULT)?;
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 
 mod accepted;
 mod act;
-mod clock;
+pub(crate) mod clock;
 mod copies;
 mod feed;
 mod incidents;
@@ -108,6 +108,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         Awakening::Live { me, saved, resumed } => (me, saved, resumed),
         Awakening::MustReboot { why } => return Err(failed(act::reboot(&why))),
     };
+    let watchdog = WatchdogHandle::new(&setup.cluster, stored, saved.watchdog_armed).map_err(failed)?;
     let (way, counters) = (Arc::new(Transport::default()), Arc::new(Counters::default()));
     let options = Options::new(start::JOURNAL_DIR.into(), setup.name(), me.life.0);
     let (journal, durable) = Journal::open(options).map_err(|error| failed(error.to_string()))?;
@@ -144,7 +145,6 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             Membership { cluster: setup.cluster.clone(), me: me.host, keyring: setup.keyring.clone() };
         let links = Links::open(&setup.cluster, me, setup.keyring, counters.clone());
         let links = links.map_err(|error| (EXIT_CONFIG, error.to_string()))?;
-        let watchdog = WatchdogHandle::new(setup.cluster.watchdog.as_ref(), stored, saved.watchdog_armed);
         let engine = Engine::new(setup.cluster.clone(), &born.birth, me, *saved, resumed, clock.now());
         accepted.keep(setup.written.clone());
         let engine = Recorded::new(engine, setup.written, recorder);

@@ -16,8 +16,6 @@ use crate::health::{Guard, Health, ProbeContext};
 
 /// Results that may wait: each check runs once at a time.
 const RESULTS_MAX: usize = MAX_WORKLOADS;
-/// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
-const SOON: Duration = Duration::from_secs(1);
 
 /// The result of one check.
 pub(crate) struct Checked {
@@ -111,18 +109,19 @@ async fn repeat(
     mut context: ProbeContext,
     results: mpsc::Sender<Checked>,
 ) {
-    let every = Duration::from_millis(probe.every.0);
     let mut next = Instant::now();
-    let mut answered = false;
+    let (mut answered, mut failures) = (false, 0_u32);
     loop {
         sleep_until(next).await;
         let (begin, begun) = (Instant::now(), Health::now());
         let sample = context.look(&probe).await;
-        answered |= matches!(probe.answers(&sample).grade, Verdict::Healthy | Verdict::Degraded);
+        let grade = probe.answers(&sample).grade;
+        answered |= matches!(grade, Verdict::Healthy | Verdict::Degraded);
+        failures = if grade == Verdict::Failed { failures.saturating_add(1) } else { 0 };
         let result = Look { check, begun, ended: Health::now(), sample };
         if results.send(Checked { id, run, result }).await.is_err() {
             return;
         }
-        next = begin + if answered { every } else { every.min(SOON) };
+        next = begin + Duration::from_millis(Checks::interval(&probe, answered, failures).0);
     }
 }

@@ -17,6 +17,7 @@ use nix::libc;
 use unopened::{check_unopened, sysfs_of};
 
 pub use proof::runs_while_frozen;
+pub use trial::{Reset, Trial};
 pub use unopened::{Described, described, found};
 
 /// WDIOF_MAGICCLOSE of linux/watchdog.h: the driver stops on a `V` before close.
@@ -154,6 +155,11 @@ impl Watchdog {
     /// Opens `path`, which starts it, and sets its time-out to whole seconds. Only right after a check says quorate, or at
     /// admission. Store its descriptor at once (`as_fd`).
     pub fn open(path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
+        Watchdog::arm(Self::start(path)?.device, path, timeout)
+    }
+
+    /// Opens `path`, which starts it with the time-out that it had last.
+    pub(crate) fn start(path: &Path) -> Result<Self, WatchdogError> {
         check_unopened(path, &sysfs_of(path))?;
         let mut options = OpenOptions::new();
         let file = options.write(true).custom_flags(libc::O_CLOEXEC).open(path).map_err(|source| {
@@ -163,7 +169,7 @@ impl Watchdog {
                 WatchdogError::Device { device: path.to_owned(), step: "cannot open the watchdog", source }
             }
         })?;
-        Watchdog::arm(Kernel(file), path, timeout)
+        Ok(Self { device: Kernel(file), path: path.to_owned() })
     }
 
     /// Takes over the descriptor that the process before us opened, and says whether it is as configured. It runs on unfed
@@ -181,7 +187,7 @@ impl Watchdog {
 impl<D: Device> Watchdog<D> {
     fn arm(device: D, path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
         let watchdog = Self { device, path: path.to_owned() };
-        match watchdog.check_armed(timeout) {
+        match watchdog.set_timeout(timeout) {
             Ok(()) => Ok(watchdog),
             Err(error) => {
                 // It runs since it was opened: a device that is refused is stopped, as far as it can be.
@@ -196,7 +202,8 @@ impl<D: Device> Watchdog<D> {
         }
     }
 
-    fn check_armed(&self, timeout: Duration) -> Result<(), WatchdogError> {
+    /// Sets the time-out, which feeds once, and checks that the device can be relied on.
+    pub(crate) fn set_timeout(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
         let wanted_s = whole_seconds(timeout);
         let found_s =
@@ -224,7 +231,7 @@ impl<D: Device> Watchdog<D> {
     /// an error it may have been fed all the same: a driver that cannot do the time-out must not reset a healthy host.
     pub(crate) fn rearm(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.feed()?;
-        self.check_armed(timeout)
+        self.set_timeout(timeout)
     }
 
     fn check_options(&self) -> Result<(), WatchdogError> {
@@ -347,8 +354,11 @@ impl Device for Kernel {
     }
 }
 
+pub(crate) mod deadline;
+pub(crate) mod feeder;
 mod guest;
 mod proof;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod unopened;

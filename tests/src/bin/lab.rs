@@ -11,8 +11,8 @@ use palisade_tests::lab::{
     Lab, bmc, cleanup, inside, port, postgres, power, shell, wait, watchdog, workload,
 };
 use palisade_tests::measure::{
-    backups, bench, clients, databases, demo, disasters, drills, hangs, pacemaker, plans, quiet, scsi, sites,
-    throughput, ups, verdicts,
+    backups, bench, clients, databases, demo, disasters, drills, failures, hangs, pacemaker, plans, quiet,
+    scsi, sites, throughput, ups, verdicts,
 };
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::side_by_side::per_processor;
@@ -48,6 +48,9 @@ enum Command {
         /// Only a service that hangs, beside Pacemaker.
         #[arg(long)]
         hangs: bool,
+        /// Only a stopped unit, a pulled cord, and a BMC of 7 s beside Pacemaker.
+        #[arg(long)]
+        failures: bool,
         /// Only what an agent uses: among eight hosts, and with ten workloads of five parts.
         #[arg(long)]
         agent: bool,
@@ -326,6 +329,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Disasters { only } => disasters::run(&only)?,
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
+        Command::Bench { failures: true, deaths, .. } => return failures::run(deaths).map(code),
         Command::Bench { agent: true, .. } => return Ok(code(bench::eight()? & bench::parts()?)),
         Command::Bench { pacemaker: true, .. } => pacemaker::run()?,
         Command::Bench { witness: true, .. } => return bench::witness().map(code),
@@ -334,6 +338,7 @@ fn run(command: Command) -> Result<ExitCode> {
                 || (bench::run(deaths)?
                     & clients::run(deaths)?
                     & hangs::run(deaths)?
+                    & failures::run(deaths)?
                     & bench::eight()?
                     & bench::parts()?
                     & bench::witness()?);

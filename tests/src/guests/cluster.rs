@@ -8,7 +8,6 @@ use std::time::Duration;
 use super::{Bmc, Guest, Hardware, Lio, Lun, Rack, bmc};
 use crate::lab::Binaries;
 use crate::lab::cluster::{Keys, NAME};
-use crate::lab::shell;
 use crate::lab::trouble::{Context, Result, Trouble};
 
 /// The disk that they share.
@@ -32,8 +31,7 @@ pub struct Plan {
     pub race: bool,
     /// Each host reboots itself once it has a file `/run/bad`.
     pub fences_itself: bool,
-    /// Each host has a watchdog that proves it off. A bite ends its machine. It also has a disk of its own, which
-    /// is not mounted.
+    /// Each host has a watchdog that proves it off. A bite ends its machine.
     pub watchdog: bool,
 }
 
@@ -106,9 +104,6 @@ impl<'a> Cluster<'a> {
         hardware.device(["-uuid", &machine(id)]).lan(id).reaches_rack();
         if self.plan.watchdog {
             hardware.device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
-            let disk = self.rack.dir().join(format!("disk-{name}"));
-            shell::run("mkfs.ext4", &["-q", &disk.display().to_string(), "16M"])?;
-            hardware.disk(&disk);
         }
         // The first one has two paths: both have to be cut.
         let paths = if id == 0 { 2 } else { 1 };

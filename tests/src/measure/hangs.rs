@@ -12,8 +12,8 @@ use crate::lab::{Lab, client, clock_ms, wait, workload};
 /// How often both ask the service, and how long they wait for its answer.
 const EVERY: Duration = Duration::from_secs(2);
 const WITHIN: Duration = Duration::from_secs(1);
-/// Three intervals until the third failure, its time-out, the stop and the start.
-const BUDGET_MS: u64 = 9_000;
+/// One interval, three time-outs, the stop and the start.
+const BUDGET_MS: u64 = 6_000;
 
 /// Stops the service's process `times` times with SIGSTOP, in ever another phase of its check, and measures until a client gets an answer.
 /// Whether each was within the budget.
@@ -39,7 +39,7 @@ pub fn run(times: usize) -> Result<bool> {
 fn palisade(after: u32, times: usize) -> Result<Vec<u64>> {
     let mut hardware = clients::with_parts(&Hardware::plain(3, false, "default"));
     let check = format!(
-        "stop_timeout = \"1s\"\ncheck = {{ http = \"http://127.0.0.1:{}/\", every = \"{}ms\", timeout = \"{}ms\", after = {after} }}",
+        "check = {{ http = \"http://127.0.0.1:{}/\", every = \"{}ms\", timeout = \"{}ms\", after = {after} }}",
         workload::HTTP_PORT,
         EVERY.as_millis(),
         WITHIN.as_millis()

@@ -7,6 +7,7 @@ pub mod databases;
 pub mod demo;
 pub mod disasters;
 pub mod drills;
+pub mod failures;
 pub mod hangs;
 pub mod pacemaker;
 pub mod plans;
@@ -45,6 +46,29 @@ pub fn ready(hardware: &Hardware) -> Result<Lab> {
         wait(&lab, &mark, READY_LIMIT, &wanted)?;
     }
     Ok(lab)
+}
+
+/// Lets `palisade check watchdog` reset a host, and waits until the host is back with its feeder.
+///
+/// # Errors
+/// It was not reset, or has not returned.
+pub fn prove_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
+    let steps = format!(
+        "agent {host} stop
+        wait {host} dead by left within 10s
+        on {host} run \"(until palisade check watchdog --yes; do sleep 0.1; done) >/dev/null 2>&1 &\"
+        wait off {host} within 20s
+        boot {host}
+        agent {host} start
+        wait view {0} on {host} within 40s
+        wait armed {0} within 40s",
+        lab.hardware.hosts.join(" ")
+    );
+    crate::scenario::play_text(lab, &steps)?;
+    let is_short = format!(
+        "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | .watchdog_bound_ms // 1e9 < 16000'"
+    );
+    lab.wait_until(READY_LIMIT, "the short bound", |lab| lab.shell(host, &is_short))
 }
 
 /// Waits for a condition; a failure carries the journals.

@@ -3,14 +3,14 @@
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::ready;
+use super::{prove_watchdog, ready};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result};
 use crate::lab::wait;
 use crate::scenario::check;
 
 /// What a healthy cluster never writes.
-const SUSPICIONS: [&str; 4] = ["view", "standing", "fence_decided", "dead"];
+const SUSPICIONS: [&str; 5] = ["view", "standing", "fence_decided", "dead", "workload"];
 
 /// Processes that do nothing but use a core each; they end with this value.
 struct Load(Vec<Child>);
@@ -36,12 +36,16 @@ impl Drop for Load {
     }
 }
 
-/// Leaves three hosts alone for `time` with every core loaded; prints what they suspected and says whether it was nothing.
+/// Leaves three hosts with short watchdogs alone for `time` with every core loaded; prints what they suspected and says whether it was nothing.
 ///
 /// # Errors
 /// The cluster did not come up.
 pub fn run(profile: &str, time: Duration) -> Result<bool> {
-    let lab = ready(&Hardware::plain(3, false, profile))?;
+    let hardware = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, profile) };
+    let mut lab = ready(&hardware)?;
+    hardware.hosts.iter().try_for_each(|host| prove_watchdog(&mut lab, host))?;
+    // The other hosts note the last arrival a moment later.
+    wait::pause(Duration::from_secs(3));
     let cores = std::thread::available_parallelism().during("the number of cores")?.get();
     let mark = check::Mark::now(&lab)?;
     let load = Load::on(cores)?;

@@ -99,6 +99,17 @@ fn play_steps(lab: &mut Lab, dir: &Path, steps: &[Step]) -> Result<()> {
     Ok(())
 }
 
+/// Plays steps that need no file of a scenario, without printing them.
+///
+/// # Errors
+/// One of them has failed.
+pub fn play_text(lab: &mut Lab, text: &str) -> Result<()> {
+    let mut mark = Mark::now(lab)?;
+    parse::parse(text)?
+        .iter()
+        .try_for_each(|step| play_step(lab, &folder(), &mut mark, step).during(&step.text))
+}
+
 fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<()> {
     match &step.kind {
         Kind::Do(Action::Mark) => *mark = Mark::now(lab)?,

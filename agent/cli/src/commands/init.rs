@@ -185,8 +185,24 @@ pub(crate) fn run(options: &Options) -> Ended {
         "{CONFIG}, the keys and the passwords were copied to {}.\nCheck {CONFIG}, then run `palisade start`\n",
         names.join(", ")
     ));
+    print(&offer_watchdog(draft.watchdog.as_deref()));
     print(&offer_guests(&hosts));
     Ok(ExitCode::SUCCESS)
+}
+
+/// `device` is the hardware watchdog that every host has.
+fn offer_watchdog(device: Option<&std::path::Path>) -> String {
+    let cord = "If a host loses its power together with its BMC, as by a pulled cord, its workloads";
+    match device {
+        Some(device) => format!(
+            "Every host has the hardware watchdog {}. {cord} recover by themselves only with it. To use it, run `palisade check watchdog` \
+             on each host, which resets the host. Then remove the # before [watchdog] and its settings in {CONFIG}, and run `palisade push`\n",
+            device.display()
+        ),
+        None => format!(
+            "No hardware watchdog was found that every host has. {cord} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
+        ),
+    }
 }
 
 /// How to protect the virtual machines that run on the hosts. Only a running cluster takes them over without a restart.

@@ -54,6 +54,30 @@ fn parts_have_checks_of_their_own() {
 }
 
 #[test]
+fn only_a_service_that_is_known_to_hang_is_killed_early_and_its_storage_stays() {
+    let check = "check = { tcp = \"127.0.0.1:80\" }";
+    let (mount, address) = ("{ ocf = \"heartbeat:Filesystem\" }", "{ address = \"10.0.0.50/24\" }");
+    let (db, web) = ("{ systemd = \"db.service\" }", "{ systemd = \"web.service\" }");
+    let checked = format!("{{ systemd = \"web.service\", {check} }}");
+    for (parts, more, from, limit) in [
+        (vec![mount, address, web], check.to_owned(), 2, Some(10_000)),
+        (vec![mount, web], format!("{check}\nstop_timeout = \"5min\""), 1, None),
+        (vec![mount, db, web], check.to_owned(), 1, None),
+        (vec![db, &checked], String::new(), 1, Some(10_000)),
+        (vec![&checked, db], check.to_owned(), 0, None),
+        (vec![mount, address], check.to_owned(), 0, None),
+        (vec![mount, "{ libvirt = { domain = \"web\" } }"], check.to_owned(), 1, None),
+    ] {
+        let workload = format!("parts = [{}]\n{more}\n", parts.join(", "));
+        let text = SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &workload, 1);
+        let cluster = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"));
+        let dns = cluster.workload(WorkloadId(7)).unwrap();
+        let found = (dns.checks().next().unwrap().from, dns.stop_limit_of_hung(from).map(|limit| limit.0));
+        assert_eq!(found, (from, limit), "{workload}");
+    }
+}
+
+#[test]
 fn a_check_that_says_too_little_or_too_much_is_refused() {
     for (line, what) in [
         ("check = \"http://10.0.0.50\"", "`check` must be a table"),

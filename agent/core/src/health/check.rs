@@ -9,6 +9,9 @@ use super::{Sample, Verdict};
 use crate::action::Answering;
 use crate::config::{Probe, Workload};
 
+/// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
+const SOON: Duration = Duration::secs(1);
+
 /// One look of a check.
 #[derive(Clone, Debug)]
 pub struct Look {
@@ -64,6 +67,17 @@ impl Checks {
             says: Answering::NotYet,
         };
         Self { courses: workload.checks().map(course).collect(), told: Answering::NotYet }
+    }
+
+    /// The time from the begin of a look to the next one, after so many `failures` in a row. A failed look is repeated when its
+    /// time-out has passed, and not within a second: a service that restarts refuses looks at once, and must not fail all of them in that moment.
+    #[must_use]
+    pub fn interval(probe: &Probe, answered: bool, failures: u32) -> Duration {
+        match answered {
+            false => probe.every.min(SOON),
+            true if (1..probe.after).contains(&failures) => probe.every.min(probe.timeout.max(SOON)),
+            true => probe.every,
+        }
     }
 
     /// The probes, in their order.
@@ -179,6 +193,15 @@ mod tests {
             { systemd = \"web.service\", check = { tcp = \"127.0.0.1:80\", every = \"2s\", timeout = \"1s\", after = 3 } },\n]\n";
         let cluster = Cluster::parse(text, "t").unwrap();
         Checks::new(cluster.workload(WorkloadId(0)).unwrap(), started, Time(0))
+    }
+
+    #[test]
+    fn a_failed_look_is_repeated_sooner_until_the_service_counts_as_hung() {
+        let checks = checks(false);
+        let probe = checks.probes().next().unwrap();
+        let intervals = [0, 1, 2, 3, 4].map(|failures| Checks::interval(probe, true, failures).0);
+        assert_eq!(intervals, [2000, 1000, 1000, 2000, 2000]);
+        assert_eq!(Checks::interval(probe, false, 9).0, 1000);
     }
 
     /// The course of looks that begin every 2 s: `y` an answer, `n` none within 1 s, `r` refused, `1` exit status 1, `?` not to be told, `z` the host stood

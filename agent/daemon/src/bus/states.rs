@@ -37,6 +37,7 @@ states! {
 states! {
     /// The type of a queued job.
     pub(crate) JobType {
+        Start = "start",
         Stop = "stop",
         Restart = "restart",
     }

@@ -86,6 +86,8 @@ pub(crate) enum Control {
     Monitoring(Option<SocketAddr>),
     /// Speak to the telemetry broker so from now on.
     Telemetry(Box<Brokered<Monitoring, Tell>>),
+    /// Start the feeder of this open watchdog.
+    Feeder(std::os::fd::OwnedFd),
 }
 
 /// How to reach the telemetry broker, and the outbox's other end, for the spool.
@@ -351,6 +353,11 @@ impl Controller {
                         drop(replies.send(ControlReply::Setup(setup)).await);
                     });
                 }
+                Control::Feeder(device) => drop(tokio::spawn(async move {
+                    if let Err(why) = crate::watchdog::feeder::start(device).await {
+                        tracing::warn!("cannot start the feeder of the watchdog: {why}");
+                    }
+                })),
                 Control::Witness(brokered) => self.witness(*brokered),
                 Control::Telemetry(brokered) => self.telemetry(*brokered),
                 Control::Peers(membership) => self.peers.set(membership),

@@ -32,12 +32,17 @@ pub struct Described {
 pub fn described(never_paused: bool) -> Vec<Described> {
     let describe = |device: PathBuf| {
         let sysfs = sysfs_of(&device);
-        let identity = fs::read_to_string(sysfs.join("identity")).unwrap_or_default().trim().to_owned();
+        let identity = identity_of(&device);
         let obstacle =
             check_unopened(&device, &sysfs).and_then(|()| runs_while_frozen(&device, never_paused)).err();
         Described { device, identity, obstacle }
     };
     devices().into_iter().map(describe).collect()
+}
+
+/// The name that its driver gives a watchdog.
+pub(super) fn identity_of(device: &Path) -> String {
+    fs::read_to_string(sysfs_of(device).join("identity")).unwrap_or_default().trim().to_owned()
 }
 
 fn devices() -> Vec<PathBuf> {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::{AccessFlags, Pid, access};
 use palisade_os::destroy::remove_empty_folder;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// The time between two checks whether a killed cgroup is empty. It usually is after some milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -87,6 +90,31 @@ impl Cgroup {
         }
     }
 
+    /// Lets stopped processes go on. Otherwise they would ignore the signal of a stop program.
+    pub(super) fn resume(&self) {
+        // The stop goes on in any case.
+        drop(self.signal_each(Signal::SIGCONT));
+    }
+
+    /// Calls `ended` whenever the last process has ended. Returns only with an error. The kernel announces a change of `cgroup.events` by
+    /// POLLPRI ("Core Interface Files" in its cgroup-v2.rst).
+    pub(super) async fn watch(&self, ended: &(dyn Fn() + Sync)) -> io::Result<()> {
+        let events = File::open(self.0.join("cgroup.events"))?;
+        // SAFETY: the file owns its descriptor, and is never replaced.
+        let events = unsafe { AsyncFd::register_with_interest(events, Interest::PRIORITY) }?;
+        let mut had_processes = false;
+        loop {
+            // Only a read of this descriptor lets the next change be announced.
+            let read = events.get_ref().read_at(&mut [0; 64], 0);
+            let has_processes = self.populated()?;
+            if std::mem::replace(&mut had_processes, has_processes) && !has_processes {
+                ended();
+            }
+            read?;
+            events.ready(Interest::PRIORITY).await?.clear_ready();
+        }
+    }
+
     /// Removes the cgroup if it has no processes and no cgroups below. Use it only for cgroups that the agent has created, because systemd
     /// would wait forever for the end of a cgroup that another program has removed.
     pub(super) fn remove(&self) {
@@ -104,13 +132,13 @@ impl Cgroup {
             // The file is missing before Linux 5.14, and read-only for a service with ProtectControlGroups=.
             Err(error) => {
                 tracing::debug!(path = %self.0.display(), %error, "cannot use cgroup.kill. The processes are killed one by one");
-                self.signal_each()
+                self.signal_each(Signal::SIGKILL)
             }
         }
     }
 
-    /// Kills each process by itself, also in the cgroups below. The next round kills processes that were started meanwhile.
-    pub(super) fn signal_each(&self) -> io::Result<()> {
+    /// Signals each process by itself, also in the cgroups below. It misses processes that are started meanwhile.
+    pub(super) fn signal_each(&self, signal: Signal) -> io::Result<()> {
         let procs = match fs::read_to_string(self.0.join("cgroup.procs")) {
             Ok(procs) => procs,
             Err(error) if gone(&error) => return Ok(()),
@@ -118,11 +146,11 @@ impl Cgroup {
         };
         for pid in procs.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0) {
             // An error means that the process is already gone.
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = kill(Pid::from_raw(pid), signal);
         }
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let mut below = entries.filter(|entry| entry.file_type().is_ok_and(|of| of.is_dir()));
-        below.try_for_each(|entry| Self(entry.path()).signal_each())
+        below.try_for_each(|entry| Self(entry.path()).signal_each(signal))
     }
 
     fn named(&self, error: io::Error) -> io::Error {

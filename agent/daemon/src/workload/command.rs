@@ -120,6 +120,7 @@ impl Drive for Command {
     }
 
     async fn stop(&self) -> Result<(), String> {
+        self.cgroup().iter().for_each(Cgroup::resume);
         if let ProcessPlace::Units = self.host.place {
             self.stop_unit().await?;
             // systemd reports a stop as done even if the stop program has failed.
@@ -175,6 +176,13 @@ impl Drive for Command {
         };
         // A program that was never installed does not run.
         if was_never_here { Observed::Stopped } else { self.read(said) }
+    }
+
+    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+        if let Some(cgroup) = self.cgroup() {
+            // A part without processes may have no cgroup.
+            drop(cgroup.watch(ended).await);
+        }
     }
 
     async fn autostart(&self) -> Autostart {

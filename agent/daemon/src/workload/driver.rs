@@ -183,6 +183,8 @@ pub(super) trait Drive: Any + Send + Sync {
     async fn stop(&self) -> Result<(), String>;
     async fn kill(&self) -> Result<(), String>;
     async fn status(&self) -> Observed;
+    /// Calls `ended` whenever the running part may have ended. If this returns, only the regular looks notice that.
+    async fn watch(&self, _ended: &(dyn Fn() + Sync)) {}
     /// The state after a kill.
     async fn left(&self) -> Observed {
         self.status().await
@@ -299,6 +301,20 @@ impl Driver {
             Ok(()) => Ok(self.status().await),
             Err(why) => Err(self.after_kill(why).await),
         }
+    }
+
+    /// Like [`Self::stop`], for a part that may never end by itself.
+    pub(super) async fn stop_within(&self, limit: Duration) -> Result<Observed, TaskError> {
+        match tokio::time::timeout(limit, self.stop()).await {
+            Ok(stopped) => stopped,
+            Err(_) => Err(self
+                .after_kill(format!("it hangs, and has not stopped within {} s", limit.as_secs()))
+                .await),
+        }
+    }
+
+    pub(super) async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+        self.0.watch(ended).await;
     }
 
     /// A failed migration is not followed by a kill. The workload runs only on this host if it reads as running afterwards.

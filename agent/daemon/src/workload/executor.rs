@@ -16,7 +16,7 @@ use palisade_core::config::{Cluster, PartKind};
 use palisade_core::guest::Condition;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
 use super::autostart::AutostartSettings;
@@ -101,6 +101,10 @@ pub(crate) async fn run(
             Some(ended) = ended.recv() => executor.ended(ended),
             Some(checked) = executor.checks.next() => executor.checked(&checked).into_iter().collect(),
             Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
+            Some(id) = executor.changed.1.recv() => {
+                executor.look_again(id);
+                Vec::new()
+            }
             _ = look.tick() => {
                 if executor.expects_changes() || looked.elapsed() >= POLL_INTERVAL {
                     looked = Instant::now();
@@ -140,6 +144,8 @@ struct Entry {
     was_found: bool,
     /// The condition of its guest, as the engine knows it.
     condition: Condition,
+    /// While it runs: the task that learns of the end of a part. It ends when this is dropped.
+    watcher: JoinSet<()>,
 }
 
 impl Entry {
@@ -155,6 +161,7 @@ impl Entry {
             last_well: None,
             was_found: false,
             condition: Condition::Ordinary,
+            watcher: JoinSet::new(),
         }
     }
 
@@ -185,6 +192,8 @@ struct Executor {
     /// The reports about the new guests of a configuration. The engine gets them before any look at these guests.
     unread: Vec<Report>,
     from_keeper: (mpsc::Sender<FromKeeper>, mpsc::Receiver<FromKeeper>),
+    /// The workloads of which a part may have ended.
+    changed: (mpsc::Sender<WorkloadId>, mpsc::Receiver<WorkloadId>),
     looks: Arc<Semaphore>,
     /// Tasks that were begun.
     tasks: u64,
@@ -212,6 +221,7 @@ impl Executor {
             guests: Readings::default(),
             unread: Vec::new(),
             from_keeper: mpsc::channel(REPORTS_MAX),
+            changed: mpsc::channel(MAX_WORKLOADS),
             looks: Arc::new(Semaphore::new(LOOKS_AT_ONCE)),
             tasks: 0,
             last_start: Instant::now(),
@@ -239,7 +249,7 @@ impl Executor {
                         true => entry.parts.changed(&entry.spec, &spec, &self.host),
                         false => Parts::new(&spec, &self.host),
                     };
-                    Entry { parts: Arc::new(parts), spec, ..entry }
+                    Entry { parts: Arc::new(parts), spec, watcher: JoinSet::new(), ..entry }
                 }
                 None => Entry::new(spec, &self.host),
             };
@@ -302,17 +312,29 @@ impl Executor {
             }
             FromKeeper::Memory(bytes) => Some(Report::GuestMemory(bytes)),
             FromKeeper::Changed(domain) => {
-                let id = self.guests.workload_of(&domain)?;
-                let entry = self.entries.get(&id)?;
-                // Any other task reads the state at its end.
-                if entry.waiting.is_none()
-                    && entry.task.as_ref().is_none_or(|running| running.task.only_reads())
-                {
-                    self.begin_or_wait(id, WorkloadAction::Look);
-                }
+                self.look_again(self.guests.workload_of(&domain)?);
                 None
             }
             FromKeeper::Answer(..) => None,
+        }
+    }
+
+    /// Looks at a workload whose state may have changed. A task that does more than read takes a reading at its own end.
+    fn look_again(&mut self, id: WorkloadId) {
+        let only_reads = |entry: &Entry| entry.task.as_ref().is_none_or(|running| running.task.only_reads());
+        if self.entries.get(&id).is_some_and(|entry| entry.waiting.is_none() && only_reads(entry)) {
+            self.begin_or_wait(id, WorkloadAction::Look);
+        }
+    }
+
+    /// Learns of the end of a running workload's parts without a look. A watcher that has failed begins anew here.
+    fn watch(&mut self, id: WorkloadId) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        entry.watcher.try_join_next();
+        if entry.watcher.is_empty() {
+            let (parts, changed) = (entry.parts.clone(), self.changed.0.clone());
+            // Without room, the next regular look comes instead.
+            entry.watcher.spawn(async move { parts.watch(&|| changed.try_send(id).unwrap_or(())).await });
         }
     }
 
@@ -324,7 +346,7 @@ impl Executor {
                 entry.condition = Condition::Ordinary;
             }
             self.checks.end(id);
-            entry.last_well = None;
+            (entry.last_well, entry.watcher) = (None, JoinSet::new());
         }
         // libvirt reports the end of a guest by itself.
         if act == WorkloadAction::Start
@@ -375,7 +397,7 @@ impl Executor {
             }
             // Only operators read this, so nothing waits until there is room for it.
             let tell = |report| drop(reports.try_send(Report::Workload(id, report)));
-            let outcome = carry_out(task, &parts, &cluster, &looks, &tell, awaits).await;
+            let outcome = carry_out((id, task), &parts, &cluster, &looks, &tell, awaits).await;
             // The executor is gone only when the agent ends.
             drop(ended.send(Ended { id, number, outcome }).await);
         });

@@ -95,6 +95,10 @@ impl Drive for Resource {
         self.command.status().await
     }
 
+    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+        self.command.watch(ended).await;
+    }
+
     /// Also reads the time-outs from the agent's metadata, once. The autostart setting is read long before the first start, which must be
     /// quick.
     async fn autostart(&self) -> Autostart {

@@ -76,6 +76,49 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
     });
 }
 
+#[test]
+#[ignore = "needs systemd as PID 1"]
+fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
+    let unit = "palisade-test-watched.service";
+    // Its start waits for another unit, so it is inactive for a while in the middle of a restart.
+    write_unit("palisade-test-before.service", "[Service]\nType=oneshot\nExecStart=/bin/sleep 0.5\n");
+    write_unit(
+        unit,
+        "[Unit]\nWants=palisade-test-before.service\nAfter=palisade-test-before.service\nStartLimitIntervalSec=0\n\
+         [Service]\nExecStart=/bin/sleep 1000\nRestart=on-failure\n[Install]\nAlias=palisade-test-alias.service\n",
+    );
+    systemctl(&["enable", unit]);
+    let dir = TempDir::new();
+    run(async {
+        let kind = PartKind::Systemd(part::Systemd { unit: "palisade-test-alias.service".into() });
+        let workload = Parts::new(&spec(kind), &host(&dir));
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let (ends, mut ended) = tokio::sync::mpsc::unbounded_channel();
+        let shell = async |script: String| {
+            assert!(
+                tokio::process::Command::new("sh").args(["-ec", &script]).status().await.unwrap().success()
+            );
+        };
+        let administrator = async {
+            shell(format!("systemctl restart {unit}; systemctl restart --no-block {unit}")).await;
+            shell(format!("while systemctl -q is-active {unit}; do :; done")).await;
+            assert_eq!(workload.status().await, Observed::Running);
+            let runs = format!("until systemctl -q is-active {unit}; do :; done");
+            let has_restarted = format!("until [ $(systemctl show -P NRestarts {unit}) = 1 ]; do :; done");
+            shell(format!("{runs}; systemctl kill -s KILL {unit}; {has_restarted}; {runs}")).await;
+            assert!(ended.is_empty());
+            shell(format!("systemctl stop {unit}")).await;
+            ended.recv().await;
+            assert_eq!(workload.status().await, Observed::Stopped);
+        };
+        let end = || ends.send(()).unwrap();
+        tokio::select! {
+            () = workload.watch(&end) => panic!("the watcher has ended"),
+            () = administrator => {}
+        }
+    });
+}
+
 fn is_active(unit: &str) -> bool {
     Process::new("systemctl").args(["is-active", "--quiet", unit]).status().unwrap().success()
 }

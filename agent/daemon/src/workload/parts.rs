@@ -9,6 +9,7 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
+use std::time::Duration;
 
 use palisade_core::config::PartKind;
 use palisade_core::guest::Condition;
@@ -74,10 +75,18 @@ impl Parts {
     pub(super) async fn start(
         &self,
         begins: &(impl Fn(&str) + Sync),
-        mut stops: Stops,
+        stops: Stops,
     ) -> Result<Observed, TaskError> {
         self.stop_removed().await?;
-        let from = self.cleared().await?;
+        self.start_from(self.cleared(None).await?, begins, stops).await
+    }
+
+    async fn start_from(
+        &self,
+        from: usize,
+        begins: &(impl Fn(&str) + Sync),
+        mut stops: Stops,
+    ) -> Result<Observed, TaskError> {
         self.none_runs.store(false, Ordering::Relaxed);
         self.active().iter().skip(from + 1).for_each(|part| part.driver.prepare());
         for (at, part) in self.active().iter().enumerate().skip(from) {
@@ -105,19 +114,21 @@ impl Parts {
         Ok(Observed::Running)
     }
 
-    /// Stops the parts from this position on, which hang, and starts them again.
+    /// Stops the part at this position, which hangs, and the parts after it, and starts them again. The first of them is killed after `limit`.
     pub(super) async fn restart(
         &self,
         from: usize,
+        limit: Option<Duration>,
         begins: &(impl Fn(&str) + Sync),
         stops: Stops,
     ) -> Result<Observed, TaskError> {
+        self.stop_removed().await?;
         self.down.store(from, Ordering::Relaxed);
-        self.start(begins, stops).await
+        self.start_from(self.cleared(limit).await?, begins, stops).await
     }
 
     /// Stops the rest of the first part that does not run, and the parts after it. Returns the position of that part.
-    async fn cleared(&self) -> Result<usize, TaskError> {
+    async fn cleared(&self, limit: Option<Duration>) -> Result<usize, TaskError> {
         let down = self.down.swap(UNREAD, Ordering::Relaxed);
         let from = if down < self.active().len() {
             down
@@ -130,7 +141,7 @@ impl Parts {
             }
             first_down(&seen)
         };
-        let stopped = stop(self.active().get(from..).unwrap_or_default()).await;
+        let stopped = stop_within(self.active().get(from..).unwrap_or_default(), limit).await;
         // A part that had to be killed has ended, too.
         match stopped.err().filter(|error| error.after != Observed::Stopped) {
             Some(left) => Err(left),
@@ -173,6 +184,11 @@ impl Parts {
         self.note_stopped(seen == Observed::Stopped);
         self.down.store(down, Ordering::Relaxed);
         seen
+    }
+
+    /// Calls `ended` whenever a part may have ended.
+    pub(super) async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+        all(self.active().iter().map(|part| part.driver.watch(ended))).await;
     }
 
     async fn look(&self) -> Vec<Observed> {
@@ -290,7 +306,7 @@ fn hint(spec: &Spec, at: usize) -> String {
 }
 
 /// Runs all futures at the same time, and returns their results in the same order.
-async fn all<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+pub(super) async fn all<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut work: Vec<_> = work.map(|one| (Box::pin(one), None)).collect();
     poll_fn(|context| {
         let mut is_done = true;
@@ -309,9 +325,18 @@ async fn all<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
 /// Stops the parts in reverse, up to one that does not end. SAFE-1: a part that had to be killed has ended, so the parts before it are
 /// stopped, too.
 async fn stop(parts: &[Arc<Part>]) -> Result<Observed, TaskError> {
+    stop_within(parts, None).await
+}
+
+/// The first part has the `limit` instead of its own time-out.
+async fn stop_within(parts: &[Arc<Part>], limit: Option<Duration>) -> Result<Observed, TaskError> {
     let mut result = Ok(Observed::Stopped);
-    for part in parts.iter().rev() {
-        let stopped = part.named(part.driver.stop().await, &Observed::Stopped);
+    for (at, part) in parts.iter().enumerate().rev() {
+        let stopped = match limit.filter(|_| at == 0) {
+            Some(limit) => part.driver.stop_within(limit).await,
+            None => part.driver.stop().await,
+        };
+        let stopped = part.named(stopped, &Observed::Stopped);
         if *after(&stopped) != Observed::Stopped {
             return stopped;
         }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use palisade_core::action::{WorkloadAction, WorkloadReport};
 use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReport;
+use palisade_proto::WorkloadId;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -94,7 +95,7 @@ pub(super) enum Outcome {
 
 /// Carries out a task. `tell` takes the reports about its progress.
 pub(super) async fn carry_out(
-    task: Task,
+    (id, task): (WorkloadId, Task),
     parts: &Parts,
     cluster: &Cluster,
     looks: &Semaphore,
@@ -115,7 +116,9 @@ pub(super) async fn carry_out(
         }
         Task::StopRemoved => Outcome::StoppedRemoved(parts.stop_removed().await),
         Task::Order(WorkloadAction::Restart { from }) => {
-            Outcome::Started(parts.restart(usize::from(from), begins, stops).await)
+            let limit = cluster.workload(id).and_then(|workload| workload.stop_limit_of_hung(from.into()));
+            let limit = limit.map(|limit| std::time::Duration::from_millis(limit.0));
+            Outcome::Started(parts.restart(from.into(), limit, begins, stops).await)
         }
         Task::Order(WorkloadAction::Stop) => Outcome::Stopped(parts.stop().await),
         Task::Order(WorkloadAction::Kill) => Outcome::Killed(parts.kill().await),

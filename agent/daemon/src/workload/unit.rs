@@ -14,6 +14,7 @@ use autostart::{autostart, generated, is_wanted_by_generator};
 
 use super::cgroup::{Cgroup, mount};
 use super::driver::{Connect, Drive, Driver, Host, Of, SWEEP, StartError, done};
+use super::parts::all;
 use super::{Autostart, Observed, STATUS_TIMEOUT};
 use crate::bus::{ActiveState, BusError, JobResult, Systemd, Transient, UnitFileState};
 
@@ -97,6 +98,8 @@ impl Drive for Unit {
     }
 
     async fn stop(&self) -> Result<(), String> {
+        // systemd sends SIGCONT only after `ExecStop=`, which may wait for the process.
+        self.last_look.lock().unwrap_or_else(PoisonError::into_inner).cgroups.iter().for_each(Cgroup::resume);
         let work = async { self.stop_all(&self.host.systemd().await?).await };
         done("stop", &self.name, &self.on_bus(self.stop_timeout, work).await?)
     }
@@ -170,11 +173,11 @@ impl Drive for Unit {
     async fn status(&self) -> Observed {
         let work = async {
             let systemd = self.host.systemd().await?;
-            let own = systemd.state(&self.name).await?;
+            let own = systemd.state_with_job(&self.name).await?;
             let parts = systemd.parts(&self.name).await?;
             let mut states = Vec::new();
             for part in parts.iter().flatten() {
-                states.push((part.clone(), systemd.state(part).await?));
+                states.push((part.clone(), systemd.state_with_job(part).await?));
             }
             let mut mounted = Vec::new();
             for mount in systemd.own_mounts(&self.name).await? {
@@ -228,6 +231,12 @@ impl Drive for Unit {
             return Observed::Left { what: format!("{} is still mounted", mounted.join(", ")) };
         }
         read
+    }
+
+    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+        let Ok(systemd) = self.host.systemd().await else { return };
+        let parts = self.last_look.lock().unwrap_or_else(PoisonError::into_inner).parts.clone();
+        all(std::iter::once(&self.name).chain(&parts).map(|unit| systemd.watch(unit, ended))).await;
     }
 
     async fn autostart(&self) -> Autostart {

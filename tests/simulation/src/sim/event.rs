@@ -91,6 +91,17 @@ pub(super) enum Event {
     MigrationEnds {
         step: u64,
     },
+    /// The feeder of a watchdog wakes up.
+    Feeder {
+        host: usize,
+        boot: u64,
+    },
+    /// A feed comes after the deadline, and so many more follow.
+    LateFeed {
+        host: usize,
+        boot: u64,
+        more: u64,
+    },
     DogBites {
         host: usize,
         boot: u64,
@@ -159,6 +170,8 @@ impl Event {
             Self::Ask(_)
             | Self::BmcActs { .. }
             | Self::Switched { .. }
+            | Self::Feeder { .. }
+            | Self::LateFeed { .. }
             | Self::DogBites { .. }
             | Self::Boot { .. }
             | Self::Thaw { .. }

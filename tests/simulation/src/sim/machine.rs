@@ -72,6 +72,9 @@ pub(super) enum Intent {
 pub(super) struct Dog {
     pub(super) timeout: Micros,
     pub(super) fed: u64,
+    /// With a short time-out: until when it may be fed.
+    pub(super) deadline: Option<Micros>,
+    pub(super) has_feeder: bool,
 }
 
 pub(super) struct Bmc {

@@ -38,6 +38,7 @@ pub mod sites;
 pub mod sweep;
 mod timeline;
 mod truth;
+mod watchdog;
 mod world;
 
 pub use chassis::Chassis;
@@ -101,7 +102,8 @@ fn draw_cluster(history: History) -> (Setup, Rng) {
     loop {
         let setup = Setup::draw(&mut rng);
         if history.plot.is_none_or(|plot| plot.suits(&setup)) {
-            return (setup, rng);
+            let device_timeout = (history.seed % 2 == 1).then_some(1 + history.seed % 3);
+            return (Setup { device_timeout, ..setup }, rng);
         }
     }
 }

@@ -81,6 +81,8 @@ pub struct Setup {
     pub grace: u64,
     /// The hardware watchdog's time-out in seconds, where there is one.
     pub watchdog: Option<u64>,
+    /// The short time-out in seconds that the watchdogs get on all hosts but the third one.
+    pub device_timeout: Option<u64>,
     /// Fences within `budget_window`.
     pub budget: u64,
     /// In ms.
@@ -147,6 +149,7 @@ impl Setup {
             cold_off_wait: 600_000,
             grace: 3000,
             watchdog: None,
+            device_timeout: None,
             budget: (hosts as u64 / 2).max(1),
             budget_window: 600_000,
             quarantine_after: 0,
@@ -221,6 +224,7 @@ impl Setup {
             cold_off_wait: rng.pick(&[5000, 20_000, 600_000]),
             grace,
             watchdog,
+            device_timeout: None,
             budget: if rng.chance(150) { (hosts as u64 / 2).max(1) } else { 31 },
             budget_window: rng.pick(&[10_000, 30_000]),
             quarantine_after: rng.aside(3).pick(&[0, 0, 0, 0, 0, 0, 0, 1, 2, 3]),

@@ -4,6 +4,7 @@ mod array;
 mod bmc;
 mod clock;
 mod drbd;
+mod feeder;
 mod files;
 mod initiators;
 mod itself;
@@ -61,6 +62,11 @@ const CHECKS: &[Check] = &[
         watchdog::obeys,
     ),
     (
+        "feeder",
+        "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
+        feeder::once,
+    ),
+    (
         "initiators",
         "a host that is preempted while it is frozen writes nothing any more once it goes on",
         initiators::check,
@@ -94,6 +100,11 @@ const CHECKS: &[Check] = &[
 
 /// Run only by their names, because they take too long for every change, or repeat a decision that a cheaper test covers.
 const LONG: &[Check] = &[
+    (
+        "feeder-rounds",
+        "the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
+        feeder::often,
+    ),
     (
         "storage-frozen",
         "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",

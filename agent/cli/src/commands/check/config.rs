@@ -220,6 +220,13 @@ fn timing(cluster: &Cluster) -> String {
                     "a host that has sent no heartbeat for this time is considered reset by its watchdog",
                 );
             }
+            if let Some(short) = watchdog.short_timeout() {
+                row(
+                    "watchdog's short bound",
+                    watchdog.short_bound(short, timing),
+                    "the same, for a host on which `palisade check watchdog` has passed",
+                );
+            }
         }
         None => rows.push(["  watchdog".to_owned(), "none".to_owned(), String::new()]),
     }

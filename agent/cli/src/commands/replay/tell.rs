@@ -201,6 +201,7 @@ fn describe(input: &Input) -> String {
         Input::Unfit(reasons) => {
             format!("reasons why this host must not join the cluster: {}", reasons.join("; "))
         }
+        Input::WatchdogShortened(timeout) => format!("watchdog: its time-out is {timeout}"),
         Input::Watchdog(armed) => format!("watchdog: {armed:?}"),
         Input::Request(request) => format!("operator's order: {request:?}"),
         Input::RemoteOrder(order) => format!("signed order: {order:?}"),

@@ -160,11 +160,14 @@ pub(crate) struct Watchdog {
     wanted: bool,
     next_feed: Time,
     next_arm: Time,
+    /// The short time-out that the device has.
+    #[serde(default)]
+    short: Option<palisade_proto::Duration>,
 }
 
 impl Watchdog {
     pub(crate) fn new(armed: bool, now: Time) -> Self {
-        Self { armed, wanted: armed, next_feed: now, next_arm: now }
+        Self { armed, wanted: armed, next_feed: now, next_arm: now, short: None }
     }
 
     pub(crate) fn is_armed(&self) -> bool {

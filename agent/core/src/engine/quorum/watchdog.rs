@@ -11,8 +11,6 @@ use crate::record::AlarmCode;
 
 /// The rest before another try to arm a watchdog that could not be armed.
 const REARM_REST: palisade_proto::Duration = palisade_proto::Duration::secs(1);
-/// Feeds per watchdog time-out (SAFE-10: feed at most every T/4).
-const FEEDS_PER_TIMEOUT: u64 = 4;
 /// A host that runs nothing has saved that it leaves, and has stopped its watchdog, well within this time.
 const LEAVING_TAKES: Duration = Duration::secs(1);
 
@@ -21,7 +19,8 @@ impl Engine {
     pub(in crate::engine) fn feed_watchdog(&mut self) {
         let configured =
             self.cluster.watchdog.as_ref().filter(|_| self.cluster.on_quorum_loss == OnQuorumLoss::Stop);
-        let Some(timeout) = configured.map(|watchdog| watchdog.timeout) else {
+        let interval = configured.map(|watchdog| watchdog.feed_interval(self.watchdog.short, self.timing()));
+        let Some(interval) = interval else {
             return self.retire_watchdog();
         };
         if self.is_quorate(self.now) {
@@ -31,7 +30,7 @@ impl Engine {
         let may_feed = self.is_quorate(self.now) || mutant::on(Mutant::WatchdogFedUnasked);
         if self.watchdog.armed && due && may_feed {
             self.actions.push_back(Action::FeedWatchdog);
-            self.watchdog.next_feed = self.now.after(palisade_proto::Duration(timeout.0 / FEEDS_PER_TIMEOUT));
+            self.watchdog.next_feed = self.now.after(interval);
         }
         self.wake_at(self.watchdog.next_feed);
     }
@@ -46,8 +45,7 @@ impl Engine {
         {
             return;
         }
-        let surely_fed = watchdog.timeout.0 - watchdog.timeout.0 / FEEDS_PER_TIMEOUT;
-        let at = lost.after(Duration(surely_fed.saturating_sub(LEAVING_TAKES.0)));
+        let at = lost.after(Duration(watchdog.bears().0.saturating_sub(LEAVING_TAKES.0)));
         if self.now < at {
             return self.wake_at(at);
         }
@@ -111,11 +109,29 @@ impl Engine {
         self.settle();
     }
 
+    /// The device has this short time-out, and is fed only until the deadline that each feed of the agent renews.
+    pub fn handle_watchdog_shortened(&mut self, timeout: Duration, now: Time) {
+        self.begin(now);
+        (self.watchdog.short, self.watchdog.next_feed) = (Some(timeout), self.now);
+        self.settle();
+    }
+
+    /// Whether the engine was told of a short time-out.
+    #[must_use]
+    pub fn is_watchdog_shortened(&self) -> bool {
+        self.watchdog.short.is_some()
+    }
+
     pub(in crate::engine) fn advertised_bound(&self) -> Duration {
         let runs = self.cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
         match runs {
             Some(watchdog) if self.watchdog.armed && self.cluster.on_quorum_loss == OnQuorumLoss::Stop => {
-                watchdog.bound(self.timing().drift)
+                let assumed =
+                    watchdog.short_timeout().filter(|_| mutant::on(Mutant::WatchdogBoundUnshortened));
+                match self.watchdog.short.or(assumed) {
+                    Some(short) => watchdog.short_bound(short, self.timing()),
+                    None => watchdog.bound(self.timing().drift),
+                }
             }
             Some(_) | None => Duration::ms(0),
         }

@@ -190,6 +190,7 @@ impl Executor {
         workload.parts.truncate(entry.parts.added().unwrap_or(usize::MAX));
         self.checks.begin(&workload, started);
         self.note_well(id);
+        self.watch(id);
     }
 
     fn note_well(&mut self, id: WorkloadId) {

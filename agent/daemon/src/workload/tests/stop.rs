@@ -1,5 +1,8 @@
 //! Stops and kills: nothing of a workload may be left.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::super::cgroup::Cgroup;
 use super::*;
 
@@ -53,6 +56,72 @@ fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
     }
 }
 
+/// Its stop program waits for the end of the process.
+fn patient_service() -> String {
+    SERVICE.replace(
+        r#"kill "$(cat pid)"; rm"#,
+        r#"kill "$(cat pid)"; while "$0" status; do sleep 0.01; done; rm"#,
+    )
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_stopped_process_is_continued_for_its_stop_program() {
+    let bench = Bench::in_cgroup();
+    run(async {
+        let workload = Parts::new(&bench.spec(&patient_service()), &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        signal(&bench, Signal::SIGSTOP);
+        while !fs::read_to_string(format!("/proc/{}/status", bench.read("pid").trim()))
+            .unwrap()
+            .contains("State:\tT")
+        {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
+    let bench = Bench::in_cgroup();
+    run(async {
+        let mut spec = bench.spec(&patient_service().replace("(while :", "(trap '' TERM; while :"));
+        spec.parts[0].stop_timeout = Some(Duration::from_hours(1));
+        let workload = Parts::new(&spec, &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let (hung, (_sender, stops)) = (bench.read("pid"), Stops::new());
+        let restarted = workload.restart(0, Some(Duration::from_millis(200)), &|_| {}, stops).await;
+        assert_eq!(restarted, Ok(Observed::Running));
+        assert!(!alive(&hung) && alive(&bench.read("pid")));
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_end_of_the_last_process_is_announced() {
+    let bench = Bench::in_cgroup();
+    run(async {
+        let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
+        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let ended = tokio::sync::Notify::new();
+        let (end, killed) = (|| ended.notify_one(), async {
+            signal(&bench, Signal::SIGKILL);
+            ended.notified().await;
+        });
+        tokio::select! {
+            biased;
+            () = workload.watch(&end) => panic!("the watcher has ended"),
+            () = killed => assert_eq!(workload.status().await, Observed::Stopped),
+        }
+    });
+}
+
+fn signal(bench: &Bench, signal: Signal) {
+    kill(Pid::from_raw(bench.read("pid").trim().parse().unwrap()), signal).unwrap();
+}
+
 #[test]
 #[ignore = "needs root"]
 fn without_cgroup_kill_every_process_is_met_one_by_one() {
@@ -73,7 +142,7 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
             tokio::task::yield_now().await;
         }
         while cgroup.populated().unwrap() {
-            cgroup.signal_each().unwrap();
+            cgroup.signal_each(Signal::SIGKILL).unwrap();
             tokio::task::yield_now().await;
         }
     });

@@ -1,0 +1,81 @@
+//! How soon a service answers again after other failures than a death with a quick BMC.
+
+use std::time::Duration;
+
+use super::clients::{self, LIMIT, SERVICE};
+use super::{bench, prove_watchdog, ready};
+use crate::lab::hardware::{Hardware, Systemd};
+use crate::lab::trouble::Result;
+use crate::lab::{Lab, client, clock_ms, wait};
+use crate::scenario::play_text;
+
+/// Not a part of any heartbeat interval.
+const PHASE: Duration = Duration::from_millis(37);
+const SLOW_BMC: &str = "bmc a switches after 7s";
+
+/// Measures each failure `times` times. Whether all medians are within their budgets.
+///
+/// # Errors
+/// A cluster did not come up, or the service never answered again.
+pub fn run(times: usize) -> Result<bool> {
+    println!("\nfailure -> first answer to a client, ms");
+    let row = |name: &str, budget_ms, once: &dyn Fn(Duration) -> Result<u64>| {
+        let all = (0..).take(times).map(|turn| once(PHASE * turn)).collect::<Result<_>>();
+        all.map(|all| bench::row(name, all, budget_ms))
+    };
+    let mut within = bench::row("unit stopped", stopped_unit(times)?, Some(500));
+    let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
+    within &= row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, phase))?;
+    let shortest = Hardware {
+        watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
+        timing: toml::toml! { grace = "900ms" },
+        ..Hardware::plain(3, false, "fast")
+    };
+    within &= row("cord pulled, shortest", Some(8000), &|phase| pulled_cord(&shortest, phase))?;
+    within &= row("BMC of 7 s", Some(9000), &|phase| {
+        let mut lab = ready(&clients::with_parts(&Hardware::plain(3, false, "default")))?;
+        after(&mut lab, phase, &format!("{SLOW_BMC}\nfreeze a"))
+    })?;
+    row("BMC of 7 s, Pacemaker", None, &|phase| {
+        let mut lab = clients::pacemaker_cluster(&[])?;
+        lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
+        while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+            wait::pause(PHASE);
+        }
+        after(&mut lab, phase, &format!("{SLOW_BMC}\nfreeze a"))
+    })?;
+    Ok(within)
+}
+
+fn pulled_cord(hardware: &Hardware, phase: Duration) -> Result<u64> {
+    let mut lab = ready(hardware)?;
+    prove_watchdog(&mut lab, "a")?;
+    lab.shell("a", "palisade workload move db --to a --reason test")?;
+    play_text(&mut lab, "bmc a unplug")?;
+    after(&mut lab, phase, "power-off a")
+}
+
+/// From the last of these steps to the next answer.
+fn after(lab: &mut Lab, phase: Duration, steps: &str) -> Result<u64> {
+    client::ask(lab, SERVICE, LIMIT)?;
+    wait::pause(phase);
+    play_text(lab, steps)?;
+    let since = clock_ms();
+    Ok(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since))
+}
+
+fn stopped_unit(times: usize) -> Result<Vec<u64>> {
+    let mut hardware = Hardware { systemd: Some(Systemd::default()), ..Hardware::plain(3, false, "default") };
+    hardware.workload.iter_mut().for_each(|workload| workload.unit = true);
+    let lab = ready(&hardware)?;
+    let once = |_| {
+        // A third failure within ten minutes would move it.
+        lab.shell("a", "palisade workload start db --reason test")?;
+        client::ask(&lab, SERVICE, LIMIT)?;
+        wait::pause(Duration::from_secs(1) + PHASE);
+        let since = clock_ms();
+        lab.shell("a", "systemctl stop db")?;
+        Ok(client::ask(&lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since))
+    };
+    (0..times).map(once).collect()
+}
