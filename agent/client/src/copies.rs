@@ -53,6 +53,9 @@ pub struct CopySettings {
     /// Whether the agent knows [`CopyMessage::AskOthers`]. One before 0.4.0 would close the connection.
     #[serde(default)]
     pub asks_others: bool,
+    /// How long a primary may write nothing before it is killed. Absent before 0.4.0.
+    #[serde(default)]
+    pub hang_timeout_ms: Option<u64>,
 }
 
 /// The file beside the data that says what the copy is worth.
@@ -155,6 +158,9 @@ pub struct CopyDetails {
     /// On a standby: why a takeover would fail now, even if the copy has all data.
     #[serde(default)]
     pub cannot_take_over: Option<String>,
+    /// The disk of the copy does not answer. This is not a [`CopyReport`], because an older agent would close the connection at an unknown one.
+    #[serde(default)]
+    pub disk_hangs: bool,
     /// What takes effect only with a restart, such as a setting or a new program.
     #[serde(default)]
     pub restart_pending: Vec<String>,

@@ -1,5 +1,6 @@
 //! The loop that every kind of data has in common: it takes the agent's orders, and looks at the data in between.
 
+use std::collections::VecDeque;
 use std::mem::discriminant;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -12,6 +13,7 @@ use palisade_client::versions::VERSION;
 use palisade_core::action::CopyOrder;
 use palisade_proto::HostId;
 
+use crate::hung_disk::HungDisk;
 use crate::link::{Agent, Event};
 use crate::pause;
 
@@ -72,6 +74,11 @@ pub(crate) trait Store {
     /// Looks at the data, and reports what has changed.
     fn look(&mut self, agent: &Agent) -> Result<(), String>;
 
+    /// The last look has killed the data program, and has found that its disk hangs.
+    fn take_hung_disk(&mut self) -> Option<HungDisk> {
+        None
+    }
+
     /// For people.
     fn details(&self) -> CopyDetails;
 }
@@ -108,13 +115,21 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
     let mut next_attempt = Instant::now();
     let mut is_to_end = false;
     let mut next_sign = Instant::now();
+    let mut waiting = VecDeque::new();
     loop {
+        if let Some(disk) = store.take_hung_disk() {
+            waiting = disk.wait(agent, events, || {
+                store.forget_numbers();
+                failed.clear();
+            });
+            told.disk_hangs = true;
+        }
         if Instant::now() >= next_sign {
             next_sign = Instant::now() + SIGN_OF_LIFE_INTERVAL;
             agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));
         }
         let wait = if promotion.is_some() { LOOK_SOON } else { store.time_to_next_look() };
-        let done = match events.recv_timeout(wait) {
+        let done = match waiting.pop_front().map_or_else(|| events.recv_timeout(wait), Ok) {
             Ok(Event::Connected(stream)) => {
                 agent.connect(stream);
                 agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));

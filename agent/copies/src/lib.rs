@@ -7,6 +7,7 @@
 mod copy_file;
 mod drbd;
 mod files;
+mod hung_disk;
 mod keeper;
 mod link;
 mod own;

@@ -56,6 +56,7 @@ use standby::Standby;
 use upkeep::Upkeep;
 
 use crate::copy_file::CopyFile;
+use crate::hung_disk::HungDisk;
 use crate::keeper::{LOOK_SOON, POLL_INTERVAL, Store};
 use crate::link::Agent;
 
@@ -107,6 +108,7 @@ pub(crate) struct Postgres {
     details: CopyDetails,
     /// Only the program that keeps the copy has one.
     monitor: Option<Monitor>,
+    hung_disk: Option<HungDisk>,
 }
 
 impl Postgres {
@@ -140,6 +142,7 @@ impl Postgres {
             problems: Problems::default(),
             details: CopyDetails::default(),
             monitor: None,
+            hung_disk: None,
         })
     }
 
@@ -289,8 +292,11 @@ impl Postgres {
             Health::Works | Health::Refuses(_) | Health::NotReady(_) => (None, Duration::ZERO),
         };
         if let Some(why) = &why {
-            self.server.kill();
+            self.hung_disk = self.server.kill_hung();
             eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
+        }
+        if self.hung_disk.is_some() {
+            return self.forget_primary();
         }
         let has_ended = self.server.pid().is_none();
         if why.is_some()
@@ -463,6 +469,9 @@ impl Store for Postgres {
         self.keep_up(false);
         if self.primary.is_some() {
             self.look_at_primary(agent);
+            if self.hung_disk.is_some() {
+                return Ok(());
+            }
             return self.file(self.settings()?.me).map(drop);
         }
         let now = Instant::now();
@@ -479,6 +488,10 @@ impl Store for Postgres {
             self.next_look = now;
         }
         looked
+    }
+
+    fn take_hung_disk(&mut self) -> Option<HungDisk> {
+        self.hung_disk.take()
     }
 
     fn details(&self) -> CopyDetails {

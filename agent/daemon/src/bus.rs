@@ -196,6 +196,12 @@ impl Systemd {
         Ok(matches!(&*stop, Variant::Array(commands) if !commands.is_empty()))
     }
 
+    /// `TimeoutStopSec=` of a service.
+    pub(crate) async fn stop_timeout(&self, unit: &str) -> Result<Duration, BusError> {
+        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        self.property(unit, &path, SERVICE_INTERFACE, "TimeoutStopUSec").await.map(Duration::from_micros)
+    }
+
     /// The program of a service, with its arguments; of several commands (of a oneshot) the first one.
     pub(crate) async fn command(&self, unit: &str) -> Result<Vec<String>, BusError> {
         let path = self.manager_path("LoadUnit", unit, &unit).await?;

@@ -17,6 +17,7 @@ mod log;
 mod notes;
 mod order_deadline;
 mod realtime;
+mod record_lock;
 pub mod recording;
 mod remote_orders;
 pub mod run;

@@ -140,6 +140,8 @@ pub trait Device {
     fn pretimeout_s(&self) -> io::Result<u32>;
     /// Feeds.
     fn keep_alive(&self) -> io::Result<()>;
+    /// Stops it at once.
+    fn disable(&self) -> io::Result<()>;
     /// Writes to the device.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 }
@@ -261,11 +263,15 @@ impl<D: Device> Watchdog<D> {
         self.device.keep_alive().map_err(self.at("cannot feed the watchdog"))
     }
 
-    /// Stops it by magic close. On an error it still runs, and comes back to be fed or tried again. A descriptor kept by
-    /// systemd must be removed from there as well: the device stops with its last descriptor.
+    /// Stops it. On an error it still runs, and comes back to be fed or tried again.
     pub fn disarm(mut self) -> Result<(), (Self, WatchdogError)> {
         match self.device.write(b"V") {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                // The magic close waits for the last descriptor, which a busy systemd may keep for longer than the time-out. It remains
+                // for a driver that refuses this.
+                drop(self.device.disable());
+                Ok(())
+            }
             Err(source) => {
                 let error = self.at("cannot stop the watchdog")(source);
                 Err((self, error))
@@ -299,6 +305,7 @@ struct Info {
 mod ioctls {
     use nix::libc::c_int;
     nix::ioctl_read!(get_support, b'W', 0, super::Info);
+    nix::ioctl_read!(set_options, b'W', 4, c_int);
     nix::ioctl_read!(keep_alive, b'W', 5, c_int);
     nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, c_int);
@@ -347,6 +354,11 @@ impl Device for Kernel {
 
     fn keep_alive(&self) -> io::Result<()> {
         self.integer(0, ioctls::keep_alive).map(drop)
+    }
+
+    fn disable(&self) -> io::Result<()> {
+        const WDIOS_DISABLECARD: u32 = 1;
+        self.integer(WDIOS_DISABLECARD, ioctls::set_options).map(drop)
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {

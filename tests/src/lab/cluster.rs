@@ -129,7 +129,8 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
         let _ = writeln!(file, "[[probe]]\n{probe}");
     }
     if let Some(settings) = &hardware.watchdog {
-        let device = watchdog::DEVICE;
+        // The script `boot` passes it on.
+        let device = if hardware.systemd.is_some() { "/dev/watchdog0" } else { watchdog::DEVICE };
         let _ = writeln!(
             file,
             "[watchdog]\ndevice = \"{device}\"\nruns_while_frozen = true\nnever_paused = true\n{settings}"

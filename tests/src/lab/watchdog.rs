@@ -79,6 +79,7 @@ struct Watchdog {
     /// When it was fed, while it runs.
     fed: Option<Instant>,
     stops_at_close: bool,
+    is_open: bool,
 }
 
 impl Watchdog {
@@ -102,7 +103,7 @@ impl Watchdog {
             };
             let (error, words) = self
                 .answer(word(4), |at| word(HEADER + 4 * at), request.last().copied())
-                .map_or((-nix::libc::ENOSYS, Vec::new()), |words| (0, words));
+                .map_or_else(|error| (-error, Vec::new()), |words| (0, words));
             let length = u32::try_from(16 + 4 * words.len()).unwrap_or(0);
             let answer = [length, error.cast_unsigned(), word(8), word(12)].into_iter().chain(words);
             // The kernel refuses the answer to a request that it has given up.
@@ -111,23 +112,31 @@ impl Watchdog {
     }
 
     /// The answer as the words of its structure. `word` reads those of the request.
-    fn answer(&mut self, kind: u32, word: impl Fn(usize) -> u32, last_byte: Option<u8>) -> Option<Vec<u32>> {
+    fn answer(
+        &mut self,
+        kind: u32,
+        word: impl Fn(usize) -> u32,
+        last_byte: Option<u8>,
+    ) -> std::result::Result<Vec<u32>, i32> {
         let padded = |words: &[u32], length: usize| {
             words.iter().copied().chain([0].repeat(length - words.len())).collect()
         };
-        Some(match kind {
+        Ok(match kind {
             INIT => padded(&[7, 31, 0, 0, 0, 4096], 16),
             GETATTR => [vec![0; 19], padded(&[0o100_600, 1], 7)].concat(),
+            OPEN if self.is_open => return Err(nix::libc::EBUSY),
             OPEN => {
+                self.is_open = true;
                 (self.fed, self.stops_at_close) = (Some(Instant::now()), false);
                 padded(&[0, 0, DIRECT], 4)
             }
             WRITE => {
-                (self.fed, self.stops_at_close) = (Some(Instant::now()), last_byte == Some(b'V'));
+                (self.fed, self.stops_at_close) = (self.fed.map(|_| Instant::now()), last_byte == Some(b'V'));
                 vec![word(4), 0]
             }
             RELEASE => {
-                self.fed = (!self.stops_at_close).then(Instant::now);
+                self.is_open = false;
+                self.fed = self.fed.filter(|_| !self.stops_at_close).map(|_| Instant::now());
                 Vec::new()
             }
             IOCTL => {
@@ -137,8 +146,13 @@ impl Watchdog {
                 }
                 let data = match number {
                     0 => padded(&[OPTIONS], 10),
+                    // `WDIOC_SETOPTIONS` is declared as a read, so FUSE does not pass its option on.
+                    4 => {
+                        self.fed = None;
+                        vec![0]
+                    }
                     5 | 6 => {
-                        self.fed = Some(Instant::now());
+                        self.fed = self.fed.map(|_| Instant::now());
                         vec![self.timeout_s]
                     }
                     7 => vec![self.timeout_s],
@@ -146,7 +160,7 @@ impl Watchdog {
                 };
                 [vec![0; 4], data].concat()
             }
-            _ => return None,
+            _ => return Err(nix::libc::ENOSYS),
         })
     }
 }

@@ -16,6 +16,8 @@ pub struct Postgres {
     pub name: String,
     /// Whether writes wait whenever no other host can store them.
     pub synchronous_strict: bool,
+    /// How long the primary may write nothing before it is killed.
+    pub hang_timeout: Duration,
 }
 
 #[derive(Deserialize)]
@@ -24,22 +26,35 @@ pub(crate) struct Raw {
     cluster: Text,
     #[serde(default)]
     synchronous_strict: bool,
+    hang_timeout: Option<Text>,
 }
 
 /// The oldest version of a supported Debian.
 const OLDEST: u32 = 15;
 
+impl Postgres {
+    /// The default of `hang_timeout`.
+    pub const HANG_TIMEOUT: Duration = Duration::secs(10);
+    /// The test write comes once a second, and its login may take 3 s.
+    const HANG_TIMEOUT_MIN: Duration = Duration::secs(5);
+}
+
 impl Kind for Postgres {
     const NAME: &'static str = "postgres";
     const SHORT: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "{ cluster = \"15/main\", synchronous_strict = true }";
-    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a copy of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever there is no second copy";
+    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a copy of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever there is no second copy. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again";
     /// A database that recovers after a crash needs minutes.
     const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 
     type Raw = Raw;
 
     fn check(raw: &Raw, source: &Source<'_>) -> Result<Self, ConfigError> {
+        let hang_timeout = source.duration_or(raw.hang_timeout.as_ref(), Self::HANG_TIMEOUT)?;
+        if let Some(text) = raw.hang_timeout.as_ref().filter(|_| hang_timeout < Self::HANG_TIMEOUT_MIN) {
+            let what = format!("a `hang_timeout` of {hang_timeout} would kill a database that is only busy");
+            return Err(source.error(text.span(), what, "write at least \"5s\""));
+        }
         let written = raw.cluster.get_ref();
         let parts = written.split_once('/').and_then(|(version, name)| Some((version.parse().ok()?, name)));
         let is_name = |name: &str| {
@@ -48,9 +63,12 @@ impl Kind for Postgres {
                 && !name.starts_with('-')
         };
         match parts {
-            Some((version, name)) if version >= OLDEST && is_name(name) => {
-                Ok(Self { version, name: name.to_owned(), synchronous_strict: raw.synchronous_strict })
-            }
+            Some((version, name)) if version >= OLDEST && is_name(name) => Ok(Self {
+                version,
+                name: name.to_owned(),
+                synchronous_strict: raw.synchronous_strict,
+                hang_timeout,
+            }),
             Some((version, name)) if is_name(name) => {
                 let what =
                     format!("PostgreSQL {version} is too old: Palisade needs version {OLDEST} or newer");

@@ -66,7 +66,6 @@ fn only_a_service_that_is_known_to_hang_is_killed_early_and_its_storage_stays() 
         (vec![db, &checked], String::new(), 1, Some(10_000)),
         (vec![&checked, db], check.to_owned(), 0, None),
         (vec![mount, address], check.to_owned(), 0, None),
-        (vec![mount, "{ libvirt = { domain = \"web\" } }"], check.to_owned(), 1, None),
     ] {
         let workload = format!("parts = [{}]\n{more}\n", parts.join(", "));
         let text = SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &workload, 1);

@@ -38,13 +38,12 @@ impl Workload {
     }
 
     /// How long the part at this position may take to stop when a check has failed. `None`: as long as usual, because another part may be
-    /// the one that hangs, or because it is a guest or a copied database.
+    /// the one that hangs. The driver of the part may know a further reason to wait.
     #[must_use]
     pub fn stop_limit_of_hung(&self, from: usize) -> Option<Duration> {
         let part = self.parts.get(from).filter(|part| part.stop_timeout.is_none() && may_hang(part))?;
-        let is_service = matches!(part.kind, PartKind::Systemd(_) | PartKind::Command(_) | PartKind::Ocf(_));
         let is_only = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
-        (is_service && (is_only || part.check.is_some() && self.check.is_none())).then_some(HUNG_STOP)
+        (is_only || part.check.is_some() && self.check.is_none()).then_some(HUNG_STOP)
     }
 }
 

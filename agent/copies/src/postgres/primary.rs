@@ -220,7 +220,9 @@ impl Primary {
         let was_connected = self.session.is_some();
         // PostgreSQL ends all connections when one of its processes crashes, and goes on.
         let asked = if was_connected { self.ask(agent) } else { Ok(()) };
-        let health = self.probe.look(self.end > before);
+        let limit =
+            self.settings.hang_timeout_ms.unwrap_or(palisade_core::config::part::Postgres::HANG_TIMEOUT.0);
+        let health = self.probe.look(self.end > before, Duration::from_millis(limit));
         if let Err(why) = &asked {
             eprintln!("{why}");
             self.session.take_if(|session| session.position().is_err());

@@ -12,8 +12,6 @@ use crate::files::free_bytes;
 
 /// The pause between two writes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A server that nobody could write to for so long hangs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// A refusal that lasts so long raises an alarm.
 const REFUSAL_ALARM: Duration = Duration::from_secs(3);
 /// PostgreSQL stops at the next 16 MiB of its log that it cannot write.
@@ -72,14 +70,15 @@ impl Probe {
         self.spare.take()
     }
 
-    /// Begins the next write when its time has come. `has_advanced`: the server has flushed more WAL since the last look.
-    pub(super) fn look(&mut self, has_advanced: bool) -> Health {
+    /// Begins the next write when its time has come. `has_advanced`: the server has flushed more WAL since the last look. A server
+    /// that nobody could write to for `limit` hangs.
+    pub(super) fn look(&mut self, has_advanced: bool, limit: Duration) -> Health {
         let now = Instant::now();
         match self.under_way.as_ref().map(Receiver::try_recv) {
             None if now > self.last + INTERVAL => {
                 let (sender, ended) = channel();
                 let (server, spare) = (self.server.clone(), self.spare.take());
-                std::thread::spawn(move || drop(sender.send(attempt(&server, spare))));
+                std::thread::spawn(move || drop(sender.send(attempt(&server, spare, limit))));
                 self.under_way = Some(ended);
             }
             None | Some(Err(TryRecvError::Empty)) => {}
@@ -105,18 +104,16 @@ impl Probe {
         if has_advanced && !self.is_disk_full {
             self.last_answer = now;
         }
-        if now > self.last_answer + HANG_TIMEOUT {
+        if now > self.last_answer + limit {
             let why =
                 self.failure.clone().map_or_else(|| "no answer".to_owned(), |(_, failure)| failure.into());
             return Health::Hangs(format!(
                 "nobody could write to PostgreSQL for {} s: {why}",
-                HANG_TIMEOUT.as_secs()
+                limit.as_secs()
             ));
         }
         match &self.failure {
-            Some((since, Failure::Broken(why))) if now > *since + HANG_TIMEOUT => {
-                Health::Refuses(why.clone())
-            }
+            Some((since, Failure::Broken(why))) if now > *since + limit => Health::Refuses(why.clone()),
             Some((since, Failure::Refused(why) | Failure::Crowded(why))) if now > *since + REFUSAL_ALARM => {
                 Health::Refuses(why.clone())
             }
@@ -126,14 +123,14 @@ impl Probe {
     }
 }
 
-fn attempt(server: &Server, mut spare: Option<Session>) -> Attempt {
+fn attempt(server: &Server, mut spare: Option<Session>, limit: Duration) -> Attempt {
     let room = has_room(server).map_err(Failure::Broken);
-    let (is_disk_full, result) = (room.is_err(), room.and_then(|()| write(server, &mut spare)));
+    let (is_disk_full, result) = (room.is_err(), room.and_then(|()| write(server, &mut spare, limit)));
     let wal_written = result.is_err().then(|| wal_written(server)).flatten();
     Attempt { spare, result, is_disk_full, wal_written }
 }
 
-fn write(server: &Server, spare: &mut Option<Session>) -> Result<(), Failure> {
+fn write(server: &Server, spare: &mut Option<Session>, limit: Duration) -> Result<(), Failure> {
     let refusal = match Session::log_in(server, "palisade") {
         Ok(session) => {
             *spare = Some(session);
@@ -149,7 +146,7 @@ fn write(server: &Server, spare: &mut Option<Session>) -> Result<(), Failure> {
         Err(failure @ (Failure::NotReady(_) | Failure::Broken(_))) => return Err(failure),
     };
     // A write that hangs keeps this attempt from ending before the verdict.
-    let written = spare.as_mut().map_or(Ok(()), |session| session.write_within(HANG_TIMEOUT * 3));
+    let written = spare.as_mut().map_or(Ok(()), |session| session.write_within(limit * 3));
     spare.take_if(|_| written.is_err());
     written.and(refusal)
 }

@@ -149,6 +149,16 @@ impl Server {
         }
     }
 
+    /// Kills a server that hangs, and finds out whether its disk is the cause. While its main process is left, the agent sees it running.
+    pub(super) fn kill_hung(&self) -> Option<crate::hung_disk::HungDisk> {
+        self.kill();
+        let disk = crate::hung_disk::HungDisk::find(vec![self.data.clone(), self.data.join("pg_wal")]);
+        let disk = disk.filter(|_| self.pid().is_none());
+        // It may have started a process during the first round.
+        self.kill();
+        disk
+    }
+
     /// Ends one session of this server.
     pub(super) fn end_process(&self, pid: i32) {
         if let Some(pid) = Running::processes(&self.data).find(|own| own.as_raw() == pid) {

@@ -322,6 +322,7 @@ mod tests {
         let [a, b, c] = [0, 1, 11].map(|number| HostId::new(number).unwrap());
         let host = CopyHost { name: String::new(), address: [10, 0, 0, 1].into() };
         let settings = |is_strict| CopySettings {
+            hang_timeout_ms: None,
             me: a,
             hosts: [a, b, c].map(|id| (id, host.clone())).into(),
             data: String::new(),

@@ -107,6 +107,9 @@ fn a_broken_rule_fails_its_test() {
                 outside::ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back
             }
             Mutant::IdleHostReset => quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it,
+            Mutant::WatchdogBoundUnshortened => {
+                quorum::the_short_bound_is_announced_only_for_a_shortened_watchdog
+            }
             Mutant::UnknownsFenced => crate::fences::a_member_that_may_be_restarting_is_not_fenced,
             other => panic!("no test here is about {}", other.name()),
         };

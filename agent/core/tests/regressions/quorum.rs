@@ -52,6 +52,23 @@ fn a_watchdogs_bound_counts_from_the_last_word_of_its_host() {
     assert!(bench.is_dead(c), "silent for longer than its bound");
 }
 
+/// PROTOCOL, "The watchdog".
+#[test]
+pub(crate) fn the_short_bound_is_announced_only_for_a_shortened_watchdog() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
+    bench.live(2_500, &[b, c]);
+    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    let after_5_s = |bench: &mut Bench| {
+        let before = feeds(bench);
+        bench.live(5_000, &[b, c]);
+        (bench.sent.last().unwrap().watchdog_bound.0, feeds(bench) - before)
+    };
+    assert!(matches!(after_5_s(&mut bench), (32_300, 2 | 3)));
+    bench.engine.handle_watchdog_shortened(Duration::secs(3), Time(bench.now));
+    assert!(matches!(after_5_s(&mut bench), (15_837, 25 | 26)));
+}
+
 /// ARCHITECTURE, table of proofs: "silence past the bound". A host that speaks has a watchdog that did not fire.
 #[test]
 fn a_host_that_is_heard_is_not_dead_by_its_watchdog() {

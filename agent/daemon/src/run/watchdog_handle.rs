@@ -94,6 +94,8 @@ impl WatchdogHandle {
     fn arm_short(&mut self, path: &Path, short: Duration, engine: &Engine) -> Result<(), String> {
         let late = || "the agent was held up while it armed the watchdog".to_owned();
         if self.open.is_none() {
+            // It has the device open. If that lasts a moment longer, the engine asks again.
+            self.kill_feeder();
             let open = self.in_time(engine, || Watchdog::start(path))?.ok_or_else(late)?;
             self.keep(open);
         }
@@ -168,7 +170,7 @@ impl WatchdogHandle {
         open.as_fd().try_clone_to_owned().ok()
     }
 
-    /// Stops it by magic close: this life leaves.
+    /// Stops it: this life leaves.
     pub(super) fn disarm(&mut self) {
         let Some(open) = self.open.take() else { return };
         if let Err((open, error)) = open.disarm() {
@@ -179,8 +181,13 @@ impl WatchdogHandle {
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
-        // The device stops with its last descriptor. The first step ends a feeder that is just starting, and the second one a feeder that hangs.
+        // The first step ends a feeder that is just starting, and the second one a feeder that hangs.
         drop(self.deadline.write(Deadline::NONE));
+        self.kill_feeder();
+    }
+
+    fn kill_feeder(&self) {
+        // It may have ended by itself.
         let _ = self.deadline.feeder().map(|feeder| kill(feeder, Signal::SIGKILL));
     }
 }

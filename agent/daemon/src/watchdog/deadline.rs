@@ -7,10 +7,10 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
 use nix::unistd::Pid;
 use palisade_proto::{Duration, Time};
+
+use crate::record_lock;
 
 /// A feeder outlives an upgrade of the agent, so other content needs another name.
 pub(crate) const FILE: &str = "/run/palisade/watchdog-deadline";
@@ -80,21 +80,13 @@ impl DeadlineFile {
 
     /// Makes this process the only feeder, for as long as it runs. This lock of fcntl(2) is independent of the other one, of flock(2).
     pub(super) fn become_feeder(&self) -> io::Result<()> {
-        Ok(fcntl(&self.0, FcntlArg::F_SETLK(&whole_file())).map(drop)?)
+        record_lock::take(&self.0)
     }
 
     /// The feeder, by what the kernel says.
     pub(crate) fn feeder(&self) -> Option<Pid> {
-        let mut lock = whole_file();
-        fcntl(&self.0, FcntlArg::F_GETLK(&mut lock)).ok()?;
-        (lock.l_pid > 0).then(|| Pid::from_raw(lock.l_pid))
+        record_lock::holder(&self.0)
     }
-}
-
-fn whole_file() -> libc::flock {
-    // SAFETY: it consists of numbers, whose count depends on the architecture. Zeros mean the whole file.
-    let lock: libc::flock = unsafe { std::mem::zeroed() };
-    libc::flock { l_type: libc::F_WRLCK as libc::c_short, ..lock }
 }
 
 #[cfg(test)]

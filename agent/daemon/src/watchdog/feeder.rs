@@ -77,7 +77,7 @@ pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
     feeder.spawn().map(drop).map_err(|error| format!("{program}: {error}"))
 }
 
-/// The feeder's open device, for a new agent that has got none from systemd. A watchdog cannot be opened twice.
+/// The feeder's open device, for a new agent on a host without systemd. A watchdog cannot be opened twice.
 pub(crate) fn device_of(feeder: Pid) -> io::Result<OwnedFd> {
     let owned = |result: libc::c_long| {
         let fd = Errno::result(result)?.try_into().map_err(io::Error::other)?;

@@ -87,6 +87,10 @@ impl Device for Fake {
         self.note("feed".into());
         Ok(())
     }
+    fn disable(&self) -> io::Result<()> {
+        self.note("disable".into());
+        Ok(())
+    }
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.note(format!("write {bytes:?}"));
         if self.write_fails { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(()) }
@@ -101,7 +105,7 @@ fn it_is_armed_fed_and_stopped_by_magic_close() {
     let watchdog = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap();
     watchdog.feed().unwrap();
     watchdog.disarm().map_err(|(_, error)| error).unwrap();
-    assert_eq!(*fake.done.borrow(), ["set 10", "feed", "write [86]"]);
+    assert_eq!(*fake.done.borrow(), ["set 10", "feed", "write [86]", "disable"]);
 }
 
 #[test]
@@ -109,7 +113,7 @@ fn one_that_acts_before_its_time_is_refused_and_stopped() {
     let fake = Fake { pretimeout_s: 9, timeout_s: 10, ..Fake::new() };
     let refused = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap_err();
     assert!(matches!(refused, WatchdogError::Early { pretimeout_s: 9, .. }), "{refused}");
-    assert_eq!(*fake.done.borrow(), ["set 10", "write [86]"]);
+    assert_eq!(*fake.done.borrow(), ["set 10", "write [86]", "disable"]);
     let (_, adopted) = Watchdog::take_over(fake, Path::new(PATH), Duration::from_secs(10));
     assert!(matches!(adopted, Err(WatchdogError::Early { .. })));
 }
@@ -146,7 +150,7 @@ fn a_device_that_is_refused_is_stopped() {
     let fake = Fake { rounds_to_s: 16, ..Fake::new() };
     let refused = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10));
     assert!(matches!(refused, Err(WatchdogError::TimeoutDiffers { wanted_s: 10, found_s: 16, .. })));
-    assert_eq!(*fake.done.borrow(), ["set 10", "write [86]"]);
+    assert_eq!(*fake.done.borrow(), ["set 10", "write [86]", "disable"]);
     let fake = Fake { options: 0x8180 & !MAGIC_CLOSE, ..Fake::new() };
     let refused = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10));
     assert!(matches!(refused, Err(WatchdogError::NoMagicClose { .. })));

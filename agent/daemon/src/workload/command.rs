@@ -178,6 +178,11 @@ impl Drive for Command {
         if was_never_here { Observed::Stopped } else { self.read(said) }
     }
 
+    async fn may_be_killed_early(&self) -> bool {
+        let has_processes = self.cgroup().is_some_and(|cgroup| cgroup.populated().unwrap_or(false));
+        has_processes && !self.argv.iter().any(|argv| super::unit::is_container_client(argv))
+    }
+
     async fn watch(&self, ended: &(dyn Fn() + Sync)) {
         if let Some(cgroup) = self.cgroup() {
             // A part without processes may have no cgroup.

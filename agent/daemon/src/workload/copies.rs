@@ -202,6 +202,8 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
     let backup =
         cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives());
     let archive = backup.map(|backup| backup.name.clone());
+    let postgres =
+        part.and_then(|part| if let PartKind::Postgres(own) = &part.kind { Some(own) } else { None });
     Ok(CopySettings {
         me,
         hosts,
@@ -211,8 +213,8 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
         archive,
         asks_others: true,
         machine: cluster.host(me).map(|host| host.machine.to_string()),
-        is_strict: part
-            .is_some_and(|part| matches!(&part.kind, PartKind::Postgres(own) if own.synchronous_strict)),
+        is_strict: postgres.is_some_and(|own| own.synchronous_strict),
+        hang_timeout_ms: postgres.map(|own| own.hang_timeout.0),
     })
 }
 

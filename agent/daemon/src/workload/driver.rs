@@ -181,6 +181,10 @@ pub(super) trait Drive: Any + Send + Sync {
     }
     /// Stops the part gracefully.
     async fn stop(&self) -> Result<(), String>;
+    /// Whether a kill ends all of the part, and nothing says that its stop needs long.
+    async fn may_be_killed_early(&self) -> bool {
+        false
+    }
     async fn kill(&self) -> Result<(), String>;
     async fn status(&self) -> Observed;
     /// Calls `ended` whenever the running part may have ended. If this returns, only the regular looks notice that.
@@ -305,6 +309,7 @@ impl Driver {
 
     /// Like [`Self::stop`], for a part that may never end by itself.
     pub(super) async fn stop_within(&self, limit: Duration) -> Result<Observed, TaskError> {
+        let limit = if self.0.may_be_killed_early().await { limit } else { Duration::MAX };
         match tokio::time::timeout(limit, self.stop()).await {
             Ok(stopped) => stopped,
             Err(_) => Err(self

@@ -21,11 +21,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
 use super::autostart::AutostartSettings;
 use super::driver::{Host, Stops};
+use super::packages::Packages;
 use super::parts::Parts;
 use super::readings::Readings;
 use super::report::{Report, not_begun};
 use super::task::{Outcome, Precedence, Running, Task, carry_out};
-use super::{Options, Spec};
+use super::{Options, PartSpec, Spec};
 use crate::service_checks::ServiceChecks;
 
 /// Orders that may wait: a kill of every workload while each has another order queued, twice over.
@@ -102,13 +103,15 @@ pub(crate) async fn run(
             Some(checked) = executor.checks.next() => executor.checked(&checked).into_iter().collect(),
             Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
             Some(id) = executor.changed.1.recv() => {
-                executor.look_again(id);
+                if !(executor.has_unit(id) && executor.packages.are_being_changed()) {
+                    executor.look_again(id);
+                }
                 Vec::new()
             }
             _ = look.tick() => {
                 if executor.expects_changes() || looked.elapsed() >= POLL_INTERVAL {
                     looked = Instant::now();
-                    executor.look();
+                    executor.look_regularly();
                 }
                 executor.autostart.lacking().into_iter().for_each(|id| executor.read_autostart_of(id));
                 Vec::new()
@@ -194,6 +197,7 @@ struct Executor {
     from_keeper: (mpsc::Sender<FromKeeper>, mpsc::Receiver<FromKeeper>),
     /// The workloads of which a part may have ended.
     changed: (mpsc::Sender<WorkloadId>, mpsc::Receiver<WorkloadId>),
+    packages: Packages,
     looks: Arc<Semaphore>,
     /// Tasks that were begun.
     tasks: u64,
@@ -222,6 +226,7 @@ impl Executor {
             unread: Vec::new(),
             from_keeper: mpsc::channel(REPORTS_MAX),
             changed: mpsc::channel(MAX_WORKLOADS),
+            packages: Packages::default(),
             looks: Arc::new(Semaphore::new(LOOKS_AT_ONCE)),
             tasks: 0,
             last_start: Instant::now(),
@@ -416,6 +421,23 @@ impl Executor {
     /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not. But a
     /// person can migrate a guest there.
     fn look(&mut self) {
+        self.look_except(|_, _| false);
+    }
+
+    fn look_regularly(&mut self) {
+        let spares_units = self.packages.are_being_changed();
+        self.look_except(|executor, id| spares_units && executor.has_unit(id));
+    }
+
+    /// Whether this workload runs here, and a package may stop a part of it.
+    fn has_unit(&self, id: WorkloadId) -> bool {
+        let is_unit = |part: &PartSpec| matches!(part.kind, PartKind::Systemd(_));
+        self.entries
+            .get(&id)
+            .is_some_and(|entry| !entry.watcher.is_empty() && entry.spec.parts.iter().any(is_unit))
+    }
+
+    fn look_except(&mut self, is_spared: impl Fn(&Self, WorkloadId) -> bool) {
         let may_run_here =
             |id: &WorkloadId| self.cluster.workload(*id).is_some_and(|one| one.hosts.contains(&self.me));
         let is_visited = |id: &WorkloadId| match self.cluster.workload(*id).map(|one| one.parts.as_slice()) {
@@ -426,6 +448,7 @@ impl Executor {
             .entries
             .iter()
             .filter(|(id, entry)| may_run_here(id) || !entry.was_read || entry.was_found || is_visited(id));
+        let here = here.filter(|(id, _)| !is_spared(self, **id));
         let here: Vec<_> = here.map(|(id, entry)| (*id, entry.leftover.is_some())).collect();
         for (id, has_leftover) in here {
             if has_leftover {

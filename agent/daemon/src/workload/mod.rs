@@ -19,6 +19,7 @@ mod executor;
 mod helper_program;
 mod libvirt;
 pub mod ocf;
+mod packages;
 mod parts;
 mod podman;
 pub(crate) mod process;

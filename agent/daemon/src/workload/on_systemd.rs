@@ -119,6 +119,46 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
     });
 }
 
+#[test]
+#[ignore = "needs systemd as PID 1"]
+fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long() {
+    let (unit, dir) = ("palisade-test-hung.service", TempDir::new());
+    let (flushed, docker) = (dir.path().join("flushed"), dir.path().join("docker"));
+    std::os::unix::fs::symlink("/bin/sleep", &docker).unwrap();
+    let (sleep, flush) =
+        (Path::new("/bin/sleep"), format!("/bin/sh -c 'sleep 3; touch {}'", flushed.display()));
+    for (program, more, is_restarting, is_killed) in [
+        (sleep, "", false, true),
+        (sleep, "TimeoutStopSec=900", false, false),
+        (sleep, "", true, false),
+        (docker.as_path(), "", false, false),
+    ] {
+        write_unit(
+            unit,
+            &format!("[Service]\nExecStart={} 1000\nExecStop={flush}\n{more}\n", program.display()),
+        );
+        run(async {
+            let workload =
+                Parts::new(&spec(PartKind::Systemd(part::Systemd { unit: unit.into() })), &host(&dir));
+            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            if is_restarting {
+                systemctl(&["restart", "--no-block", unit]);
+                while is_active(unit) {}
+            }
+            drop(palisade_os::destroy::Owner::remove(&palisade_os::destroy::Private, &flushed));
+            let restarted =
+                workload.restart(0, Some(Duration::from_millis(100)), &|_| {}, Stops::new().1).await;
+            assert_eq!(
+                (restarted, flushed.exists()),
+                (Ok(Observed::Running), !is_killed),
+                "{program:?} {more}"
+            );
+            systemctl(&["kill", "--signal=KILL", unit]);
+            systemctl(&["stop", unit]);
+        });
+    }
+}
+
 fn is_active(unit: &str) -> bool {
     Process::new("systemctl").args(["is-active", "--quiet", unit]).status().unwrap().success()
 }

@@ -24,6 +24,9 @@ const KILL_JOB: Duration = Duration::from_secs(2);
 /// long for these commands before it kills them as well.
 const OWN_STOP: Duration = Duration::from_millis(1500);
 
+/// systemd's `DefaultTimeoutStopSec=`. A unit with a longer time-out has asked for it.
+const USUAL_STOP: Duration = Duration::from_secs(90);
+
 /// Between two SIGKILLs while systemd stops the unit.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -57,7 +60,7 @@ struct LastLook {
 
 /// Whether a command has a container service run its container. Podman can run the container in the unit's own cgroup, as Quadlet asks it
 /// to.
-fn is_container_client(command: &[String]) -> bool {
+pub(super) fn is_container_client(command: &[String]) -> bool {
     let program = command.first().and_then(|program| Path::new(program).file_name()?.to_str());
     match program {
         Some("docker" | "docker-compose" | "podman-compose" | "nerdctl" | "ctr" | "lxc" | "incus") => true,
@@ -231,6 +234,18 @@ impl Drive for Unit {
             return Observed::Left { what: format!("{} is still mounted", mounted.join(", ")) };
         }
         read
+    }
+
+    async fn may_be_killed_early(&self) -> bool {
+        let seen = self.last_look.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let work = async {
+            let systemd = self.host.systemd().await?;
+            // In any other state, an administrator may be restarting it.
+            let is_active = systemd.state(&self.name).await?.0 == ActiveState::Active;
+            Ok(is_active && systemd.stop_timeout(&self.name).await? <= USUAL_STOP)
+        };
+        let is_plain = !seen.container_client && !seen.outlives_processes && seen.parts.is_empty();
+        is_plain && self.on_bus(STATUS_TIMEOUT, work).await == Ok(true)
     }
 
     async fn watch(&self, ended: &(dyn Fn() + Sync)) {

@@ -75,7 +75,9 @@ fn rounds(rack: &Rack, count: usize) -> Result<()> {
 }
 
 fn with_processes(command: &str) -> String {
-    format!("agent=$(cat /tmp/agent) feeder=$(pidof palisade-feeder); {command}")
+    format!(
+        "agent=$(cat /tmp/agent) feeder=$(grep -lx palisade-feeder /proc/[0-9]*/comm | cut -d/ -f3); {command}"
+    )
 }
 
 /// Waits for the bite, and the boot. Returns how soon the bite came.

@@ -121,7 +121,10 @@ impl Executor {
             RunState::Running => self.begin_checks(id, false),
             RunState::Unknown(_) => {}
             // A paused workload cannot answer, and one that has ended is dealt with as such.
-            RunState::Paused | RunState::Partly(_) | RunState::Stopped => self.checks.end(id),
+            RunState::Paused | RunState::Partly(_) | RunState::Stopped => {
+                self.checks.end(id);
+                self.entries.get_mut(&id)?.watcher = tokio::task::JoinSet::new();
+            }
         }
         if may_run_here || !matches!(seen, RunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;

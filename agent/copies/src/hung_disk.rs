@@ -1,0 +1,89 @@
+//! A disk that has stopped answering. Whatever touches it hangs, so the keeper only answers the agent until the disk works again.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use palisade_client::copies::{CopyCommand, CopyDetails, CopyMessage, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL};
+use palisade_client::versions::VERSION;
+
+use crate::keeper::POLL_INTERVAL;
+use crate::link::{Agent, Event};
+
+/// The data program has written nothing for far longer by then.
+const PATIENCE: Duration = Duration::from_secs(1);
+const HANGS: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
+
+/// A write that has not ended yet.
+pub(crate) struct HungDisk(Receiver<()>);
+
+impl HungDisk {
+    /// Writes a file without a name into each folder. An error is an answer, too.
+    pub(crate) fn find(folders: Vec<PathBuf>) -> Option<Self> {
+        let (sender, answer) = channel();
+        std::thread::spawn(move || {
+            for folder in folders {
+                let file =
+                    File::options().write(true).mode(0o600).custom_flags(nix::libc::O_TMPFILE).open(folder);
+                drop(file.and_then(|mut file| file.write_all(b"x").and_then(|()| file.sync_data())));
+            }
+            drop(sender);
+        });
+        (answer.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout)).then_some(Self(answer))
+    }
+
+    /// Returns when the disk answers, with the events that have waited for it.
+    ///
+    /// SAFE-1: every process of the data program has got SIGKILL. One that still waits for the disk never acknowledges a write.
+    pub(crate) fn wait(
+        self,
+        agent: &Agent,
+        events: &Receiver<Event>,
+        mut new_agent: impl FnMut(),
+    ) -> VecDeque<Event> {
+        let why = Some(HANGS.to_owned());
+        let details = CopyDetails {
+            does: "waits for its disk".to_owned(),
+            disk_hangs: true,
+            problem: why.clone(),
+            cannot_take_over: why,
+            version: Some(VERSION.to_owned()),
+            ..CopyDetails::default()
+        };
+        let greet = || {
+            // The agent knows that it must not start the workload before it hears of the end.
+            let messages =
+                [CopyMessage::Begun(SIGN_OF_LIFE), CopyMessage::Details(Box::new(details.clone()))];
+            messages.iter().for_each(|message| agent.tell(message));
+            Instant::now() + SIGN_OF_LIFE_INTERVAL
+        };
+        let (mut next_sign, mut waiting) = (greet(), VecDeque::new());
+        agent.tell(&CopyMessage::Ended);
+        let answer = |number, result| {
+            [CopyMessage::Begun(number), CopyMessage::Done(number, result)]
+                .iter()
+                .for_each(|one| agent.tell(one));
+        };
+        while self.0.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            match events.recv_timeout(POLL_INTERVAL) {
+                // A new agent gives its settings and orders again.
+                Ok(Event::Connected(stream)) => {
+                    agent.connect(stream);
+                    new_agent();
+                    (next_sign, waiting) = (greet(), VecDeque::new());
+                }
+                Ok(Event::Command(CopyCommand::Demote(number))) => answer(number, Ok(())),
+                Ok(Event::Command(CopyCommand::Promote(number))) => answer(number, Err(HANGS.to_owned())),
+                Ok(Event::Command(command)) => waiting.push_back(Event::Command(command)),
+                Err(RecvTimeoutError::Timeout) if Instant::now() >= next_sign => next_sign = greet(),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        waiting
+    }
+}

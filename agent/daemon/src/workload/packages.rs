@@ -1,0 +1,27 @@
+//! Whether a package manager is at work. The scripts of a package stop its service and start it again, which is not a failure.
+
+use std::fs::File;
+use std::time::{Duration, Instant};
+
+/// Each has a lock of fcntl(2) while apt, dpkg or rpm changes packages.
+const LOCKS: [&str; 3] = ["/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "/var/lib/rpm/.rpm.lock"];
+
+/// A package manager may wait for an answer for days, so a unit that has ended is noticed after this time.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Packages {
+    /// Since when each call has said yes.
+    busy_since: Option<Instant>,
+}
+
+impl Packages {
+    /// It says no at least once in [`PATIENCE`].
+    pub(super) fn are_being_changed(&mut self) -> bool {
+        let is_locked =
+            LOCKS.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());
+        let since = self.busy_since.unwrap_or_else(Instant::now);
+        self.busy_since = Some(since).filter(|since| is_locked && since.elapsed() < PATIENCE);
+        self.busy_since.is_some()
+    }
+}
