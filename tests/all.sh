@@ -136,6 +136,7 @@ compile_deep() {
     step "simulation: 300 histories in which no host may be fenced" "$target/sim/sim" --seeds 0..300 --plot harmless
     step "simulation: 5000 histories with two sites" "$target/sim/sim" --seeds 0..5000 --plot sites
     step "simulation: 5000 histories with two larger sites" "$target/sim/sim" --seeds 0..5000 --plot large-sites
+    step "simulation: 5000 histories with two sites and short watchdogs" "$target/sim/sim" --seeds 0..25000 --plot sites --short-watchdogs
     step "simulation: 5000 histories with guests" "$target/sim/sim" --seeds 0..5000 --plot guests
     step "simulation: 20000 histories with failing disks" "$target/sim/sim" --seeds 0..20000 --plot disks
     step "simulation: 100000 histories with copied guests" "$target/sim/sim" --seeds 0..100000 --plot copied-guests

@@ -124,7 +124,7 @@ fn seeds_with_guests_run_each_once_and_come_to_rest() {
 /// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.
 #[test]
 fn seeds_keep_the_forecast() {
-    let tally = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), usize::MAX, &mut std::io::sink());
+    let tally = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), &|_| true, &mut std::io::sink());
     assert!(tally.failed.is_empty(), "{:?}", tally.failed);
     let counts = tally.forecasts;
     assert!(counts.kept >= 100 && counts.hosts_compared >= 40 && counts.disputed <= 3, "{counts:?}");

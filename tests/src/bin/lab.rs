@@ -48,7 +48,7 @@ enum Command {
         /// Only a service that hangs, beside Pacemaker.
         #[arg(long)]
         hangs: bool,
-        /// Only a stopped unit, a pulled cord, and a BMC of 7 s beside Pacemaker.
+        /// Only a stopped unit, a disk that hangs, a pulled cord, and a BMC of 7 s beside Pacemaker.
         #[arg(long)]
         failures: bool,
         /// Only what an agent uses: among eight hosts, and with ten workloads of five parts.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::clients::{self, LIMIT, SERVICE};
+use super::databases::{self, Fault, LARGEST_BUDGET, WELL};
 use super::{bench, prove_watchdog, ready};
 use crate::lab::hardware::{Hardware, Systemd};
-use crate::lab::trouble::Result;
+use crate::lab::trouble::{Context, Result};
 use crate::lab::{Lab, client, clock_ms, wait};
 use crate::scenario::play_text;
 
@@ -24,6 +25,8 @@ pub fn run(times: usize) -> Result<bool> {
         all.map(|all| bench::row(name, all, budget_ms))
     };
     let mut within = bench::row("unit stopped", stopped_unit(times)?, Some(500));
+    within &= bench::row("disk hangs", hung_disk(times, "10s")?, Some(15_000));
+    within &= bench::row("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000));
     let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
     within &= row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, phase))?;
     let shortest = Hardware {
@@ -62,6 +65,28 @@ fn after(lab: &mut Lab, phase: Duration, steps: &str) -> Result<u64> {
     play_text(lab, steps)?;
     let since = clock_ms();
     Ok(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since))
+}
+
+/// How long the clients of a copied database get no acknowledged write.
+fn hung_disk(times: usize, hang_timeout: &str) -> Result<Vec<u64>> {
+    let mut hardware = Hardware::read(&databases::folder().join("hardware.toml"))?;
+    let part = hardware.workload.first_mut().and_then(|database| database.before.first_mut());
+    let part = part.and_then(|part| part.get_mut("postgres")).during("the database")?;
+    let cluster = part.clone();
+    *part = toml::toml! { cluster = cluster hang_timeout = hang_timeout }.into();
+    let (mut lab, writers) = databases::begin_on(hardware, Some(LARGEST_BUDGET))?;
+    let once = |_| {
+        let ((primary, other), begun) = (databases::roles(&lab)?, clock_ms());
+        databases::inject(&mut lab, Fault::DiskHangs, &primary, &other)?;
+        lab.wait_until(WELL, "a write on the other host", |lab| {
+            let started = lab.runs(SERVICE).pop().filter(|run| run.host == other).during("a takeover")?;
+            writers.first_after(started.first_ms).map(drop).during("an acknowledged row")
+        })?;
+        let gap = writers.longest_gap_ms(begun);
+        databases::return_all(&mut lab, &writers)?;
+        writers.check().map(|_| gap)
+    };
+    (0..times).map(once).collect()
 }
 
 fn stopped_unit(times: usize) -> Result<Vec<u64>> {

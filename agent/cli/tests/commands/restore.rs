@@ -273,7 +273,7 @@ fn paths_beside_each_other_are_restored_by_one_call_with_the_directories_on_thei
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", paths));
     shell(
         &host,
-        r##"mkdir -p small bin shop/a shop/b/files && truncate -s 24M disk && mkfs.ext4 -q disk && mount disk small
+        r##"rm -r shop/* && mkdir -p small bin shop/a shop/b/files && truncate -s 24M disk && mkfs.ext4 -q disk && mount disk small
         for disk in shop/a/disk shop/disk; do echo $disk >$disk && truncate -s 40M $disk; done
         echo saved | tee shop/b/files/one shop/b/other shop/other && chown 12:34 shop/a && chmod 710 shop/b
         palisade backup run shop --init
@@ -298,7 +298,7 @@ fn a_success_of_restic_counts_only_if_the_files_are_as_they_were_saved() {
         r##"mkfifo shop/queue && palisade backup run shop --init && mkdir bin
         echo "#!/bin/sh
         $(command -v restic) \"\$@\" || exit
-        [ \$1 != restore ] || \$AFTERWARDS /run/.palisade-restore-*/run/shop/queue" >bin/restic
+        [ \$1\$2 != restore--no-lock ] || \$AFTERWARDS /run/.palisade-restore-*/run/shop/queue" >bin/restic
         chmod +x bin/restic && PATH=/run/bin:$PATH
         AFTERWARDS=rm palisade restore shop --as /run/copy --yes 2>&1 | grep 'has not restored /run/shop/queue completely'
         test ! -e copy

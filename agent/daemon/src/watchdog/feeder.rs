@@ -62,7 +62,9 @@ pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
         let job = async { Systemd::connect().await?.run_feeder(UNIT, &argv, device.as_fd()).await };
         return match job.await.map_err(|error| error.to_string())? {
             JobResult::Done => Ok(()),
-            failed => Err(format!("systemd could not start {UNIT}: {}", failed.name())),
+            failed @ (JobResult::Failed | JobResult::Other(_)) => {
+                Err(format!("systemd could not start {UNIT}: {}", failed.name()))
+            }
         };
     }
     let mut feeder = tokio::process::Command::new(&program);

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use palisade_simulation::sim::{self, History, Plot, Report, measure, shrink::shrink, sweep::sweep};
+use palisade_simulation::sim::{self, History, Plot, Report, Setup, measure, shrink::shrink, sweep::sweep};
 
 /// The most failing seeds that are shrunk and printed with their trace.
 const MAX_TOLD: usize = 5;
@@ -34,6 +34,9 @@ struct Arguments {
     /// With `--seeds`: leave out the seeds whose cluster has more hosts.
     #[arg(long, requires = "seeds")]
     most_hosts: Option<usize>,
+    /// With `--seeds`: leave out the seeds whose cluster has no watchdogs with a short time-out.
+    #[arg(long, requires = "seeds")]
+    short_watchdogs: bool,
     /// Print how long recovery takes, over so many seeds for each kind of cluster.
     #[arg(long)]
     recovery: Option<u64>,
@@ -58,12 +61,16 @@ fn plot(name: &str) -> Result<Plot, String> {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let (plot, most_hosts) = (arguments.plot, arguments.most_hosts.unwrap_or(usize::MAX));
+    let wanted = |setup: &Setup| {
+        let is_short = setup.watchdog.and(setup.device_timeout).is_some();
+        setup.hosts <= most_hosts && (is_short || !arguments.short_watchdogs)
+    };
     let well = match (arguments.seed, arguments.seeds, arguments.recovery) {
         _ if arguments.stories.is_some() => arguments.stories.is_some_and(stories),
         (Some(seed), _, _) => one(History { seed, plot }, arguments.only, arguments.trace),
         (None, _, Some(count)) => recovery(count),
-        (None, Some((from, to)), None) => many(from, to, plot, most_hosts),
-        (None, None, None) => many(0, 1000, plot, most_hosts),
+        (None, Some((from, to)), None) => many(from, to, plot, &wanted),
+        (None, None, None) => many(0, 1000, plot, &wanted),
     };
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -89,10 +96,10 @@ fn one(history: History, only: Option<Vec<usize>>, whole: bool) -> bool {
     report.failure.is_none()
 }
 
-fn many(from: u64, to: u64, plot: Option<Plot>, most_hosts: usize) -> bool {
+fn many(from: u64, to: u64, plot: Option<Plot>, wanted: &(impl Fn(&Setup) -> bool + Sync)) -> bool {
     let began = Instant::now();
     let mut told = std::io::stderr();
-    let tally = sweep(from..to, plot, most_hosts, &mut told);
+    let tally = sweep(from..to, plot, wanted, &mut told);
     println!(
         "{} histories, {} events, {} power cuts, {} without a failure, {:.1} s",
         tally.histories,

@@ -27,14 +27,14 @@ pub struct Tally {
     pub failed: BTreeMap<u64, String>,
 }
 
-/// Runs every seed of the range whose cluster has at most `most_hosts`, in this plot or in its own; a failure is said on `told` when it is found.
+/// Runs every seed of the range whose cluster is `wanted`, in this plot or in its own; a failure is said on `told` when it is found.
 ///
 /// # Panics
 /// If a history panics.
 pub fn sweep(
     seeds: Range<u64>,
     plot: Option<Plot>,
-    most_hosts: usize,
+    wanted: &(impl Fn(&super::Setup) -> bool + Sync),
     told: &mut (impl Write + Send),
 ) -> Tally {
     let next = AtomicU64::new(seeds.start);
@@ -42,7 +42,7 @@ pub fn sweep(
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         let workers: Vec<_> =
-            (0..threads).map(|_| scope.spawn(|| work(&next, seeds.end, plot, most_hosts, &told))).collect();
+            (0..threads).map(|_| scope.spawn(|| work(&next, seeds.end, plot, wanted, &told))).collect();
         let tallies = workers.into_iter().map(|worker| worker.join().expect("no history panics"));
         tallies.fold(Tally::default(), |mut all, one| {
             all.histories += one.histories;
@@ -60,7 +60,7 @@ fn work(
     next: &AtomicU64,
     end: u64,
     plot: Option<Plot>,
-    most_hosts: usize,
+    wanted: &(impl Fn(&super::Setup) -> bool + Sync),
     told: &std::sync::Mutex<&mut (impl Write + Send)>,
 ) -> Tally {
     let mut tally = Tally::default();
@@ -70,7 +70,7 @@ fn work(
             return tally;
         }
         let history = History { seed, plot };
-        if draw_cluster(history).0.hosts > most_hosts {
+        if !wanted(&draw_cluster(history).0) {
             continue;
         }
         let report = run(history, false);
