@@ -158,9 +158,6 @@ pub struct CopyDetails {
     /// On a standby: why a takeover would fail now, even if the copy has all data.
     #[serde(default)]
     pub cannot_take_over: Option<String>,
-    /// The disk of the copy does not answer. This is not a [`CopyReport`], because an older agent would close the connection at an unknown one.
-    #[serde(default)]
-    pub disk_hangs: bool,
     /// What takes effect only with a restart, such as a setting or a new program.
     #[serde(default)]
     pub restart_pending: Vec<String>,

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use palisade_client::copies::{CopyCommand, CopyDetails, CopyMessage, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL};
 use palisade_client::versions::VERSION;
+use palisade_core::action::CopyReport;
+use palisade_proto::copies::{CopyState, SyncSet};
 
 use crate::keeper::POLL_INTERVAL;
 use crate::link::{Agent, Event};
@@ -19,11 +21,15 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const HANGS: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
 
 /// A write that has not ended yet.
-pub(crate) struct HungDisk(Receiver<()>);
+pub(crate) struct HungDisk {
+    answer: Receiver<()>,
+    /// The one beside the data.
+    sync_set: SyncSet,
+}
 
 impl HungDisk {
     /// Writes a file without a name into each folder. An error is an answer, too.
-    pub(crate) fn find(folders: Vec<PathBuf>) -> Option<Self> {
+    pub(crate) fn find(folders: Vec<PathBuf>, sync_set: SyncSet) -> Option<Self> {
         let (sender, answer) = channel();
         std::thread::spawn(move || {
             for folder in folders {
@@ -33,7 +39,7 @@ impl HungDisk {
             }
             drop(sender);
         });
-        (answer.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout)).then_some(Self(answer))
+        (answer.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout)).then_some(Self { answer, sync_set })
     }
 
     /// Returns when the disk answers, with the events that have waited for it.
@@ -48,17 +54,17 @@ impl HungDisk {
         let why = Some(HANGS.to_owned());
         let details = CopyDetails {
             does: "waits for its disk".to_owned(),
-            disk_hangs: true,
             problem: why.clone(),
             cannot_take_over: why,
             version: Some(VERSION.to_owned()),
             ..CopyDetails::default()
         };
         let greet = || {
-            // The agent knows that it must not start the workload before it hears of the end.
             let messages =
                 [CopyMessage::Begun(SIGN_OF_LIFE), CopyMessage::Details(Box::new(details.clone()))];
             messages.iter().for_each(|message| agent.tell(message));
+            // So this host does not start the workload, and a new primary does not wait for this copy. The file beside the data stays true.
+            agent.report(CopyReport::Found { state: CopyState::Partial, sync_set: self.sync_set.clone() });
             Instant::now() + SIGN_OF_LIFE_INTERVAL
         };
         let (mut next_sign, mut waiting) = (greet(), VecDeque::new());
@@ -68,7 +74,7 @@ impl HungDisk {
                 .iter()
                 .for_each(|one| agent.tell(one));
         };
-        while self.0.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+        while self.answer.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
             match events.recv_timeout(POLL_INTERVAL) {
                 // A new agent gives its settings and orders again.
                 Ok(Event::Connected(stream)) => {

@@ -74,7 +74,7 @@ pub(crate) trait Store {
     /// Looks at the data, and reports what has changed.
     fn look(&mut self, agent: &Agent) -> Result<(), String>;
 
-    /// The last look has killed the data program, and has found that its disk hangs.
+    /// The last look has killed the data program, and has found that its disk hangs. The next look reports the copy again.
     fn take_hung_disk(&mut self) -> Option<HungDisk> {
         None
     }
@@ -122,7 +122,7 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
                 store.forget_numbers();
                 failed.clear();
             });
-            told.disk_hangs = true;
+            told = CopyDetails::default();
         }
         if Instant::now() >= next_sign {
             next_sign = Instant::now() + SIGN_OF_LIFE_INTERVAL;

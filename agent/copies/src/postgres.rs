@@ -292,10 +292,12 @@ impl Postgres {
             Health::Works | Health::Refuses(_) | Health::NotReady(_) => (None, Duration::ZERO),
         };
         if let Some(why) = &why {
-            self.hung_disk = self.server.kill_hung();
+            let file = self.settings.clone().and_then(|settings| self.file(settings.me).ok());
+            self.hung_disk = self.server.kill_hung(file.map(|file| file.sync_set));
             eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
         }
         if self.hung_disk.is_some() {
+            self.reported = None;
             return self.forget_primary();
         }
         let has_ended = self.server.pid().is_none();

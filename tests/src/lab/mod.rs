@@ -308,10 +308,11 @@ impl Lab {
             runs.last() == Some(run)
                 && self.machine(&run.host).is_ok_and(|host| host.runs_writer(workload, run.pid))
         };
-        runs.iter()
-            .filter(|run| run.last_ms >= since_ms || is_late(run))
-            .map(|run| run.host.clone())
-            .collect()
+        let recent = runs.iter().filter(|run| run.last_ms >= since_ms || is_late(run));
+        let mut hosts: Vec<String> = recent.map(|run| run.host.clone()).collect();
+        // A restart can take less than that time.
+        hosts.dedup();
+        hosts
     }
 
     /// That the address of a workload, if it has one, leads clients to this host.

@@ -66,7 +66,7 @@ pub fn prove_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
     );
     crate::scenario::play_text(lab, &steps)?;
     let is_short = format!(
-        "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | .watchdog_bound_ms // 1e9 < 16000'"
+        "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | (.watchdog_bound_ms // 1e9) < 16000'"
     );
     lab.wait_until(READY_LIMIT, "the short bound", |lab| lab.shell(host, &is_short))
 }

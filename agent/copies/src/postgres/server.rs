@@ -150,10 +150,13 @@ impl Server {
     }
 
     /// Kills a server that hangs, and finds out whether its disk is the cause. While its main process is left, the agent sees it running.
-    pub(super) fn kill_hung(&self) -> Option<crate::hung_disk::HungDisk> {
+    pub(super) fn kill_hung(
+        &self,
+        sync_set: Option<palisade_proto::copies::SyncSet>,
+    ) -> Option<crate::hung_disk::HungDisk> {
         self.kill();
-        let disk = crate::hung_disk::HungDisk::find(vec![self.data.clone(), self.data.join("pg_wal")]);
-        let disk = disk.filter(|_| self.pid().is_none());
+        let folders = vec![self.data.clone(), self.data.join("pg_wal")];
+        let disk = crate::hung_disk::HungDisk::find(folders, sync_set?).filter(|_| self.pid().is_none());
         // It may have started a process during the first round.
         self.kill();
         disk

@@ -13,7 +13,6 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
-    (27, "LocalCopy", 25),
     (27, "Watchdog", 4),
     (26, "Cold", 11),
     (26, "Departure", 2),

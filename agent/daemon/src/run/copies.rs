@@ -27,9 +27,6 @@ impl Agent {
             self.tell(Input::Copy(id, CopyReport::Readable(delay_ms)), now);
         }
         let problem = details.problem.clone();
-        if details.disk_hangs != self.copies.get(&id).is_some_and(|(before, _)| before.disk_hangs) {
-            self.own.push_back(Input::Copy(id, CopyReport::DiskHangs(details.disk_hangs)).into());
-        }
         let before = self.copies.insert(id, (details, now)).and_then(|(before, _)| before.problem);
         if problem != before {
             // STYLE 3: the actions of the first input are taken before the engine gets this one.

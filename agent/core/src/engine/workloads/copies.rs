@@ -90,8 +90,6 @@ pub(crate) struct LocalCopy {
     /// Since when this primary waits for the other host to open its copy.
     #[serde(default)]
     invited_at: Option<Time>,
-    #[serde(default)]
-    pub(super) disk_hangs: bool,
 }
 
 /// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
@@ -168,7 +166,6 @@ impl Engine {
                 }
                 CopyReport::CannotFollow => copy.cannot_follow = true,
                 CopyReport::Problem(_) => {}
-                CopyReport::DiskHangs(hangs) => (copy.disk_hangs, self.dirty) = (hangs, true),
                 CopyReport::Opened => {
                     copy.opening = Opening::Open;
                     self.dirty = true;
