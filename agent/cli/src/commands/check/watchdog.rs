@@ -54,7 +54,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     let path = options.checked.path();
     let has_cluster = path != Path::new(CONFIG) || palisade_client::is_set_up();
     let cluster = has_cluster.then(|| configuration(path)).transpose()?;
-    let (device, timeout, long, margin) = match cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()) {
+    let (device, timeout, long, margin) = match cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref())
+    {
         Some(configured) => {
             let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
@@ -87,7 +88,13 @@ const NONE: &str = "this host has no watchdog that keeps running while the host 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
 fn bite(test: &mut Trial, long: Duration) -> Ended {
     // A record that an interrupted command has left would pass for a reset in time.
-    let ends = SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM, Signal::SIGQUIT, Signal::SIGTSTP]);
+    let ends = SigSet::from_iter([
+        Signal::SIGINT,
+        Signal::SIGHUP,
+        Signal::SIGTERM,
+        Signal::SIGQUIT,
+        Signal::SIGTSTP,
+    ]);
     ends.thread_block().map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
     note(test)?;
     nix::unistd::sync();
@@ -147,9 +154,9 @@ fn millis(length: Duration) -> u64 {
 fn result(test: &Trial) -> Result<String, Failure> {
     let (device, ran, timeout) = (test.device.display(), seconds(test.ran_ms), seconds(test.timeout_ms));
     match test.reset(test.margin_ms) {
-        Reset::InTime => {
-            Ok(format!("{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"))
-        }
+        Reset::InTime => Ok(format!(
+            "{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"
+        )),
         Reset::Early => Err(Failure::failed(format!(
             "the test of {device} ended after {ran}, before the time-out of {timeout}, and proves nothing. Run the same command again"
         ))),
