@@ -172,10 +172,13 @@ fn a_damaged_cache_is_repaired_and_costs_no_proof() {
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     host.shell("for file in DIR/cache/*/index/*/*; do head -c $(stat -c %s $file) /dev/zero >/run/zeros; cat /run/zeros >$file; done");
-    for (succeeds, words) in [(false, "cache on this host was damaged"), (true, "This backup is proven")] {
-        let (has_succeeded, said) = restore();
-        assert!(has_succeeded == succeeds && said.contains(words), "{said}");
+    // Of two commands that run at a time, one may repair the cache before the other one reads it.
+    let (mut has_succeeded, mut said) = restore();
+    if !has_succeeded {
+        assert!(said.contains("cache on this host was damaged"), "{said}");
+        (has_succeeded, said) = restore();
     }
+    assert!(has_succeeded && said.contains("This backup is proven"), "{said}");
 }
 
 #[test]

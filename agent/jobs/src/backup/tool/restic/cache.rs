@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use palisade_os::destroy::{Owner as _, Private};
 use sha2::{Digest as _, Sha256};
@@ -12,12 +13,16 @@ pub(super) fn folder() -> PathBuf {
     std::env::var_os("RESTIC_CACHE_DIR").unwrap_or_else(|| "/var/cache/palisade/restic".into()).into()
 }
 
-/// Returns whether there was one. Each file lies at `REPOSITORY/KIND/xx/ID`, and its id is its SHA-256 (restic's manual, "Local Cache").
+/// Returns whether this run has found one. Each file lies at `REPOSITORY/KIND/xx/ID`, and its id is its SHA-256 (restic's manual, "Local Cache").
 pub(super) fn remove_damaged_files() -> bool {
+    // Two commands that run at a time fail at the same file, and only the first one finds it.
+    static WAS_DAMAGED: Mutex<bool> = Mutex::new(false);
+    let mut was_damaged = WAS_DAMAGED.lock().unwrap_or_else(PoisonError::into_inner);
     let inside =
         |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
-    files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0
+    *was_damaged |= files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0;
+    *was_damaged
 }
 
 fn is_damaged(path: &Path) -> bool {
