@@ -1,4 +1,4 @@
-//! A disk that has stopped answering. Whatever touches it hangs, so the keeper only answers the agent until the disk works again.
+//! A disk that has stopped answering. Each access to it hangs, so the keeper only answers the agent until the disk works again.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -18,7 +18,7 @@ const PASSIVE_AGENTS: [&str; 3] = ["Filesystem", "LVM-activate", "IPaddr2"];
 pub struct Check<'a> {
     /// The probe, which says what is tested and how often.
     pub probe: &'a Probe,
-    /// The place of the first part that starts again if there is no answer.
+    /// The place of the first part that starts again if the check fails.
     pub from: usize,
     /// After a start there may be no answer for so long.
     pub within: Duration,

@@ -71,7 +71,7 @@ impl Probe {
     }
 
     /// Begins the next write when its time has come. `has_advanced`: the server has flushed more WAL since the last look. A server
-    /// that nobody could write to for `limit` hangs.
+    /// hangs if no client could write to it for `limit`.
     pub(super) fn look(&mut self, has_advanced: bool, limit: Duration) -> Health {
         let now = Instant::now();
         match self.under_way.as_ref().map(Receiver::try_recv) {
