@@ -26,8 +26,8 @@ const HAS_OWN_WRITES: &str = "it has writes that the primary lacks";
 /// Whether a standby can follow a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lineage {
-    /// Nothing shows that it cannot.
-    Follows,
+    /// Nothing shows that it cannot. The primary writes this timeline.
+    Follows(u32),
     /// It has to be made anew, for this reason.
     Outdated(&'static str),
     /// SAFE-13: it has writes that the primary has had and lost. Only an operator may discard them.
@@ -54,7 +54,9 @@ pub(super) fn examine(
     let (folder, segment_bytes) =
         (server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes);
     let Some(why) = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))? else {
-        return Ok(Lineage::Follows);
+        let timeline = primary
+            .ask("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint::oid")?;
+        return Ok(Lineage::Follows(timeline));
     };
     let system = primary.system()?;
     let Some(seen) = seen.filter(|seen| seen.system == system) else { return Ok(Lineage::Outdated(why)) };

@@ -57,8 +57,16 @@ impl Positions {
         }
     }
 
-    /// This standby receives WAL from `host`. A third host may have been rewound to follow that host too, so it is forgotten.
+    /// This standby receives WAL from `host`, at first maybe that of an earlier timeline.
     pub(super) fn see_primary(&mut self, host: HostId, position: WalPosition) {
+        let seen = self.seen_on.get(&host).filter(|_| self.source == Some(host));
+        if seen.is_none_or(|seen| !position.is_before(seen)) {
+            self.begin_to_follow(host, position);
+        }
+    }
+
+    /// `host` has all WAL of this standby. A third host may have been rewound to follow that host too, so it is forgotten.
+    pub(super) fn begin_to_follow(&mut self, host: HostId, position: WalPosition) {
         (self.seen_on, self.source, self.is_ahead) = ([(host, position)].into(), Some(host), false);
         self.was_alone = false;
     }
@@ -93,6 +101,13 @@ impl StoredPositions {
         let own = read.filter(|read| read.host == Some(me));
         let now = own.unwrap_or_else(|| Positions { host: Some(me), ..Positions::default() });
         Self { saved: now.clone(), now, writer: None }
+    }
+
+    /// Returns when the positions are stored, or the disk has refused them.
+    pub(super) fn save_and_wait(&mut self, data: &Path) {
+        while !self.save(data, true) {
+            drop(self.writer.take().map(|(_, thread)| thread.join()));
+        }
     }
 
     /// Stores the positions when that is due. `are_final`: they grow no further. Returns whether nothing is left to store.
@@ -141,6 +156,15 @@ mod tests {
     }
 
     #[test]
+    fn safe_13_wal_that_has_arrived_between_two_looks_belongs_to_the_primary() {
+        let (primary, mut positions) = (HostId::new(0).unwrap(), Positions::default());
+        positions.begin_to_follow(primary, at(3, 40));
+        positions.see_primary(primary, at(2, 45));
+        positions.see_own(3, Lsn(60));
+        assert_eq!(positions.seen_on, [(primary, at(3, 60))].into());
+    }
+
+    #[test]
     fn safe_13_only_a_later_start_from_an_earlier_position_has_gone_back() {
         for (lsn, ms, expected) in [(40, 999, false), (50, 1001, false), (40, 1001, true)] {
             let mut positions = Positions::default();
@@ -155,8 +179,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mut stored = StoredPositions::read(data.path(), a);
         stored.now.see_primary(b, at(2, 40));
-        stored.save(data.path(), false);
-        stored.writer.take().unwrap().1.join().unwrap();
+        stored.save_and_wait(data.path());
         assert_eq!(
             std::fs::read_to_string(data.path().join(POSITIONS_FILE)).unwrap(),
             r#"{"format":1,"host":0,"seen_on":{"1":{"system":"7","timeline":2,"lsn":40}},"source":1,"is_ahead":false,"was_alone":false,"newest_write_ms":null,"resumed":[]}"#

@@ -116,6 +116,7 @@ impl Primary {
 
     /// Notes how much WAL the standbys have. One that counts and has less than before must not count until it has that again.
     pub(super) fn note_positions(&mut self, positions: &mut Positions) {
+        positions.source = None;
         positions.was_alone = self.waits_for.is_empty() && self.gate.is_none();
         let Some(first) = &self.first else { return };
         for (host, follower) in &mut self.followers {

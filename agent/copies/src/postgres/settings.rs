@@ -178,7 +178,9 @@ impl Server {
         primary: HostId,
         may_be_ahead: bool,
     ) -> Result<(), String> {
-        let is_new = self.wanted("primary_conninfo") != self.standby_login(settings, primary);
+        // A known primary may have been rolled back while this server was stopped.
+        let is_new =
+            self.pid().is_none() || self.wanted("primary_conninfo") != self.standby_login(settings, primary);
         self.is_on_trial.store(may_be_ahead && is_new, Ordering::Relaxed);
         self.configure(settings, Some(primary), &WaitsFor::NotPromoted)
     }

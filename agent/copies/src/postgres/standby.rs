@@ -375,13 +375,17 @@ impl Postgres {
                 eprintln!("the copy {}", self.details.does);
                 self.cannot_follow(agent);
             }
-            Some(Ok(Lineage::Follows)) if is_on_trial => {
+            Some(Ok(Lineage::Follows(timeline))) if is_on_trial => {
+                // SAFE-13: the source is on the disk before its first commit arrives, because the host may fail before the next look.
+                let position = WalPosition { system: session.system()?, timeline, lsn: reading.replayed.0 };
+                self.positions.now.begin_to_follow(primary, position);
+                self.positions.save_and_wait(&self.server.data);
                 self.server.is_on_trial.store(false, Ordering::Relaxed);
                 let connected = self.server.configure(settings, Some(primary), &WaitsFor::NotPromoted);
                 connected.inspect_err(|_| self.server.is_on_trial.store(true, Ordering::Relaxed))?;
             }
             Some(Err(why)) => self.standby.inquiry_error = Some(why),
-            Some(Ok(Lineage::Follows)) | None => {}
+            Some(Ok(Lineage::Follows(_))) | None => {}
         }
         if !reading.is_receiving {
             return Ok(());
@@ -391,8 +395,9 @@ impl Postgres {
         {
             agent.report(CopyReport::Behind { ms });
         }
-        if file.state == CopyState::Partial {
-            // It answers, so it has all that it needs for a start.
+        if file.state == CopyState::Partial && self.positions.now.source == Some(primary) {
+            // It answers, so it has all that it needs for a start. SAFE-13: its source is on the disk before it counts.
+            self.positions.save_and_wait(&self.server.data);
             self.write_file(CopyFile::new(settings.me, CopyState::Usable, SyncSet::default()))?;
             self.report(settings.me, agent)?;
         }
