@@ -28,6 +28,7 @@ pub(crate) mod testing;
 mod tool;
 mod verify;
 mod watch;
+mod write_back;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! A program that a job runs: nothing that it starts outlives it, and its last errors are kept for the job's record.
 
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{Cause, ms};
 use palisade_client::span;
@@ -36,6 +36,8 @@ pub(crate) struct Ended {
     pub(crate) status: ExitStatus,
     /// The last lines of its standard error.
     pub(crate) errors: Vec<String>,
+    /// A moment before its start.
+    pub(crate) begun: Instant,
     name: String,
 }
 
@@ -75,7 +77,7 @@ pub(crate) fn run(
     may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
     line: &mut dyn FnMut(Stream, &str),
 ) -> Result<Ended, Stopped> {
-    let (name, mut errors) = (program::name(command), Vec::<String>::new());
+    let (name, begun, mut errors) = (program::name(command), Instant::now(), Vec::<String>::new());
     let mut keep = |stream: Stream, text: &str| match stream {
         Stream::Stdout => line(stream, text),
         Stream::Stderr if text.trim().is_empty() => {}
@@ -96,7 +98,7 @@ pub(crate) fn run(
     };
     let mut may_go_on = || may_go_on().map_err(Interrupted::Run);
     match program::lines(command, input, Group::Tied, time, &mut may_go_on, &mut keep) {
-        Ok(status) => Ok(Ended { status, errors, name }),
+        Ok(status) => Ok(Ended { status, errors, begun, name }),
         Err(Interrupted::Program(error)) => Err(trouble(&error, limit).into()),
         Err(Interrupted::Run(stopped)) => Err(stopped),
     }

@@ -167,18 +167,17 @@ fn a_proof_ends_with_other_content_and_with_damage_that_another_backup_finds() {
 fn a_damaged_cache_is_repaired_and_costs_no_proof() {
     let host = proven_host();
     let restore = || {
-        let mut restore = host.command(env!("CARGO_BIN_EXE_palisade"), "restore shop --as /run/copy --yes");
+        // For one path, restic's commands run one after the other, so the first one meets the damage.
+        let words = "restore shop --only /run/shop --as /run/copy --yes";
+        let mut restore = host.command(env!("CARGO_BIN_EXE_palisade"), words);
         let output = restore.env("RESTIC_CACHE_DIR", "/run/palisade/cache").output().unwrap();
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     host.shell("for file in DIR/cache/*/index/*/*; do head -c $(stat -c %s $file) /dev/zero >/run/zeros; cat /run/zeros >$file; done");
-    // Of two commands that run at a time, one may repair the cache before the other one reads it.
-    let (mut has_succeeded, mut said) = restore();
-    if !has_succeeded {
-        assert!(said.contains("cache on this host was damaged"), "{said}");
-        (has_succeeded, said) = restore();
+    for (succeeds, words) in [(false, "cache on this host was damaged"), (true, "This backup is proven")] {
+        let (has_succeeded, said) = restore();
+        assert!(has_succeeded == succeeds && said.contains(words), "{said}");
     }
-    assert!(has_succeeded && said.contains("This backup is proven"), "{said}");
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub use super::places::RestoredPath;
 use super::swap::{Exchange, Swap};
 use super::tool::restic::ReadLock;
 use super::tool::{self, Fetch, Fetched, Snapshot, Tool};
-use super::{BackupHere, archive, attributes, marks, places, repository};
+use super::{BackupHere, archive, attributes, marks, places, repository, write_back};
 use crate::disks::{self, Room};
 use crate::job::Stopped;
 use crate::layout::{Layout, exists, is_directory, resolved_way};
@@ -164,7 +164,8 @@ impl<'a> Restore<'a> {
                 make_empty(&place.stage)?;
             }
             run.room.replace(Some(Room::new(&place.stage, bytes.unwrap_or(0), u64::MAX)?));
-            if let Some(fetched) = self.fetch_with(place, &others, run)? {
+            if let Some(fetched) = write_back::during(&place.stage, || self.fetch_with(place, &others, run))?
+            {
                 (reached, advice) = (reached.min(fetched.reached), advice.or(fetched.advice));
                 gaps.extend(fetched.gap);
             }

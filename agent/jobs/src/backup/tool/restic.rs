@@ -167,7 +167,10 @@ impl Restic<'_> {
     }
 
     fn trouble(&self, ended: &Ended, failure: Failure) -> Trouble {
-        if failure == Failure::Damaged && self.backup.new_cache.is_none() && cache::remove_damaged_files() {
+        if failure == Failure::Damaged
+            && self.backup.new_cache.is_none()
+            && cache::remove_damaged_files(ended.begun)
+        {
             return "restic's cache on this host was damaged, and is repaired now. Try again"
                 .to_owned()
                 .into();

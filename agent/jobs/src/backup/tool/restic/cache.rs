@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
 use palisade_os::destroy::{Owner as _, Private};
 use sha2::{Digest as _, Sha256};
@@ -13,16 +14,19 @@ pub(super) fn folder() -> PathBuf {
     std::env::var_os("RESTIC_CACHE_DIR").unwrap_or_else(|| "/var/cache/palisade/restic".into()).into()
 }
 
-/// Returns whether this run has found one. Each file lies at `REPOSITORY/KIND/xx/ID`, and its id is its SHA-256 (restic's manual, "Local Cache").
-pub(super) fn remove_damaged_files() -> bool {
+/// Returns whether a command that has `begun` then may have read one. Each file lies at `REPOSITORY/KIND/xx/ID`, and its id is its SHA-256
+/// (restic's manual, "Local Cache").
+pub(super) fn remove_damaged_files(begun: Instant) -> bool {
     // Two commands that run at a time fail at the same file, and only the first one finds it.
-    static WAS_DAMAGED: Mutex<bool> = Mutex::new(false);
-    let mut was_damaged = WAS_DAMAGED.lock().unwrap_or_else(PoisonError::into_inner);
+    static REPAIRED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut repaired = REPAIRED.lock().unwrap_or_else(PoisonError::into_inner);
     let inside =
         |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
-    *was_damaged |= files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0;
-    *was_damaged
+    if files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0 {
+        *repaired = Some(Instant::now());
+    }
+    repaired.is_some_and(|at| at > begun)
 }
 
 fn is_damaged(path: &Path) -> bool {
