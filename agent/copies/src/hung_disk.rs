@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write as _;
+use std::mem::discriminant;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -84,7 +85,11 @@ impl HungDisk {
                 }
                 Ok(Event::Command(CopyCommand::Demote(number))) => answer(number, Ok(())),
                 Ok(Event::Command(CopyCommand::Promote(number))) => answer(number, Err(HANGS.to_owned())),
-                Ok(Event::Command(command)) => waiting.push_back(Event::Command(command)),
+                Ok(Event::Command(command)) => {
+                    // SAFE-12: the newest command of each kind says all that the earlier ones did.
+                    waiting.retain(|old| !matches!(old, Event::Command(old) if kind(old) == kind(&command)));
+                    waiting.push_back(Event::Command(command));
+                }
                 Err(RecvTimeoutError::Timeout) if Instant::now() >= next_sign => next_sign = greet(),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -92,4 +97,11 @@ impl HungDisk {
         }
         waiting
     }
+}
+
+fn kind(command: &CopyCommand) -> impl PartialEq + use<> {
+    (
+        discriminant(command),
+        if let CopyCommand::Order(order) = command { Some(discriminant(order)) } else { None },
+    )
 }

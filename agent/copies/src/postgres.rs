@@ -274,6 +274,9 @@ impl Postgres {
         let health = primary.look(agent, &mut self.problems);
         primary.note_positions(&mut self.positions.now);
         self.positions.save(&self.server.data, false);
+        if primary.is_idle && health == Health::Works {
+            return;
+        }
         let takeover = primary.takeover_time();
         self.details.behind = primary.behind();
         let is_stopping = self.server.running().is_none_or(|running| running.is_stopping);
@@ -471,7 +474,7 @@ impl Store for Postgres {
         self.keep_up(false);
         if self.primary.is_some() {
             self.look_at_primary(agent);
-            if self.hung_disk.is_some() {
+            if self.hung_disk.is_some() || self.primary.as_ref().is_some_and(|primary| primary.is_idle) {
                 return Ok(());
             }
             return self.file(self.settings()?.me).map(drop);

@@ -55,6 +55,9 @@ async fn pass(
     let mut response = match admit(&app, client, is_api, request).await {
         Ok(request) => {
             is_known = request.extensions().get::<Visitor>().is_some();
+            if is_known {
+                app.pace.catch_up().await;
+            }
             next.run(request).await
         }
         Err(refusal) => refusal.into_response(),

@@ -43,6 +43,7 @@ use access::Access;
 use clusters::Clusters;
 use orders::Orders;
 use refusal::{Reason, Refusal, Refusals};
+use source::pace::Pace;
 use source::{Reader, Source};
 
 /// The settings.
@@ -58,6 +59,7 @@ const NOT_SET_UP: &str = "the page is not set up. Run `palisade web`";
 /// The data that all requests share. No lock is held while another one is taken, or while a task waits.
 struct App {
     source: Source,
+    pace: Pace,
     clusters: Mutex<Clusters>,
     orders: Mutex<Orders>,
     access: Mutex<Access>,
@@ -69,6 +71,7 @@ impl App {
         let access = Mutex::new(Access::new(tokens, kept));
         Arc::new(Self {
             source,
+            pace: Pace::default(),
             clusters: Mutex::default(),
             orders: Mutex::new(Orders::load(kept)),
             access,

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod broker;
+pub(crate) mod pace;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

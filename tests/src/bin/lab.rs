@@ -11,8 +11,8 @@ use palisade_tests::lab::{
     Lab, bmc, cleanup, inside, port, postgres, power, shell, wait, watchdog, workload,
 };
 use palisade_tests::measure::{
-    backups, bench, clients, databases, demo, disasters, drills, failures, hangs, pacemaker, plans, quiet,
-    scsi, sites, throughput, ups, verdicts,
+    backups, bench, clients, databases, demo, disasters, drills, failures, hangs, host, pacemaker, plans,
+    quiet, scsi, sites, throughput, ups, verdicts,
 };
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::side_by_side::per_processor;
@@ -48,12 +48,15 @@ enum Command {
         /// Only a service that hangs, beside Pacemaker.
         #[arg(long)]
         hangs: bool,
-        /// Only a stopped unit, a disk that hangs, a pulled cord, and a BMC of 7 s beside Pacemaker.
-        #[arg(long)]
-        failures: bool,
+        /// Only a stopped unit, a disk that hangs, a pulled cord, a lost site and a slow BMC, or some of these.
+        #[arg(long, num_args = 0..)]
+        failures: Option<Vec<failures::Failure>>,
         /// Only what an agent uses: among eight hosts, and with ten workloads of five parts.
         #[arg(long)]
         agent: bool,
+        /// Only what all processes use on an idle host with a database, a guest, jobs and the web UI, in as many turns as `--deaths`.
+        #[arg(long)]
+        host: bool,
         /// Only the fence devices, beside other tools.
         #[arg(long)]
         devices: bool,
@@ -329,18 +332,20 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Disasters { only } => disasters::run(&only)?,
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
-        Command::Bench { failures: true, deaths, .. } => return failures::run(deaths).map(code),
+        Command::Bench { failures: Some(only), deaths, .. } => return failures::run(deaths, &only).map(code),
         Command::Bench { agent: true, .. } => return Ok(code(bench::eight()? & bench::parts()?)),
-        Command::Bench { pacemaker: true, .. } => pacemaker::run()?,
+        Command::Bench { host: true, deaths, .. } => return host::run(deaths).map(code),
+        Command::Bench { pacemaker: true, deaths, .. } => pacemaker::run(deaths)?,
         Command::Bench { witness: true, .. } => return bench::witness().map(code),
         Command::Bench { deaths, devices, .. } => {
             let clusters = devices
                 || (bench::run(deaths)?
                     & clients::run(deaths)?
                     & hangs::run(deaths)?
-                    & failures::run(deaths)?
+                    & failures::run(deaths, &[])?
                     & bench::eight()?
                     & bench::parts()?
+                    & host::run(deaths)?
                     & bench::witness()?);
             let within = clusters & bench::devices()?;
             scsi::run()?;

@@ -14,48 +14,79 @@ use crate::scenario::play_text;
 const PHASE: Duration = Duration::from_millis(37);
 const SLOW_BMC: &str = "bmc a switches after 7s";
 
-/// Measures each failure `times` times. Whether all medians are within their budgets.
+/// The failures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Failure {
+    /// The unit of a service is stopped.
+    Unit,
+    /// The disk of a primary hangs.
+    Disk,
+    /// A host loses its power together with its BMC.
+    Cord,
+    /// A whole site does.
+    Site,
+    /// A host hangs, and its BMC needs 7 s. Beside Pacemaker.
+    SlowBmc,
+}
+
+/// Measures each of these failures `times` times, or each one that exists. Whether all medians are within their budgets.
 ///
 /// # Errors
 /// A cluster did not come up, or the service never answered again.
-pub fn run(times: usize) -> Result<bool> {
+pub fn run(times: usize, only: &[Failure]) -> Result<bool> {
     println!("\nfailure -> first answer to a client, ms");
+    let all = if only.is_empty() { <Failure as clap::ValueEnum>::value_variants() } else { only };
+    all.iter().try_fold(true, |within, failure| Ok(within & measure(*failure, times)?))
+}
+
+fn measure(failure: Failure, times: usize) -> Result<bool> {
     let row = |name: &str, budget_ms, once: &dyn Fn(Duration) -> Result<u64>| {
         let all = (0..).take(times).map(|turn| once(PHASE * turn)).collect::<Result<_>>();
         all.map(|all| bench::row(name, all, budget_ms))
     };
-    let mut within = bench::row("unit stopped", stopped_unit(times)?, Some(500));
-    within &= bench::row("disk hangs", hung_disk(times, "10s")?, Some(15_000));
-    within &= bench::row("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000));
     let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
-    within &= row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, phase))?;
-    let shortest = Hardware {
-        watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
-        timing: toml::toml! { grace = "900ms" },
-        ..Hardware::plain(3, false, "fast")
-    };
-    within &= row("cord pulled, shortest", Some(8000), &|phase| pulled_cord(&shortest, phase))?;
-    within &= row("BMC of 7 s", Some(9000), &|phase| {
-        let mut lab = ready(&clients::with_parts(&Hardware::plain(3, false, "default")))?;
-        after(&mut lab, phase, &format!("{SLOW_BMC}\nfreeze a"))
-    })?;
-    row("BMC of 7 s, Pacemaker", None, &|phase| {
-        let mut lab = clients::pacemaker_cluster(&[])?;
-        lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
-        while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
-            wait::pause(PHASE);
+    Ok(match failure {
+        Failure::Unit => bench::row("unit stopped", stopped_unit(times)?, Some(500)),
+        Failure::Disk => {
+            bench::row("disk hangs", hung_disk(times, "10s")?, Some(15_000))
+                & bench::row("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000))
         }
-        after(&mut lab, phase, &format!("{SLOW_BMC}\nfreeze a"))
-    })?;
-    Ok(within)
+        Failure::Cord => {
+            let shortest = Hardware {
+                watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
+                timing: toml::toml! { grace = "900ms" },
+                ..Hardware::plain(3, false, "fast")
+            };
+            row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, &["a"], phase))?
+                & row("cord pulled, shortest", Some(8000), &|phase| pulled_cord(&shortest, &["a"], phase))?
+        }
+        Failure::Site => {
+            let mut sites = Hardware::read(&databases::folder().join("two-sites.toml"))?;
+            (sites.workload, sites.folders, sites.disk) = (usual.workload, usual.folders, usual.disk);
+            row("site lost", None, &|phase| pulled_cord(&sites, &["a", "b"], phase))?
+        }
+        Failure::SlowBmc => {
+            let steps = format!("{SLOW_BMC}\nfreeze a");
+            row("BMC of 7 s", Some(9000), &|phase| {
+                after(&mut ready(&clients::with_parts(&Hardware::plain(3, false, "default")))?, phase, &steps)
+            })? & row("BMC of 7 s, Pacemaker", None, &|phase| {
+                let mut lab = clients::pacemaker_cluster(&[])?;
+                lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
+                while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+                    wait::pause(PHASE);
+                }
+                after(&mut lab, phase, &steps)
+            })?
+        }
+    })
 }
 
-fn pulled_cord(hardware: &Hardware, phase: Duration) -> Result<u64> {
+fn pulled_cord(hardware: &Hardware, hosts: &[&str], phase: Duration) -> Result<u64> {
     let mut lab = ready(hardware)?;
-    prove_watchdog(&mut lab, "a")?;
+    hosts.iter().try_for_each(|host| prove_watchdog(&mut lab, host))?;
     lab.shell("a", "palisade workload move db --to a --reason test")?;
-    play_text(&mut lab, "bmc a unplug")?;
-    after(&mut lab, phase, "power-off a")
+    hosts.iter().try_for_each(|host| play_text(&mut lab, &format!("bmc {host} unplug")))?;
+    after(&mut lab, phase, &format!("kill {}", hosts.join(" ")))
 }
 
 /// From the last of these steps to the next answer.

@@ -9,6 +9,7 @@ pub mod disasters;
 pub mod drills;
 pub mod failures;
 pub mod hangs;
+pub mod host;
 pub mod pacemaker;
 pub mod plans;
 pub mod quiet;

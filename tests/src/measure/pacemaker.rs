@@ -26,11 +26,11 @@ const CONFIGURATION: [&str; 4] = [
 ];
 const RUNS: &str = "test -e /os/run/Dummy-log.state";
 
-/// Measures it once, and prints both times.
+/// Measures it so many times.
 ///
 /// # Errors
 /// Pacemaker does not come up, or the workload does not run elsewhere.
-pub fn run() -> Result<()> {
+pub fn run(times: usize) -> Result<()> {
     let disk = machines::disk(&PACKAGES)?;
     let rack = Rack::new()?;
     let start = |id, name| host(&rack, &disk, id, name);
@@ -39,14 +39,24 @@ pub fn run() -> Result<()> {
     for command in CONFIGURATION {
         a.run(&format!("in-debian {command}"))?;
     }
-    wait(&mut a, START_LIMIT, RUNS)?;
-    let (cut, bitten) = a.cut_off(RECOVERY_LIMIT)?;
-    wait(&mut b, RECOVERY_LIMIT, RUNS)?;
-    println!(
-        "Pacemaker with sbd: the watchdog bit after {:.1} s, log ran on b after {:.1} s",
-        bitten.as_secs_f64(),
-        cut.elapsed().as_secs_f64()
-    );
+    let mut all = Vec::new();
+    for turn in 0..times {
+        if turn > 0 {
+            drop(a);
+            a = start(0, "a")?;
+        }
+        wait(&mut a, START_LIMIT, RUNS)?;
+        let (cut, bitten) = a.cut_off(RECOVERY_LIMIT)?;
+        wait(&mut b, RECOVERY_LIMIT, RUNS)?;
+        let took = cut.elapsed();
+        println!(
+            "the watchdog bit after {:.1} s, log ran on b after {:.1} s",
+            bitten.as_secs_f64(),
+            took.as_secs_f64()
+        );
+        all.push(took.as_millis().try_into().unwrap_or(u64::MAX));
+    }
+    super::bench::row("cord pulled, Pacemaker", all, None);
     Ok(())
 }
 

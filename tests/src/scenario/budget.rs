@@ -21,7 +21,7 @@ const WITNESS_RSS_KIB: u64 = 3 * 1024;
 /// The metric that counts the turns of the run loop.
 const TURNS: &str = "palisade_loop_turns_total";
 /// Clock ticks per second in /proc/PID/stat (`getconf CLK_TCK`; 100 on every Linux that we run on).
-const TICKS_PER_S: f64 = 100.0;
+pub(crate) const TICKS_PER_S: f64 = 100.0;
 
 /// What one process used.
 #[derive(Clone, Debug)]
@@ -106,14 +106,14 @@ pub fn hold(lab: &Lab, time: Duration) -> Result<()> {
 }
 
 /// User and system time so far, in clock ticks.
-struct Ticks {
-    own: u64,
+pub(crate) struct Ticks {
+    pub(crate) own: u64,
     /// Of programs that have ended.
-    children: u64,
+    pub(crate) children: u64,
 }
 
 /// proc(5): fields 14 to 17 of stat.
-fn ticks(pid: i32) -> Result<Ticks> {
+pub(crate) fn ticks(pid: i32) -> Result<Ticks> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).during(format!("process {pid}"))?;
     let (_, after_name) = stat.rsplit_once(") ").during("/proc/PID/stat")?;
     let mut fields = after_name.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());

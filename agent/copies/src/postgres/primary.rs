@@ -32,6 +32,11 @@ const LOGIN_INTERVAL: Duration = Duration::from_millis(500);
 const NO_READING_TIMEOUT: Duration = Duration::from_secs(10);
 /// A standby that restarts is back sooner than the alarm about waiting writes.
 const STRICT_ALARM: Duration = Duration::from_secs(3);
+/// SAFE-13: the answer changes with each commit, each reload of the settings, and each change of a standby.
+const SUMMARY: &str = "select pg_current_wal_flush_lsn()::text, concat(pg_conf_load_time(), \
+    (select string_agg((pid, state, sync_state, write_lsn, flush_lsn, replay_lsn)::text, '') from pg_stat_get_wal_senders()))";
+/// While that answer stays the same, the other questions are asked, and the files are read, only so often.
+const IDLE_INTERVAL: Duration = Duration::from_millis(1500);
 
 pub(super) struct Primary {
     server: Server,
@@ -66,6 +71,10 @@ pub(super) struct Primary {
     namesake: Option<(Instant, String)>,
     /// A subscription whose commits wait for no standby.
     subscription: Option<String>,
+    /// The last full look, if it has left nothing to wait for: its time, its [`SUMMARY`], and its standbys.
+    settled: Option<(Instant, [String; 2], Vec<Standby>)>,
+    /// The last look has found the same summary.
+    pub(super) is_idle: bool,
 }
 
 impl Primary {
@@ -100,6 +109,8 @@ impl Primary {
             first: None,
             namesake: None,
             subscription: None,
+            settled: None,
+            is_idle: false,
         }
     }
 
@@ -174,6 +185,7 @@ impl Primary {
     }
 
     fn configure(&mut self) -> Result<(), String> {
+        self.settled = None;
         let waits_for = match &self.gate {
             Some(gate) if gate.is_proved => WaitsFor::Hosts(gate.hosts.clone()),
             Some(gate) => WaitsFor::Test(gate.hosts.clone()),
@@ -219,6 +231,7 @@ impl Primary {
             self.next_login = Instant::now() + LOGIN_INTERVAL;
         }
         let was_connected = self.session.is_some();
+        self.is_idle = false;
         // PostgreSQL ends all connections when one of its processes crashes, and goes on.
         let asked = if was_connected { self.ask(agent) } else { Ok(()) };
         let limit =
@@ -254,7 +267,17 @@ impl Primary {
 
     fn ask(&mut self, agent: &Agent) -> Result<(), String> {
         let Some(session) = &mut self.session else { return Ok(()) };
-        let end = session.position()?;
+        let summary: [String; 2] = session.polled_row(SUMMARY)?;
+        let settled = self.settled.take().filter(|_| self.gate.is_none() && self.catching_up.is_none());
+        if let Some((at, before, standbys)) = settled
+            && before == summary
+            && at.elapsed() < IDLE_INTERVAL
+        {
+            self.judge(&standbys, agent);
+            (self.settled, self.is_idle) = (Some((at, before, standbys)), true);
+            return Ok(());
+        }
+        let end: Lsn = summary[0].parse()?;
         self.end = end;
         if self.first.is_none() {
             let timeline = session.value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
@@ -267,10 +290,14 @@ impl Primary {
             self.crowd.look(session, agent)?;
         }
         // After the standbys were read, so that none of them is called complete on settings that were no longer in effect.
-        if self.guard.look(&self.server, session)? == Found::Undermined {
+        let found = self.guard.look(&self.server, session)?;
+        if found == Found::Undermined {
             self.distrust();
         }
         let standbys = self.own_standbys(&senders)?;
+        if found == Found::InEffect && self.is_proved && !senders.is_empty() {
+            self.settled = Some((Instant::now(), summary, standbys.clone()));
+        }
         self.senders = senders;
         self.judge(&standbys, agent);
         if let Some((host, target, order)) = &mut self.catching_up {

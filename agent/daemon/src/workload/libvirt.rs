@@ -32,6 +32,7 @@ mod journey;
 mod keeper;
 mod migration;
 mod states;
+mod unchanged;
 mod virsh;
 
 /// The time for libvirt's part of a kill.
@@ -57,6 +58,7 @@ pub(super) struct Domain {
     limits: Limits,
     /// The reason for the state that was read last.
     condition: std::sync::Mutex<Condition>,
+    last_active: unchanged::LastActive,
     journey: Mutex<Journey>,
     creation: Arc<Creation>,
     /// Outside the agent's sandbox, which hides the SSH keys of root.
@@ -74,6 +76,7 @@ impl Connect for part::Libvirt {
             host: host.clone(),
             limits: of.limits(),
             condition: std::sync::Mutex::new(Condition::Ordinary),
+            last_active: unchanged::LastActive::default(),
             journey: Mutex::default(),
             creation: host.creation(&name),
             aside: HelperProgram::new(host, unit, description, true),
@@ -171,7 +174,11 @@ impl Drive for Domain {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
         let waits = self.virsh.uri == SYSTEM && waits_in_migration(self.name());
-        let state = if waits { Ok(State::Paused(Pause::Passing)) } else { self.state().await };
+        let state = if waits {
+            Ok(State::Paused(Pause::Passing))
+        } else {
+            self.last_active.or(Path::new(RUNNING), self.name(), self.state()).await
+        };
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;
             let condition = Some(self.condition_of(state).await)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{JobFiles, ms};
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
-use palisade_client::status::{HostHealth, HostState};
+use palisade_client::status::{HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{Problem, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Channel, Cluster};
@@ -33,6 +33,8 @@ const ALARM_DELAY: Duration = Duration::from_secs(30);
 const UNDER_WAY: Duration = Duration::from_secs(300);
 /// A new process tells the losses of this time, unless an incident has them.
 const RECENT: Duration = Duration::from_secs(300);
+/// How often the journal is read while the same hosts stay members.
+const JOURNAL_INTERVAL: Duration = Duration::from_secs(10);
 /// A host that was not heard for longer is not asked.
 const HEARD_MS: u64 = 2000;
 /// The key of a lost host begins with this, followed by its name and its life.
@@ -51,7 +53,15 @@ pub(crate) struct Watch {
     drilled: BTreeSet<String>,
     /// The losses that no incident has yet.
     losses: Vec<Observation>,
+    /// The state and the life of each host, and since when they have been so.
+    hosts: Option<(Vec<HostLife>, Instant)>,
+    /// When the journal last had no new record.
+    journal_read: Option<Instant>,
+    /// The incidents of the cluster, with the head that their note had.
+    shared: Option<(Option<NoteHead>, Notices)>,
 }
+
+type HostLife = (HostState, Option<String>);
 
 #[derive(Deserialize)]
 struct Records {
@@ -72,15 +82,12 @@ impl Watch {
         if cluster.channels.is_empty() {
             return Ok(false);
         }
-        // A journal that cannot be read has an alarm, which must still be sent.
-        if let Ok(records) = agent::send(&routes::records::<Records>(self.next)) {
-            records.entries.iter().for_each(|line| self.take_record(line));
-        }
+        self.read_journal(status);
         let (now, seat) = (ms(self.begun.get_or_insert_with(Instant::now).elapsed()), seat(status));
-        if seat.is_quorate {
-            hand_over(&notices_of(seat.id), status)?;
+        if seat.is_quorate && hand_over(&notices_of(seat.id), status)? {
+            self.shared = None;
         }
-        let (note, shared) = (seat.note(), super::read(NOTICES, status)?);
+        let (note, shared) = (seat.note(), self.read_shared(status)?);
         let before = if seat.is_quorate { shared.clone() } else { super::read(&note, status)? };
         let mut problems = seat.rank().map(|rank| problems(status, rank)).unwrap_or_default();
         problems.iter_mut().for_each(|(seen, _)| incidents::recognise(&before, seen));
@@ -124,6 +131,32 @@ impl Watch {
         Ok(!jobs.is_empty())
     }
 
+    /// Only a change of the hosts brings a record that must not wait.
+    fn read_journal(&mut self, status: &Status) {
+        let hosts: Vec<HostLife> =
+            status.hosts.iter().map(|host| (host.state.clone(), host.incarnation.clone())).collect();
+        self.hosts.take_if(|(before, _)| *before != hosts);
+        let (_, changed) = self.hosts.get_or_insert((hosts, Instant::now()));
+        if changed.elapsed() > JOURNAL_INTERVAL
+            && self.journal_read.is_some_and(|at| at.elapsed() < JOURNAL_INTERVAL)
+        {
+            return;
+        }
+        // A journal that cannot be read has an alarm, which must still be sent.
+        if let Ok(records) = agent::send(&routes::records::<Records>(self.next)) {
+            records.entries.iter().for_each(|line| self.take_record(line));
+            self.journal_read = records.entries.is_empty().then(Instant::now);
+        }
+    }
+
+    fn read_shared(&mut self, status: &Status) -> Result<Notices, String> {
+        let head = status.notes.iter().find(|head| head.name == NOTICES).cloned();
+        let known = self.shared.take().filter(|(before, _)| *before == head);
+        let notices = known.map_or_else(|| super::read(NOTICES, status), |(_, notices)| Ok(notices))?;
+        self.shared = Some((head, notices.clone()));
+        Ok(notices)
+    }
+
     /// The host that has proven a death tells it, because a lost host may be back before the next look.
     fn take_record(&mut self, line: &Line) {
         self.next = line.n.saturating_add(1);
@@ -159,10 +192,11 @@ impl Watch {
 }
 
 /// Gives the cluster the incidents that this host has had without a quorum, so that any member can resolve them.
-fn hand_over(note: &str, status: &Status) -> Result<(), String> {
+/// Returns whether there were any.
+fn hand_over(note: &str, status: &Status) -> Result<bool, String> {
     let (own, mut taken) = (super::read(note, status)?, Vec::new());
     if own.all.is_empty() || incidents::adopt(&mut super::read(NOTICES, status)?, &own, now_ms()).is_empty() {
-        return Ok(());
+        return Ok(false);
     }
     super::change(NOTICES, |notices| {
         taken = incidents::adopt(notices, &own, now_ms());
@@ -172,6 +206,7 @@ fn hand_over(note: &str, status: &Status) -> Result<(), String> {
         own.all.retain(|notice| !taken.contains(&notice.number));
         Ok(None)
     })
+    .map(|()| true)
 }
 
 /// Whether this host's last attempt has failed because of the service, which works again. A run with nothing to send ends that alarm.

@@ -31,6 +31,11 @@ pub(crate) async fn follow(app: &App) {
             .filter(|order| order.steps.is_none())
             .map(|order| order.clone())
             .collect();
+        if open.is_empty() {
+            app.pace.next_need().await;
+            continue;
+        }
+        app.pace.keep_up();
         let was_stuck = std::mem::take(&mut stuck);
         for mut order in open {
             if let Some(ended) = order.ended {

@@ -59,6 +59,7 @@ impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
                     locked(&self.visit.app.access)
                         .by_session(&self.visit.visitor.session, SystemTime::now())
                         .ok()?;
+                    self.visit.app.pace.catch_up().await;
                     (self.make)(&self.visit).ok()?
                 }
             };

@@ -17,13 +17,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::pace::POLL;
 use crate::clusters::{Notes, Report};
 use crate::{App, locked};
 
-/// How often this host is asked, and each other host while something happens.
-const POLL: Duration = Duration::from_millis(250);
 /// The longest time between two answers of this host that is normal.
 const OWN_INTERVAL: Duration = Duration::from_secs(1);
 /// How often another host is asked while nothing happens.
@@ -80,7 +79,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     tokio::spawn(Arc::clone(&asker).follow_forecast());
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
     loop {
-        let asked = Instant::now();
+        let (asked, question) = (Instant::now(), asker.app.pace.question());
         match send(&asker.socket, routes::status()).await {
             Ok(status) => {
                 let names =
@@ -88,6 +87,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 others.retain(|known, _| names().any(|name| name == known));
                 for name in names() {
                     others.entry(name.clone()).or_insert_with(|| {
+                        asker.app.pace.keep_up();
                         let state = tokio::spawn(Arc::clone(&asker).follow_state(name.clone()));
                         let waiting = tokio::spawn(Arc::clone(&asker).follow_waiting(Some(name.clone())));
                         Tasks([
@@ -101,7 +101,8 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
             }
             Err(why) => locked(&asker.app.clusters).trouble = Some(why.to_string()),
         }
-        sleep(POLL).await;
+        drop(question);
+        asker.app.pace.lead().await;
     }
 }
 
@@ -125,7 +126,7 @@ impl Asker {
     /// Waits until it is time to ask a host again. `None` is this host.
     async fn pause(&self, host: Option<&str>, asked: Option<Instant>) {
         loop {
-            sleep(POLL).await;
+            self.app.pace.next_round().await;
             let own = locked(&self.own);
             let is_busy = own.last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
             let is_due = is_busy || asked.is_none_or(|asked| asked.elapsed() + POLL > OTHER_INTERVAL);
@@ -138,6 +139,7 @@ impl Asker {
     }
 
     async fn get_at<T>(&self, host: Option<&str>, request: Request<T>) -> Option<T> {
+        let _question = self.app.pace.question();
         let Some(host) = host else { return send(&self.socket, request).await.ok() };
         let _place = self.forwarded.acquire().await;
         send(&self.socket, request.at(host)).await.ok()
@@ -164,15 +166,19 @@ impl Asker {
 
     /// Asks for the orders that wait for a second operator.
     async fn follow_waiting(self: Arc<Self>, host: Option<String>) {
+        let mut last = None::<Instant>;
         loop {
             self.pause(host.as_deref(), None).await;
+            if last.is_some_and(|last| last.elapsed() + POLL < OTHER_INTERVAL) {
+                continue;
+            }
+            last = Some(Instant::now());
             let asked = SystemTime::now();
             if let Some(held) = self.get_at(host.as_deref(), routes::waiting()).await
                 && let Some((cluster, host)) = self.names(host.as_deref())
             {
                 locked(&self.app.orders).take_held(&cluster, &host, held, asked);
             }
-            sleep(OTHER_INTERVAL - POLL).await;
         }
     }
 

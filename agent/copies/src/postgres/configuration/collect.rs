@@ -21,7 +21,7 @@ use crate::postgres::upkeep::{Connection, Instance};
 pub(super) const FILE_BYTES_MAX: u64 = 8 << 20;
 /// The largest file that travels although PostgreSQL has not named it.
 const UNNAMED_BYTES_MAX: u64 = 256 << 10;
-/// So many entries are read below a folder. All files are read twice a second.
+/// So many entries are read below a folder. All files are looked at twice a second.
 const ENTRIES_MAX: usize = 256;
 /// The settings that name certificates and keys, with their defaults.
 const TLS_FILES: [(&str, &str); 5] = [

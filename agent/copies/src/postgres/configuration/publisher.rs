@@ -1,6 +1,7 @@
 //! The primary offers its files. While they are broken, it goes on offering the last ones that worked.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
@@ -13,6 +14,11 @@ use crate::postgres::upkeep::{Connection, Findings, Instance, Shared};
 
 /// Broken files are tried again so often, because a missing library or certificate may have been installed.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// Files that look unchanged are read so often all the same, because the time of a file is coarse, and a new one may lie anywhere.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The server's last reload, and the number and the last change of each offered file and folder.
+type Stamps = (String, Vec<Option<(u64, i64, i64)>>);
 
 #[derive(Default)]
 pub(in crate::postgres) struct Publisher {
@@ -26,6 +32,8 @@ pub(in crate::postgres) struct Publisher {
     settings_fault: Option<String>,
     access_fault: Option<String>,
     overridden: Option<String>,
+    /// When the files were last read without a fault, and how they looked just before.
+    read: Option<(Instant, Stamps)>,
 }
 
 impl Publisher {
@@ -38,11 +46,19 @@ impl Publisher {
         slots: BTreeSet<String>,
         shared: &Shared,
     ) -> Result<bool, String> {
-        // Without this line, only a setting that comes after `conf.d` wins over the host's own.
-        drop(shared.permit().and_then(|_permit| own_lines::read_host_file_last(site)));
-        let is_settled = self.read(site, here, shared)?;
+        let times = format!("select unnest(array[{}, pg_conf_load_time()::text])", sealed::START);
+        let [start, loaded]: [String; 2] =
+            here.texts(&times, &[])?.try_into().map_err(|_| "PostgreSQL has returned no row")?;
+        let (stamps, mut is_settled) = (self.stamps(site, loaded), true);
+        self.read.take_if(|(at, before)| *before != stamps || at.elapsed() > READ_INTERVAL);
+        if self.read.is_none() {
+            // Without this line, only a setting that comes after `conf.d` wins over the host's own.
+            drop(shared.permit().and_then(|_permit| own_lines::read_host_file_last(site)));
+            is_settled = self.read(site, here, shared)?;
+            let is_sound = is_settled && self.settings_fault.is_none() && self.access_fault.is_none();
+            self.read = is_sound.then(|| (Instant::now(), stamps));
+        }
         self.offer.slots = slots;
-        let start = here.texts(&format!("select {}", sealed::START), &[])?.concat();
         let path = site.data.join(sealed::PATH);
         let version = match &self.written {
             Some((offer, valid, version)) if *offer == self.offer && *valid == start && path.exists() => {
@@ -87,6 +103,18 @@ impl Publisher {
             notes: self.overridden.iter().cloned().collect(),
             cannot_take_over: None,
         }
+    }
+
+    fn stamps(&self, site: &Instance, loaded: String) -> Stamps {
+        let paths = self.offer.groups().flat_map(|group| group.files.keys().chain(&group.folders));
+        let found = paths
+            .map(|path| site.data.join(path))
+            .chain([site.cluster.config_folder()])
+            .map(std::fs::metadata);
+        (
+            loaded,
+            found.map(|file| file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))).collect(),
+        )
     }
 
     /// Takes the files that work into the offer. Returns `false` if they have changed while they were tried.

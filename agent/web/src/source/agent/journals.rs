@@ -46,6 +46,7 @@ impl Asker {
             entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
             if let Some((first, newest)) = entries.first().zip(entries.last()) {
                 locked(&self.own).last_record = Some(Instant::now());
+                self.app.pace.keep_up();
                 self.with_cluster(&name, |cluster| {
                     entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
                     cluster.history.add(&host, &entries, (first.n, newest.n.saturating_add(1)), false);
@@ -62,6 +63,7 @@ impl Asker {
                     cluster.history.add(&host, &entries, (from, next), is_last)
                 });
                 asked = asked.filter(|_| is_last);
+                self.app.pace.keep_up();
             }
         }
     }
@@ -69,7 +71,7 @@ impl Asker {
     pub(super) async fn digest_history(self: Arc<Self>) {
         let mut digested = 0;
         loop {
-            sleep(DIGEST_INTERVAL).await;
+            self.app.pace.next_round().await;
             let Some((name, host)) = self.names(None) else { continue };
             let news = self.with_cluster(&name, |Cluster { history, reports, .. }| {
                 let is_new = std::mem::replace(&mut digested, history.records.arrived()) != digested;
@@ -84,7 +86,7 @@ impl Asker {
             {
                 self.with_cluster(&name, |cluster| cluster.history.digest = digest);
             }
-            sleep(began.elapsed() * DIGEST_PAUSE).await;
+            sleep(DIGEST_INTERVAL + began.elapsed() * DIGEST_PAUSE).await;
         }
     }
 }

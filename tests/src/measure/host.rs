@@ -1,0 +1,91 @@
+//! What all of Palisade's processes use together on an idle host with a database, a guest, jobs and the web UI.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::prove_watchdog;
+use crate::lab::hardware::Hardware;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::{Lab, wait};
+use crate::scenario::budget::{TICKS_PER_S, ticks};
+use crate::scenario::play_text;
+
+/// The proportional set size of all processes.
+const MEMORY_KIB: u64 = 25 * 1024;
+/// Of one core, with the programs that they run.
+const CPU_PERCENT: f64 = 1.0;
+/// The agent, the feeder, the keeper of the database with its supervisor, that of the guests, the jobs and the web UI.
+const PROCESSES: usize = 7;
+/// The slowest regular work comes so often.
+const TURN: Duration = Duration::from_secs(30);
+
+/// Measures so many turns. Whether the host is within its budgets.
+///
+/// # Errors
+/// The cluster did not come up, or a process has ended.
+pub fn run(turns: usize) -> Result<bool> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("guests/idle");
+    let mut lab = Lab::build(&Hardware::read(&folder.join("hardware.toml"))?)?;
+    play_text(
+        &mut lab,
+        "wait quorate a b within 60s\nwait view a b on b within 10s\nwait armed a b within 60s",
+    )?;
+    prove_watchdog(&mut lab, "a")?;
+    play_text(&mut lab, &fs::read_to_string(folder.join("steps")).during("the steps")?)?;
+    wait::pause(TURN);
+    let processes = resident(lab.machine("a")?.init_pid()?)?;
+    if processes.len() != PROCESSES {
+        return Err(Trouble::new(format!("expected {PROCESSES} processes, and found {processes:?}")));
+    }
+    println!("\nan idle host, {turns} times {} s", TURN.as_secs());
+    let read = || processes.iter().map(|(_, pid)| ticks(*pid)).collect::<Result<Vec<_>>>();
+    let percent =
+        |ticks: u64, turns: usize| 100.0 * ticks as f64 / TICKS_PER_S / TURN.as_secs_f64() / turns as f64;
+    let total = || read().map(|all| all.iter().map(|one| one.own + one.children).sum::<u64>());
+    let (first, mut shares) = (read()?, Vec::new());
+    for _ in 0..turns {
+        let before = total()?;
+        wait::pause(TURN);
+        shares.push(percent(total()? - before, 1));
+    }
+    let last = read()?;
+    // The hosts of a lab share the pages of their programs, and real hosts do not.
+    lab.machine("b")?.switch_off()?;
+    println!("{:<32} {:>8} {:>10} {:>14}", "", "KiB", "% of core", "its programs");
+    let mut memory_kib = 0;
+    for (((name, pid), first), last) in processes.iter().zip(first).zip(last) {
+        let (own, children) =
+            (percent(last.own - first.own, turns), percent(last.children - first.children, turns));
+        let kib = proportional_kib(*pid)?;
+        memory_kib += kib;
+        println!("{name:<32} {kib:>8} {own:>10.2} {children:>14.2}");
+    }
+    shares.sort_by(f64::total_cmp);
+    let median = super::bench::median(&shares).during("a turn")?;
+    println!(
+        "together {memory_kib} KiB, at most {MEMORY_KIB}; {median:.2} % of a core, at most {CPU_PERCENT}; each turn: {shares:.2?}"
+    );
+    Ok(memory_kib <= MEMORY_KIB && median <= CPU_PERCENT)
+}
+
+/// The first words and the number of each process of Palisade that stays, on the host of this process.
+fn resident(init: i32) -> Result<Vec<(String, i32)>> {
+    let host_of = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+    let named = |pid: i32| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        let mut words = line.split('\0');
+        let (program, verb) = (words.next()?.rsplit('/').next()?, words.next().unwrap_or_default());
+        let passes = verb == "run" || words.next() == Some("status");
+        (program.starts_with("palisade") && !passes).then(|| (format!("{program} {verb}"), pid))
+    };
+    let all = fs::read_dir("/proc").during("/proc")?.flatten();
+    let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all.filter(|pid| host_of(*pid) == host_of(init)).filter_map(named).collect())
+}
+
+fn proportional_kib(pid: i32) -> Result<u64> {
+    let sums = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).during(format!("process {pid}"))?;
+    let line = sums.lines().find_map(|line| line.strip_prefix("Pss:")).during("Pss")?;
+    line.trim().trim_end_matches(" kB").parse().during("Pss")
+}
