@@ -39,10 +39,10 @@ quick_scenarios="silent-death-three silent-death-two-witness operator-drains"
 # With these, each capability in README.md has one scenario, except DRBD and rolling updates, which need guests or machines.
 # The longest ones come first.
 usual_scenarios="site-link-breaks drills copy-setup planned-stop notifications backup-files live-migration web-api $quick_scenarios"
-long_scenarios="copy-rolled-back copy-repairs web-page cold-start-staggered backup-database-apart web-fleet split-two-witness-gone site-database site-drills site-gone"
+long_scenarios="copy-rolled-back copy-repairs web-page cold-start-staggered backup-database-apart web-fleet web-confirm split-two-witness-gone site-database site-drills site-gone"
 # An emulated guest takes a whole processor.
 guest_scenarios="backup-guest-damage guest-state guest-care guest-second-host guest-devices guest-other-disks"
-deep_scenarios="web-month web-many major-upgrade mixed-versions-older backup-upgrade-older"
+deep_scenarios="web-month web-many web-large web-fleet-large major-upgrade mixed-versions-older backup-upgrade-older"
 deep_machines="guests services postgres-17 from-nothing two-sites drill-limits mail-postfix from-repository update ansible"
 
 # others FOLDER NAME...: the scenarios in tests/FOLDER, except these.

@@ -25,7 +25,7 @@ paths:
                 required: [clusters, trouble]
                 properties:
                   clusters: { type: array, items: { $ref: "#/components/schemas/Cluster" } }
-                  trouble: { type: [string, "null"], description: Why no reports arrive }
+                  trouble: { type: [string, "null"], description: "Why no reports arrive, or why clusters are missing" }
         "400": { $ref: "#/components/responses/NotValid" }
         "401": { $ref: "#/components/responses/NoToken" }
         "429": { $ref: "#/components/responses/TooMany" }
@@ -271,7 +271,7 @@ paths:
       operationId: giveOrder
       summary: Give an order
       description: >-
-        Needs the role `operate`, or for the orders of drills the role `drill`. A server on a host takes the order by its parts.
+        Needs the role `operate`, for drills the role `drill`, and for `confirm` the role `admin`. A server on a host takes the order by its parts.
         A server for many clusters takes only
         `signed`.
       parameters:
@@ -351,6 +351,7 @@ paths:
                   warnings: { type: array, items: { type: string }, description: What the order stops or destroys }
                   losses: { type: array, items: { type: string }, description: The protection that it takes away }
                   consequences: { type: array, items: { type: string }, description: What happens }
+                  obstacle: { type: [string, "null"], description: Why the order cannot work }
         "400": { $ref: "#/components/responses/NotValid" }
         "401": { $ref: "#/components/responses/NoToken" }
         "403": { $ref: "#/components/responses/WrongRole" }
@@ -484,6 +485,7 @@ components:
               by: { type: string }
               text: { type: string }
         not_done: { type: array, items: { type: string } }
+        began: { type: [string, "null"], description: "The time from which the steps count. `since` may be that of an earlier warning" }
         milestones:
           type: array
           items:
@@ -626,7 +628,7 @@ components:
           enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start, acknowledge,
             site-away, site-back, drill-host, drill-link, drill-workload, drill-site, drill-site-cut, drill-stop,
             plan-run, plan-next, plan-again, plan-undo, plan-stop, notify-mute, notify-unmute,
-            workload-move, workload-move-or-restart, backup-run, backup-prove]
+            workload-move, workload-move-or-restart, backup-run, backup-prove, confirm]
         about: { type: string, maxLength: 64, description: "The host, site, workload, backup or plan, if the order is about one" }
         to: { type: string, maxLength: 64, description: "The host to which a workload moves, or which makes a backup. By default, the cluster chooses" }
         length_ms: { type: integer, minimum: 0, description: "Only for `maintenance-on`, `disarm` and `notify-mute`" }
@@ -643,6 +645,7 @@ components:
             Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the order answers. If the plan no
             longer waits there, the order is rejected
         reason: { type: string, maxLength: 500, description: One line for the journal }
+        checked: { type: string, maxLength: 500, description: "Only for `confirm`: how you know that the host is off" }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
       type: object

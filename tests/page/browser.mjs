@@ -6,9 +6,10 @@ import http from "node:http";
 import net from "node:net";
 
 import {
-  address, agent, api, choose, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid, shell, shown,
+  address, agent, api, card, choose, enter, errors, figure, give, inspect, isUnknown, logIn, loggedIn, read, serverMemory, serverPid, shell, shown,
   shows, tabTo, timed, visitor,
 } from "./helpers.mjs";
+import { overview } from "./overview.mjs";
 import { work } from "./work.mjs";
 
 let page;
@@ -22,7 +23,29 @@ function packet(type, topic, rest) {
   return Buffer.concat([Buffer.from([type, ...length]), body]);
 }
 
+// So many clusters of three hosts report every 10 s, until the returned function is called. Their reports are those of this cluster with
+// another name, without its alarms, and with `changes`.
+async function fakeFleet(count, changes) {
+  const reports = ["a", "b", "c"].map((host) => ({ ...agent(`/v1/status?at=${host}`), ills: [], alarms: [], alarm_codes: [] }));
+  reports.flatMap(({ hosts }) => hosts).forEach((host) => (host.health = "healthy"));
+  const broker = net.connect(1883, read("/etc/palisade/web/web.toml").match(/mqtt:\/\/([\d.]+)/)[1]);
+  await once(broker, "connect");
+  broker.resume().write(packet(0x10, "MQTT", [4, 2, 0, 0, 0, 0]));
+  const publish = (at) => {
+    const [cluster, report] = [`site-${String(Math.floor(at / 3)).padStart(3, "0")}`, reports[at % 3]];
+    const message = { ...report, cluster, ...changes(cluster), agent: "running", time_ms: Date.now() };
+    broker.write(packet(0x30, `palisade/${cluster}/host/${report.host}/state`, JSON.stringify(message)));
+  };
+  let sent = 0;
+  const load = setInterval(() => Array.from({ length: Math.ceil((count * 3) / 100) }, () => publish(sent++ % (count * 3))), 100);
+  return () => {
+    clearInterval(load);
+    broker.end();
+  };
+}
+
 const acts = {
+  ...overview,
   ...work,
 
   async "logs-in"() {
@@ -43,8 +66,8 @@ const acts = {
     await page.evaluate(() => {
       window.shown = {};
       const note = () => {
-        document.querySelectorAll(".steps li > :last-child").forEach(({ textContent }) => (shown[textContent] ??= Date.now()));
-        window.showedTheFence ||= document.querySelector(".verdict .steps .now")?.textContent.includes("a fences c");
+        document.querySelectorAll(".phases .done b").forEach(({ textContent }) => (shown[textContent] ??= Date.now()));
+        window.showedTheFence ||= document.querySelector(".verdict .phases [aria-current]")?.textContent.includes("Power off c");
       };
       new MutationObserver(note).observe(document.body, { subtree: true, childList: true, characterData: true });
     });
@@ -57,30 +80,30 @@ const acts = {
     for (const tab of [page, withoutScript]) {
       assert.equal(await tab.title(), "DOWN: db · lab");
       assert.match(await tab.textContent(".verdict"), /^db is down for \d+ s.*Why.*c is lost.*You can/s);
-      assert.match(await tab.textContent(".steps"), /last contact.*decides to fence c/s);
-      assert.match(await tab.textContent("table[aria-label=Workloads]"), /down perhaps still on c/);
+      assert.match(await tab.textContent(".phases"), /^Detected after .*Quorum holds 2 of 3.*Power off c.*Start db.*c rejoins/);
+      assert.match(await tab.textContent(card("c")), /db.*down, perhaps still here/);
     }
   },
 
   async "inspects-the-incident"() {
     await inspect(page);
+    // This cluster has operators, so no token stands in for their keys.
+    fs.writeFileSync("/srv/root", shell("palisade web token root --role admin"));
+    assert.match(api("root", "orders", { order: "confirm", about: "c", reason: "test", checked: "nothing" }).detail, /sign/);
   },
 
   async "sees-db-back"() {
-    await shows(page, "table[aria-label=Workloads]", "running on b");
-    await shows(page, ".steps", /db .*running/);
+    await shows(page, `${card("b")} .runs`, "db");
+    await shows(page, ".phases", /c confirmed off after.*Start db after/);
     const times = await page.evaluate(() => window.shown);
     assert.ok(times, "the page was loaded again");
-    const { incidents } = api("viewer", "incidents");
-    const delays = incidents.at(-1).steps.filter(({ n, at_ms }) => n && at_ms >= 0).flatMap(({ by, n, text }) => {
-      const delay = times[text.replaceAll("`", "")] - Date.parse(agent(`/v1/records?at=${by}&from=${n}`).entries[0].time);
-      // A step that repeats an earlier one was shown before its record.
-      return delay > 0 ? [delay] : [];
-    });
-    assert.ok(delays.length >= 5, `too few steps were shown: ${Object.keys(times)}`);
+    const { began, milestones } = api("viewer", "incidents").incidents.at(-1);
+    const delays = ["Detected", "c confirmed off", "Start db"].map((step, at) => times[step] - Date.parse(began) - milestones[at + 1].at_ms);
+    assert.ok(delays.every(Number.isFinite), `too few steps were shown: ${Object.keys(times)}`);
     figure(`from a record to the page, ms: ${delays.join(" ")}`);
-    await enter(page, "section:has(h2:text('Last incident')) a");
-    await shows(page, ".fall", /Lost.*Noticed.*Proven dead.*Workloads back on b.*Clients back at 10\.77/);
+    await enter(page, "section:has(h2:text('Incidents')) a");
+    await shows(page, ".fall", /Last contact.*Detected.*Confirmed off.*Workloads back on b.*Clients back at 10\.77/);
+    await shows(page, ".log", /last contact.*decides to fence c/s);
     await inspect(page);
     await enter(page, "nav a:text('Incidents')");
     await shows(page, "h1", /^Incidents$/);
@@ -92,7 +115,7 @@ const acts = {
     await shows(tab, "section:has(h2:text('Notifications'))", /Incident 1 to pager.*<i>paged<\/i>/);
     await enter(tab, "a:text('Acknowledge')");
     await give(tab, "on my way");
-    await enter(tab, "nav a:text('Now')");
+    await enter(tab, "nav a:text('Overview')");
     await shows(tab, "li", "acknowledged by anna");
     assert.match(shell("palisade notify list"), /acknowledged by anna \(web\)/);
     await tab.context().close();
@@ -152,9 +175,9 @@ const acts = {
     await shows(page, "[role=alert]", "<b>noon</b> is not a valid time");
     await inspect(page);
     await page.getByLabel("Time").clear();
-    await enter(page, "#at", "2023-01-01 12:00 UTC");
-    await confirm("Run plan restore-db with the data of 2023-01-01T12:00:00Z");
-    // No backup is so old.
+    await enter(page, "#at", "snapshot sunday");
+    await confirm("Run plan restore-db with the data of snapshot sunday");
+    // There is no such backup.
     await enter(page, "a:text('Choose another time')");
     await enter(page, "#at", "2024-01-01 14:00+01");
     await confirm("with the data of 2024-01-01T13:00:00Z");
@@ -196,8 +219,8 @@ const acts = {
     await shows(page, "dd", "<b>new disk</b>");
     await shows(page, "table", "db is stopped");
     await inspect(page);
-    await enter(withoutScript, "nav a:text('Orders')");
-    await shows(withoutScript, "main", "You can give no orders");
+    await enter(withoutScript, "nav a:text('Actions')");
+    await shows(withoutScript, "main", "You can take no action");
   },
 
   // The order waits on b, and bert has a token only for the page of a.
@@ -209,16 +232,26 @@ const acts = {
     await page.fill("#length", "2h");
     await enter(page, "#reason");
     await shows(page, "[role=status]", "waits for a second operator");
-    assert.deepEqual(await page.locator("main button").allTextContents(), ["Withdraw the order"]);
+    assert.deepEqual(await page.locator("main button").allTextContents(), ["Withdraw"]);
     assert.equal(agent("/v1/status").disarmed_ms, null);
+  },
+
+  async "approves-after-a-restart"() {
     const bert = await loggedIn("a-bert", {}, read("/srv/a-address"));
-    await enter(bert, "section:has(h2:text('Open orders')) a");
+    await enter(bert, "section:has(h2:text('Open actions')) a");
     await shows(bert, "main", /new switch.*What is lost.*lost hosts are not fenced/s);
     await inspect(bert);
+    // As if bert had read other consequences.
+    await bert.evaluate(() => {
+      document.querySelector("[name=forecast]").value = "earlier";
+      document.querySelector("button.down").click();
+    });
+    await shows(bert, "#fault", "the consequences have changed");
+    assert.equal(agent("/v1/status").disarmed_ms, null);
     await enter(bert, "button:text('Approve')");
     for (const tab of [bert, page]) await shows(tab, "#result", /^done.*disarmed/);
     const { id } = api("anna", "orders", { order: "disarm", length_ms: 60000, reason: "by mistake" });
-    await enter(bert, "nav a:text('Now')");
+    await enter(bert, "nav a:text('Overview')");
     await enter(bert, `a[href$='${id}']`);
     await enter(bert, "button:text('Withdraw')");
     await page.goto(`${address}orders/${id}`);
@@ -251,6 +284,11 @@ const acts = {
   async "restores-in-five-clicks"() {
     await choose(page, "db", "Back up db now");
     await give(page, "");
+    await page.goto(`${address}workloads/db`);
+    await page.locator("a:text('Restore monday')").waitFor();
+    await page.goto(`${address}orders/new?order=plan-run+restore-db&at=2023-01-01T12:00Z`);
+    await shows(page, ".verdict", "No backup is that old");
+    assert.equal(await page.locator("main button").count(), 0);
     await page.goto(address);
     await page.click("th a:text-is('db')");
     await page.locator("a:text('Restore monday')").waitFor();
@@ -287,7 +325,7 @@ const acts = {
     for (const tab of tabs) await shows(tab, "h1", /^db is stopped/);
     for (const tab of tabs.slice(1)) await tab.close();
     await shows(first, "table[aria-label=Outages]", "host c was lost");
-    await shows(first, "h2", /Last 365 days [\d.]+ % available/);
+    await shows(first, "h2", "Last 365 days less than a day on record");
     await inspect(first);
     assert.match(api("viewer", `incidents/${fence}`).headline, /c was fenced/);
     assert.ok(api("viewer", "orders").orders.some(({ order, result }) => order === "workload-move" && result === "done"));
@@ -298,14 +336,14 @@ const acts = {
   },
 
   async "loses-the-server"() {
-    await enter(page, "nav a:text('Now')");
+    await enter(page, "nav a:text('Overview')");
     await shows(page, ".verdict.alarm", "alarm");
     await inspect(page);
     figure(`memory for one cluster: ${serverMemory()}`);
     process.kill(serverPid(), "SIGSTOP");
     await isUnknown(page, "the server is silent").finally(() => process.kill(serverPid(), "SIGCONT"));
     await shows(page, ".verdict.alarm", "alarm");
-    assert.doesNotMatch(await page.textContent("table[aria-label=Workloads]"), /unknown was/);
+    assert.doesNotMatch(await page.textContent("table[aria-label=Protection]"), /unknown was/);
   },
 
   async "loses-the-agent"() {
@@ -318,22 +356,25 @@ const acts = {
     await shows(page, "h1", "Log in");
   },
 
-  // Each of the other clusters has three hosts, whose reports are those of this cluster with another name, and without its alarms.
+  async "sees-ten-thousand"() {
+    const stop = await fakeFleet(10000, (cluster) => (cluster === "site-9999" ? { quorate: false } : {}));
+    try {
+      await shows(page, ".verdict", /^DOWN: 1 of 10001 clusters1 down, (1 with alarms, 9999|10000) well/);
+      assert.equal(await page.textContent(".fleet a"), "site-9999");
+      await timed(page, "10,000 clusters", "");
+      await enter(page, ".fleet a");
+      await shows(page, "h1", "has no quorum");
+      await page.goBack();
+      await inspect(page);
+      figure(`memory for 10,000 clusters: ${serverMemory()}`);
+    } finally {
+      stop();
+    }
+  },
+
   async "sees-a-thousand"() {
-    const reports = ["a", "b", "c"].map((host) => ({ ...agent(`/v1/status?at=${host}`), ills: [], alarm_codes: [] }));
-    reports.flatMap(({ hosts }) => hosts).forEach((host) => (host.health = "healthy"));
-    const broker = net.connect(1883, read("/etc/palisade/web/web.toml").match(/mqtt:\/\/([\d.]+)/)[1]);
-    await once(broker, "connect");
-    broker.resume().write(packet(0x10, "MQTT", [4, 2, 0, 0, 0, 0]));
-    const publish = (at) => {
-      const [cluster, report] = [`site-${String(Math.floor(at / 3)).padStart(3, "0")}`, reports[at % 3]];
-      const alarms = ["site-017", "site-640"].includes(cluster) ? ["fence device bmc-b does not work: no answer"] : [];
-      const message = { ...report, cluster, alarms, agent: "running", time_ms: Date.now() };
-      broker.write(packet(0x30, `palisade/${cluster}/host/${report.host}/state`, JSON.stringify(message)));
-    };
-    // 300 messages a second, because each of the hosts reports every 10 s.
-    let sent = 0;
-    const load = setInterval(() => Array.from({ length: 30 }, () => publish(sent++ % (999 * 3))), 100);
+    const alarms = ["fence device bmc-b does not work: no answer"];
+    const stop = await fakeFleet(999, (cluster) => (["site-017", "site-640"].includes(cluster) ? { alarms } : {}));
     try {
       await shows(page, ".verdict", /Alarms in (2 of 1000 clusters2 with alarms, 998|3 of 1000 clusters3 with alarms, 997) well/);
       await inspect(page, "fleet");
@@ -341,14 +382,13 @@ const acts = {
       await timed(page, "a filter of 1,000 clusters", "?name=site-64");
       figure(`memory for 1,000 clusters: ${serverMemory()}`);
     } finally {
-      clearInterval(load);
-      broker.end();
+      stop();
     }
     await tabTo(page, "#name");
     await page.keyboard.type("LAB");
     await shows(page, ".verdict", /(1 of 1 clusters|well1 well)/);
     await enter(page, "main a");
-    await shows(page, "table[aria-label=Workloads]", "running on c");
+    await shows(page, `${card("c")} .runs`, "db");
   },
 
   async "fences-by-signature"() {
@@ -358,10 +398,10 @@ const acts = {
     await page.fill("#signed", shell(command));
     await enter(page, "button:text('Fence c')");
     await shows(page, "[role=status]", "accepted");
-    await shows(page, "table", "c is proven dead");
+    await shows(page, "table", "c is out of the cluster");
     await shows(page, "#result", /^done/);
-    await enter(page, "nav a:text('Now')");
-    await shows(page, "section:has(h2:text('Last incident'))", "anna (signed order)");
+    await enter(page, "nav a:text('Overview')");
+    await shows(page, "section:has(h2:text('Incidents'))", "anna (signed order)");
   },
 
   async "loses-the-broker"() {

@@ -1,8 +1,9 @@
 // The browser, and what the acts of browser.mjs and work.mjs do with it. Times are never asserted. They are appended to .lab/page/figures.txt.
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFile, execFileSync } from "node:child_process";
 import fs from "node:fs";
 import { createRequire } from "node:module";
+import { promisify } from "node:util";
 
 const repository = new URL("../..", import.meta.url).pathname;
 const require = createRequire(`${repository}.lab/page/`);
@@ -64,12 +65,17 @@ function api(name, path, body, method = body ? "POST" : "GET") {
 }
 
 // Checks a page as a desktop shows it in light, and as a phone shows it in dark. With PALISADE_WRITE_EXAMPLES, it renews a picture of the
-// manual.
+// manual. With PALISADE_PICTURES, it also takes the other two pairs, and puts a picture of each into that directory.
+let inspected = 0;
 async function inspect(tab, picture) {
   await tab.evaluate(require("axe-core").source);
-  for (const [width, height, colorScheme, end] of [[390, 844, "dark", "-phone"], [1280, 900, "light", ""]]) {
+  const folder = process.env.PALISADE_PICTURES;
+  const others = folder ? [[390, 844, "light"], [1280, 900, "dark"]] : [];
+  inspected++;
+  for (const [width, height, colorScheme, end] of [...others, [390, 844, "dark", "-phone"], [1280, 900, "light", ""]]) {
     await tab.setViewportSize({ width, height });
     await tab.emulateMedia({ colorScheme, reducedMotion: "reduce" });
+    if (folder) await tab.screenshot({ path: `${folder}/${String(inspected).padStart(2, "0")}-${width}-${colorScheme}.png`, fullPage: true });
     const found = await tab.evaluate(async () => (await axe.run()).violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`));
     assert.deepEqual(found, [], `${tab.url()} at ${width} pixels`);
     assert.equal(await tab.evaluate(() => document.documentElement.scrollWidth), width, `${tab.url()} scrolls sideways`);
@@ -78,10 +84,20 @@ async function inspect(tab, picture) {
   }
 }
 
+// Inspects the overview, and the pages of a host and a workload.
+async function tour(tab, host, workload, ...more) {
+  for (const path of [...more, `hosts/${host}`, `workloads/${workload}`, ""]) {
+    await tab.goto(`${address}${path}`);
+    await inspect(tab);
+  }
+}
+
+const card = (host) => `.host:has(h3 a:text-is('${host}'))`;
+
 // Chooses an order by the keyboard alone, from the first page up to the one that asks. Without a subject, it is about the cluster.
 async function choose(tab, subject, words) {
-  await enter(tab, `nav a:text('${subject ? "Now" : "Orders"}')`);
-  if (subject) await enter(tab, `th a:text-is('${subject}')`);
+  await enter(tab, `nav a:text('${subject ? "Overview" : "Actions"}')`);
+  if (subject) await enter(tab, `:is(th, h3) a:text-is('${subject}')`);
   await enter(tab, `.offers a:text-is('${words}')`);
   await shows(tab, "h1", /\?$/);
 }
@@ -99,14 +115,18 @@ async function isUnknown(tab, source) {
   figure(`${source}: unknown after ${Date.now() - began} ms more`);
   assert.match(await tab.title(), /^Unknown/);
   assert.match(await tab.textContent("h1"), /for \d+ s/);
-  for (const state of await tab.locator("td[data-l=State]").allTextContents()) assert.match(state, /^unknown was /);
+  const states = await tab.locator(".host h3 small, td[data-l='If its host fails']").allTextContents();
+  assert.ok(states.length >= 4);
+  for (const state of states) assert.match(state, /^unknown was /);
 }
 
 // The median time of a whole answer, with a new TLS connection each time.
 async function timed(tab, name, path) {
   const [cookie] = await tab.context().cookies();
   const ask = `curl -sk -o /dev/null -w '%{time_total} %{size_download}\\n' -b ${cookie.name}=${cookie.value} '${address}${path}'`;
-  const all = shell(`for i in 1 2 3 4 5 6 7 8 9; do ${ask}; done | sort -n`).split("\n").map((line) => line.split(" "));
+  // The reports of a fleet go on meanwhile.
+  const { stdout } = await promisify(execFile)("sh", ["-c", `for i in 1 2 3 4 5 6 7 8 9; do ${ask}; done | sort -n`]);
+  const all = stdout.split("\n").map((line) => line.split(" "));
   figure(`${name}: ${Math.round(all[4][0] * 1000)} ms (slowest ${Math.round(all[8][0] * 1000)} ms), ${all[4][1]} bytes`);
 }
 
@@ -118,5 +138,5 @@ async function shown() {
 
 export {
   shell, read, figure, serverPid, serverMemory, agent, address, errors, visitor, shown,
-  shows, tabTo, enter, logIn, loggedIn, api, inspect, choose, give, isUnknown, timed,
+  shows, tabTo, enter, logIn, loggedIn, api, inspect, tour, card, choose, give, isUnknown, timed,
 };

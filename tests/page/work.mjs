@@ -1,7 +1,8 @@
 // The acts of the scenarios `web-month` and `web-many`. The first one also makes the pictures of the manual.
 import assert from "node:assert/strict";
+import fs from "node:fs";
 
-import { address, api, choose, enter, give, inspect, loggedIn, shows, timed } from "./helpers.mjs";
+import { address, api, choose, enter, give, inspect, loggedIn, shell, shows, timed, tour } from "./helpers.mjs";
 
 let page;
 
@@ -12,10 +13,11 @@ async function order(subject, words, reason, result) {
 
 export const work = {
   async "begins-the-month"() {
+    fs.writeFileSync("/srv/anna", shell("palisade web revoke anna >&2 && palisade web token anna --role admin"));
     page = await loggedIn("anna");
     await shows(page, ".verdict.well", "All is well");
     await order("files", "Back up files now", "before the update");
-    await order("files", "Prove files", "monthly check");
+    await order("files", "Test the restore of files", "monthly check");
     await order("shop", "Move to b", "new memory for a");
     await order("shop", "Move to a", "a is back");
     await choose(page, "c", "Begin maintenance");
@@ -27,6 +29,7 @@ export const work = {
     await page.goto(address);
     await shows(page, ".verdict.plan", "Planned work");
     await shows(page, "li", /c is in maintenance.*As a result/s);
+    await tour(page, "c", "intranet");
   },
 
   async "ends-the-maintenance"() {
@@ -44,12 +47,15 @@ export const work = {
   async "sees-all-well"() {
     await page.goto(address);
     await shows(page, ".verdict.well", "All is well");
+    await shows(page, "table[aria-label=Protection] tr", /^shop.*replica on .*no backup/);
     await inspect(page, "cluster");
+    await tour(page, "a", "shop", "workloads/files", "incidents", "backups", "drills", "plans", "plans/power-down", "orders");
   },
 
   async "sees-an-outage"() {
     await shows(page, ".verdict.down", "palisade confirm c");
     await inspect(page, "incident");
+    await tour(page, "c", "intranet");
   },
 
   async "sees-the-history"() {
@@ -66,7 +72,7 @@ export const work = {
 
   async "sees-256-workloads"() {
     page = await loggedIn("anna");
-    await shows(page, "h2", "running: 256 of 256");
+    await shows(page, "h2", "256 of 256 workloads running");
     await inspect(page);
     for (const path of ["", "hosts/a", "workloads/db", "incidents"]) await timed(page, `256 workloads, /${path}`, path);
   },

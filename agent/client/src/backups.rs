@@ -28,6 +28,16 @@ pub struct Listed {
 }
 
 impl Listing {
+    /// So many backups of a repository are listed.
+    pub const MAX: usize = 100;
+
+    /// When the oldest backup was made. `None`: there may be older ones than those that are listed.
+    #[must_use]
+    pub fn oldest_ms(&self) -> Option<u64> {
+        let is_whole = self.listed.values().all(|all| all.len() < Self::MAX);
+        self.listed.values().flatten().map(|one| one.time_ms).min().filter(|_| is_whole)
+    }
+
     /// Those of all repositories, the newest first.
     #[must_use]
     pub fn newest_first(&self) -> Vec<&Listed> {

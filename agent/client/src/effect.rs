@@ -114,6 +114,7 @@ impl<'a> Effect<'a> {
             (Verb::MaintenanceOn, Self::Out(name)),
             (Verb::MaintenanceOff, Self::Member(name)),
             (Verb::Fence, Self::Fenced { host: name, life: before.clone() }),
+            (Verb::Confirm, Self::Fenced { host: name, life: before.clone() }),
             (Verb::Unfence, Self::Member(name)),
             (Verb::Arm, Self::Armed(true)),
             (Verb::Disarm, Self::Armed(false)),

@@ -13,6 +13,7 @@ pub mod forecast;
 pub mod format;
 pub mod guests;
 pub mod home;
+pub mod inventory;
 pub mod jobs;
 pub mod notes;
 pub mod notices;

@@ -77,6 +77,16 @@ pub fn prediction(going: Going<'_>, departure: Departure) -> Request<Prediction>
     Request::get(format!("{PREDICTION}?{key}={name}&how={}", departure.name()))
 }
 
+/// How busy a host is.
+pub fn usage() -> Request<crate::inventory::Usage> {
+    Request::get(crate::inventory::USAGE.to_owned())
+}
+
+/// What the hosts and the workloads consist of.
+pub fn inventory() -> Request<crate::inventory::Inventory> {
+    Request::get(crate::inventory::INVENTORY.to_owned())
+}
+
 /// What the crash of each member would lead to.
 pub fn outlook() -> Request<Vec<Prediction>> {
     Request::get(OUTLOOK.to_owned())

@@ -10,6 +10,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use palisade_core::config::Verb;
+use palisade_core::config::order::Reach;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -28,23 +29,34 @@ const LENGTH: usize = 24;
 /// The end of the year 9999, which is the last one that RFC 3339 can write.
 const TIME_MAX_S: u64 = 253_402_300_799;
 
-/// What the holder of a token may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// What the holder of a token may do. Each role includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Read everything.
     View,
     /// Also begin and end drills.
     Drill,
-    /// Also give all other orders.
+    /// Also give the other orders of the web UI.
     Operate,
+    /// Also confirm that a host is off, which otherwise only root may do.
+    Admin,
 }
 
 impl Role {
+    /// The least role that may give this order. `None`: only root may.
+    #[must_use]
+    pub fn needed_for(verb: Verb) -> Option<Self> {
+        match verb.reach {
+            Reach::Root => (verb == Verb::Confirm).then_some(Self::Admin),
+            Reach::Page | Reach::Broker => Some(if verb.is_drill() { Self::Drill } else { Self::Operate }),
+        }
+    }
+
     /// Whether it may give this order.
     #[must_use]
     pub fn may_give(self, verb: Verb) -> bool {
-        self == Self::Operate || (self == Self::Drill && verb.is_drill())
+        Self::needed_for(verb).is_some_and(|needed| self >= needed)
     }
 }
 
@@ -54,6 +66,7 @@ impl fmt::Display for Role {
             Self::View => "view",
             Self::Drill => "drill",
             Self::Operate => "operate",
+            Self::Admin => "admin",
         })
     }
 }
@@ -63,10 +76,10 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_meant = |role: &Self| role.to_string().eq_ignore_ascii_case(text);
-        [Self::View, Self::Drill, Self::Operate]
+        [Self::View, Self::Drill, Self::Operate, Self::Admin]
             .into_iter()
             .find(is_meant)
-            .ok_or("the roles are view, drill and operate")
+            .ok_or("the roles are view, drill, operate and admin")
     }
 }
 

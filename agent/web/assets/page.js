@@ -28,9 +28,10 @@ function adopt(old, fresh) {
       if (there.data !== node.data) there.data = node.data;
     } else if (!there.isEqualNode(node)) {
       for (const { name } of [...there.attributes]) {
-        if (name !== "open" && !node.hasAttribute(name)) there.removeAttribute(name);
+        if (!(name === "open" && there.wasToggled) && !node.hasAttribute(name)) there.removeAttribute(name);
       }
       for (const { name, value } of node.attributes) {
+        if (name === "open" && there.wasToggled) continue;
         if (there.getAttribute(name) !== value) there.setAttribute(name, value);
       }
       adopt(there, node);
@@ -57,6 +58,7 @@ function connect() {
     Object.assign(parts, changed).length = count;
     const fresh = document.createElement("template");
     fresh.innerHTML = parts.join("");
+    localise(fresh.content);
     adopt(document.body, fresh.content);
     document.title = title;
     root.classList.remove("lost");
@@ -102,7 +104,6 @@ function showSilence() {
     document.querySelector(".beat p").textContent = "No update. All that this page shows is unknown now.";
   }
   const age = silentMs < 120000 ? `${Math.floor(silentMs / 1000)} s` : `${Math.floor(silentMs / 60000)} min`;
-  for (const seen of document.querySelectorAll(".seen")) seen.textContent = `over ${age} ago`;
   if (verdict) {
     const heading = element("h1", "", "Unknown ");
     heading.append(element("small", "", `for ${age}`));
@@ -118,6 +119,7 @@ setInterval(showSilence, 250);
 // A connection that has broken silently would never tell.
 setInterval(() => root.classList.contains("lost") && connect(), 10000);
 document.addEventListener("visibilitychange", () => !document.hidden && connect());
+addEventListener("click", ({ target }) => Object.assign(target.closest("summary")?.parentNode ?? {}, { wasToggled: true }));
 // A browser may close the connection when the user follows a link.
 addEventListener("beforeunload", () => (isLeaving = true));
 document.querySelector(".find input")?.addEventListener("input", ({ target }) => {

@@ -48,8 +48,10 @@ impl Visitor {
         }
         let needed = if verb.is_drill() {
             "drills need the role drill or operate"
+        } else if verb == Verb::Confirm {
+            "only the role admin may confirm that a host is off"
         } else {
-            "orders need the role operate"
+            "actions need the role operate"
         };
         Err(Reason::WrongRole.because(format!("the token of {name} has the role {role}, and {needed}")))
     }

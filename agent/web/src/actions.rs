@@ -1,11 +1,39 @@
 //! The orders that make sense now for a host, a workload or the cluster. The agent decides whether it carries one out.
 
+use palisade_client::order::is_name;
 use palisade_client::status::{HostState, HostStatus, NoteState, Status, WorkloadStatus};
+use palisade_client::verdict::Problem;
 use palisade_core::config::Verb;
+use palisade_core::config::order::Names;
 
 use crate::view::{Backup, Part, View};
 
+/// A host that was heard more recently may only be joining.
+const SILENT_MS: u64 = 1000;
+/// The commands that have an order of the same effect, with the words of its button.
+const COMMANDS: [(&str, Verb, &str); 18] = [
+    ("fence", Verb::Fence, "Fence {}"),
+    ("unfence", Verb::Unfence, "Unfence {}"),
+    ("host drain", Verb::Drain, "Drain {}"),
+    ("host undrain", Verb::Undrain, "Undrain {}"),
+    ("maintenance on", Verb::MaintenanceOn, "Begin maintenance of {}"),
+    ("maintenance off", Verb::MaintenanceOff, "End maintenance of {}"),
+    ("arm", Verb::Arm, "Arm fencing"),
+    ("workload start", Verb::Start, "Start {}"),
+    ("workload stop", Verb::Stop, "Stop {}"),
+    ("workload move", Verb::Move, "Move {}"),
+    ("site away", Verb::SiteAway, "Move away from site {}"),
+    ("site back", Verb::SiteBack, "Let site {} run workloads"),
+    ("notify ack", Verb::Acknowledge, "Acknowledge"),
+    ("notify unmute", Verb::Unmute, "Unmute notifications"),
+    ("drill stop", Verb::DrillStop, "End the drill"),
+    ("plan stop", Verb::PlanStop, "End plan {}"),
+    ("backup run", Verb::BackUp, "Back up {} now"),
+    ("backup prove", Verb::Prove, "Test the restore of {}"),
+];
+
 /// An order that is offered.
+#[derive(PartialEq, Eq)]
 pub(crate) struct Action {
     pub(crate) verb: Verb,
     pub(crate) about: String,
@@ -30,9 +58,9 @@ fn offered(about: &str, offers: &[(bool, Verb, &str)]) -> Vec<Action> {
         .collect()
 }
 
-pub(crate) fn of_host(host: &HostStatus) -> Vec<Action> {
+pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
     let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_ms.is_none());
-    offered(
+    let others = offered(
         &host.name,
         &[
             (is_in && !host.drained, Verb::Drain, "Drain"),
@@ -44,7 +72,53 @@ pub(crate) fn of_host(host: &HostStatus) -> Vec<Action> {
             (is_member, Verb::DrillHost, "Drill its loss"),
             (is_member, Verb::DrillLink, "Drill its links"),
         ],
-    )
+    );
+    confirm(view, host).into_iter().chain(others).collect()
+}
+
+/// Offered for a silent host of which it is not known whether it is off. A signature can be made only where the key is.
+pub(crate) fn confirm(view: &View<'_>, host: &HostStatus) -> Option<Action> {
+    let is_silent = view.report?.host != host.name && host.heard_ms.is_none_or(|ms| ms > SILENT_MS);
+    (is_silent
+        && host.state != HostState::Member
+        && !host.is_out()
+        && !view.cluster.inventory.confirm_needs_key)
+        .then(|| Action::new(Verb::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
+}
+
+/// The orders for the commands that a problem suggests.
+pub(crate) fn of_problem(view: &View<'_>, problem: &Problem) -> Vec<Action> {
+    let texts = [&problem.why, &problem.now, &problem.remedy].into_iter().flatten().chain([&problem.what]);
+    let mut all: Vec<Action> = Vec::new();
+    for command in texts.flat_map(|text| text.split('`').skip(1).step_by(2)) {
+        let hosts = view
+            .report
+            .iter()
+            .filter(|_| command.starts_with("palisade confirm"))
+            .flat_map(|report| &report.status().hosts);
+        for action in hosts.filter_map(|host| confirm(view, host)).chain(of_command(command)) {
+            if !all.contains(&action) {
+                all.push(action);
+            }
+        }
+    }
+    all
+}
+
+/// `None` also for a command with an option that changes its meaning, or with a placeholder for its name.
+fn of_command(command: &str) -> Option<Action> {
+    let mut options = command.strip_prefix("palisade ")?.split(" --");
+    let words =
+        options.next().filter(|_| options.all(|one| one.starts_with("reason") || one.starts_with("for ")))?;
+    COMMANDS.iter().find_map(|(begin, verb, button)| {
+        let name = match (words.strip_prefix(begin)?, verb.names() == Names::Nothing) {
+            (rest, true) => Some(rest).filter(|rest| rest.is_empty())?,
+            (rest, false) => rest
+                .strip_prefix(' ')
+                .filter(|name| is_name(name) && !["HOST", "NAME", "SITE"].contains(name))?,
+        };
+        Some(Action::new(*verb, name, button.replace("{}", name)))
+    })
 }
 
 pub(crate) fn of_workload(workload: &WorkloadStatus) -> Vec<Action> {
@@ -66,10 +140,9 @@ pub(crate) fn of_backups(view: &View<'_>, part: Part<'_>) -> Vec<Action> {
         let (is_made, plan) = (*is_here, format!("restore-{name}"));
         let offers = [
             (is_made, Verb::BackUp, &*format!("Back up {name} now")),
-            (is_made && prove.is_some(), Verb::Prove, &*format!("Prove {name}")),
+            (is_made && prove.is_some(), Verb::Prove, &*format!("Test the restore of {name}")),
         ];
-        let jobs =
-            offered(name, &offers).into_iter().map(|job| Action { to: report.status.host.clone(), ..job });
+        let jobs = offered(name, &offers).into_iter().map(|job| Action { to: report.host.clone(), ..job });
         let is_restored = matches!(part, Part::Workload(_)) && view.plan(&plan).is_ok();
         jobs.chain(offered(&plan, &[(is_restored, Verb::PlanRun, &format!("Restore {name} to a time"))]))
             .collect::<Vec<_>>()
@@ -106,4 +179,28 @@ pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
         ));
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_command_that_an_order_does_alike_gets_a_button() {
+        for (command, expected) in [
+            ("palisade host undrain b", Some("Undrain b")),
+            ("palisade maintenance on b --for 1h --reason TEXT", Some("Begin maintenance of b")),
+            ("palisade arm --reason TEXT", Some("Arm fencing")),
+            ("palisade workload start db --reason TEXT --accept-loss", None),
+            ("palisade backup run db --init", None),
+            ("palisade fence HOST", None),
+            ("palisade fence a b", None),
+            ("palisade armour", None),
+            ("fence a", None),
+        ] {
+            assert_eq!(
+                super::of_command(command).map(|action| action.words).as_deref(),
+                expected,
+                "{command}"
+            );
+        }
+    }
 }

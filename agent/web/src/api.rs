@@ -78,7 +78,7 @@ fn summary(view: &View<'_>) -> Value {
         "state": view.state,
         "title": view.title(),
         "for_ms": view.for_ms(),
-        "seen_by": view.report.map(|report| &report.status.host),
+        "seen_by": view.report.map(|report| &report.host),
         "age_ms": view.report.map(|report| report.age_ms(view.now)),
     })
 }
@@ -86,13 +86,13 @@ fn summary(view: &View<'_>) -> Value {
 async fn clusters(State(app): Shared, Query(filter): Query<Filter>) -> Json<Value> {
     let clusters = locked(&app.clusters);
     let all: Vec<Value> = clusters.views(&filter.name, Instant::now()).iter().map(summary).collect();
-    Json(json!({ "clusters": all, "trouble": clusters.trouble }))
+    Json(json!({ "clusters": all, "trouble": clusters.trouble.as_ref().or(clusters.left_out.as_ref()) }))
 }
 
 async fn status(State(app): Shared, Query(which): Query<Which>) -> Answer {
     about(&app, &which, |view| {
         // A program must not take an old report for the present state.
-        let status = view.report.filter(|_| view.state != view::State::Unknown).map(|report| &report.status);
+        let status = view.report.filter(|_| view.state != view::State::Unknown).map(|report| report.status());
         Ok(json!({
             "cluster": summary(view),
             "problems": view.findings,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use palisade_client::jobs::ms;
 use palisade_client::{Status, all_of};
 use palisade_core::record::{Event, Workload, WorkloadReason, WorkloadState};
 use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
@@ -25,6 +26,11 @@ pub(crate) struct Incident {
     #[serde(flatten)]
     pub(crate) account: Account,
     pub(crate) milestones: Vec<Milestone>,
+    /// The time from which the steps count. The first record may be a warning that came before it.
+    pub(crate) began: Option<String>,
+    /// When a host with a quorum decided to fence, since the last contact.
+    #[serde(skip)]
+    pub(crate) decided_ms: Option<i64>,
     /// The time of the last record, by the clock of its host.
     #[serde(skip)]
     pub(crate) last: Option<SystemTime>,
@@ -37,8 +43,22 @@ pub(crate) struct Incident {
 pub(crate) struct Milestone {
     /// Since the last contact with the lost host.
     pub(crate) at_ms: i64,
-    pub(crate) what: &'static str,
+    pub(crate) what: Phase,
     pub(crate) detail: String,
+}
+
+/// The parts of a recovery, with their names in the API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) enum Phase {
+    Lost,
+    Noticed,
+    #[serde(rename = "Proven dead")]
+    Off,
+    Isolated,
+    #[serde(rename = "Workloads back")]
+    WorkloadsBack,
+    #[serde(rename = "Clients back")]
+    ClientsBack,
 }
 
 impl Incident {
@@ -47,8 +67,12 @@ impl Incident {
         self.account.workload.as_ref().unwrap_or(&self.account.host)
     }
 
-    pub(crate) fn began(&self) -> Option<SystemTime> {
+    fn first_record(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(self.account.since.as_ref()?).ok()
+    }
+
+    pub(crate) fn reached(&self, phase: Phase) -> Option<&Milestone> {
+        self.milestones.iter().find(|one| one.what == phase)
     }
 
     /// Whether it tells of this workload, also as one of several on a host.
@@ -73,7 +97,7 @@ impl<'a> View<'a> {
     pub(crate) fn incidents(&self) -> Vec<&'a Incident> {
         let records = &self.cluster.records;
         let newest = records.incidents.get_or_init(|| {
-            let (moments, status) = (records.after(0).moments(), self.report.map(|report| &report.status));
+            let (moments, status) = (records.after(0).moments(), self.report.map(|report| report.status()));
             let planned =
                 of(incident::newest, &moments, status, INCIDENTS_MAX).into_iter().filter(|one| one.planned);
             planned.chain(of(incident::newest_unplanned, &moments, status, INCIDENTS_MAX)).collect()
@@ -98,7 +122,7 @@ impl<'a> View<'a> {
         let (subject, digits) = id.rsplit_once('-').unwrap_or_default();
         let apart = |incident: &Incident| {
             let meant = crate::time_of_digits(digits)?;
-            Some(incident.began()?.duration_since(meant).unwrap_or_else(|earlier| earlier.duration()))
+            Some(incident.first_record()?.duration_since(meant).unwrap_or_else(|earlier| earlier.duration()))
         };
         let near = self.incidents().into_iter().filter(|one| {
             one.id == id || (one.subject() == subject && apart(one).is_some_and(|apart| apart < MOVES))
@@ -137,7 +161,26 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
     let own: Vec<&Moment> = account.moments.iter().filter_map(|at| moments.get(*at)).collect();
     let time: String =
         account.since.iter().flat_map(|time| time.chars().take(19)).filter(char::is_ascii_digit).collect();
+    let recorded = || {
+        let moment_of =
+            |step: &Step| own.iter().find(|one| one.entry.host == step.by && Some(one.entry.n) == step.n);
+        account
+            .steps
+            .iter()
+            .filter(|step| step.at_ms >= 0)
+            .filter_map(move |step| Some((step.at_ms, moment_of(step)?)))
+    };
+    let began = recorded().next().and_then(|(at_ms, moment)| {
+        humantime::parse_rfc3339(&moment.entry.time)
+            .ok()?
+            .checked_sub(Duration::from_millis(at_ms.unsigned_abs()))
+    });
+    let decision = recorded().find(|(_, moment)| matches!(moment.event(), Some(Event::FenceDecided(_))));
     Incident {
+        began: began
+            .and_then(|time| crate::page::rfc3339(ms(time.duration_since(SystemTime::UNIX_EPOCH).ok()?)))
+            .or(account.since.clone()),
+        decided_ms: decision.map(|(at_ms, _)| at_ms),
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
         planned: account.cause.is_planned(),
         workloads: own
@@ -163,11 +206,12 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
     let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.who.host == *host));
     let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
     let by = |step: &Step, what| Milestone { at_ms: step.at_ms, what, detail: format!("by {}", step.by) };
-    let mut all = vec![Milestone { at_ms: 0, what: "Lost", detail: String::new() }, by(noticed, "Noticed")];
+    let mut all =
+        vec![Milestone { at_ms: 0, what: Phase::Lost, detail: String::new() }, by(noticed, Phase::Noticed)];
     all.extend(steps.find_map(|(step, event)| {
         let is_dead = matches!(&event, Event::Dead(dead) if dead.victim.host == *host);
         let is_isolated = matches!(&event, Event::Isolated(isolated) if isolated.victim.host == *host);
-        (is_dead || is_isolated).then(|| by(step, if is_dead { "Proven dead" } else { "Isolated" }))
+        (is_dead || is_isolated).then(|| by(step, if is_dead { Phase::Off } else { Phase::Isolated }))
     }));
     let runs =
         |(step, event)| if let Event::Workload(workload) = event { Some((step, workload)) } else { None };
@@ -182,7 +226,7 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
     let detail = format!("on {}", all_of(&Vec::from_iter(hosts)));
     all.extend(starts().next_back().map(|last| Milestone {
         at_ms: last.at_ms,
-        what: "Workloads back",
+        what: Phase::WorkloadsBack,
         detail,
     }));
     all.extend(clients_back(&runs, status));
@@ -209,5 +253,5 @@ fn clients_back(runs: &[(&Step, Workload)], status: Option<&Status>) -> Option<M
         at_ms = at_ms.max(place.as_ref().map(|_| time_ms));
         places.extend(place);
     }
-    Some(Milestone { at_ms: at_ms?, what: "Clients back", detail: format!("at {}", all_of(&places)) })
+    Some(Milestone { at_ms: at_ms?, what: Phase::ClientsBack, detail: format!("at {}", all_of(&places)) })
 }

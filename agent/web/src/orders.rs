@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::order::Wanted;
 use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
 use palisade_client::order::waiting::{Held, HeldState};
+use palisade_core::config::Verb;
 use serde::{Deserialize, Serialize};
 
 use crate::kept;
@@ -136,10 +137,7 @@ impl Orders {
             |order: &&mut Order| order.stage == Stage::Waiting && order.kept_by.as_deref() == Some(host);
         for order in self.all().filter(is_there).filter(|order| order.sent < asked) {
             if held.iter().all(|held| held.id != order.id) {
-                order.answer(
-                    Stage::Expired,
-                    format!("the order has expired, or the agent of {host} has restarted"),
-                );
+                order.answer(Stage::Expired, format!("the order has expired, or {host} has rebooted"));
             }
         }
         for held in held {
@@ -233,6 +231,14 @@ impl Order {
 
     /// The order in words, such as `fence b`.
     pub(crate) fn words(&self) -> String {
-        self.wanted.words()
+        words(&self.wanted)
     }
+}
+
+/// An order in words, such as `fence b`.
+pub(crate) fn words(wanted: &Wanted) -> String {
+    let own = [(Verb::Confirm, "confirm that {} is off"), (Verb::Prove, "test the restore of {}")];
+    own.iter()
+        .find(|(verb, _)| *verb == wanted.verb)
+        .map_or_else(|| wanted.words(), |(_, words)| words.replace("{}", &wanted.name))
 }

@@ -4,9 +4,12 @@
 
 mod address;
 mod ask;
+mod backups;
+mod cards;
 mod chart;
 mod cluster;
 pub(crate) mod drill;
+mod failover;
 mod fleet;
 mod host;
 mod incident;
@@ -15,8 +18,9 @@ mod login;
 mod order;
 mod parts;
 pub(crate) mod plan;
+mod protection;
 mod restore_point;
-mod tables;
+mod time;
 mod workload;
 
 use std::sync::Arc;
@@ -39,11 +43,12 @@ use crate::view::{State, View};
 use crate::{App, gate, locked};
 pub(crate) use address::Address;
 use address::escaped;
-pub(crate) use parts::rfc3339;
-use parts::{clock, prose};
+use parts::prose;
+use time::clock;
+pub(crate) use time::rfc3339;
 
 /// The addresses that need no login. None of them tells anything about a cluster.
-pub(crate) const PUBLIC: [&str; 3] = ["/login", "/page.css", "/page.js"];
+pub(crate) const PUBLIC: [&str; 4] = ["/login", "/page.css", "/page.js", "/time.js"];
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     let file = |kind: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
@@ -53,6 +58,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/workloads/{name}", get(workload::one))
         .route("/incidents", get(incident::list))
         .route("/incidents/{id}", get(incident::one))
+        .route("/backups", get(backups::list))
         .route("/drills", get(drill::list))
         .route("/drills/{number}", get(drill::one))
         .route("/plans", get(plan::list))
@@ -65,6 +71,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/logout", post(login::log_out))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("../assets/page.css")))
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("../assets/page.js")))
+        .route("/time.js", file("text/javascript; charset=utf-8", include_str!("../assets/time.js")))
 }
 
 /// One request of a browser that has logged in.
@@ -96,10 +103,11 @@ impl FromRequestParts<Arc<App>> for Visit {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tab {
-    Now,
+    Overview,
     /// A host or a workload.
     Part,
     Incidents,
+    Backups,
     Drills,
     Plans,
     Orders,
@@ -132,24 +140,24 @@ impl Visit {
         let view = clusters.view(self.cluster.as_deref(), Instant::now())?;
         let (title, main) = content(&view, clusters.trouble.as_deref())?;
         let tabs = [
-            (Tab::Now, "/", "Now"),
+            (Tab::Overview, "/", "Overview"),
             (Tab::Incidents, "/incidents", "Incidents"),
+            (Tab::Backups, "/backups", "Backups"),
             (Tab::Drills, "/drills", "Drills"),
             (Tab::Plans, "/plans", "Plans"),
-            (Tab::Orders, "/orders", "Orders"),
+            (Tab::Orders, "/orders", "Actions"),
         ];
         let top = html! {
             @if self.app.source.is_fleet() { a href=(self.address.to("/")) { "All clusters" } " " span.quiet { "/" } " " }
-            strong { (view.name) }
+            strong { @if !self.app.source.is_fleet() { "Palisade · " } (view.name) }
             nav aria-label=(view.name) {
                 @for (each, path, name) in tabs { a href=(self.link(path)) aria-current=[(each == tab).then_some("page")] { (name) } }
             }
             span.quiet {
                 @if let Some(report) = view.report {
-                    @let quorum = if report.status.quorate { "a" } else { "no" };
-                    @if view.state == State::Unknown { "last seen by host " (report.status.host) }
-                    @else { "seen by host " (report.status.host) ", which has " (quorum) " quorum," }
-                    " at " time { (clock(report.age_ms(view.now))) " UTC" }
+                    @if view.state == State::Unknown { "last seen by host " (report.host) }
+                    @else { "seen by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
+                    " · " (clock(report.age_ms(view.now)))
                 }
             }
         };
@@ -173,20 +181,24 @@ impl Visit {
     }
 
     fn may_give(&self, verb: Verb) -> bool {
-        self.visitor.role.may_give(verb) && verb.reach >= self.app.source.reach()
+        self.visitor.role.may_give(verb) && self.app.source.can_give(verb)
     }
 
     /// A link to the page that asks before an order, if the visitor may give it. `about` is a name, and may go on with the query.
     fn order_link(&self, verb: Verb, about: &str, words: &str) -> Markup {
-        html! { @if self.may_give(verb) { a href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
+        html! { @if self.may_give(verb) { a.danger[[Verb::Confirm, Verb::Fence].contains(&verb)] href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
     }
 
     fn actions(&self, all: &[Action]) -> Markup {
+        html! { p.act.offers { (self.buttons(all)) } }
+    }
+
+    fn buttons(&self, all: &[Action]) -> Markup {
         let about = |Action { about, to, .. }: &Action| match to.is_empty() {
             true => escaped(about),
             false => format!("{}&to={}", escaped(about), escaped(to)),
         };
-        html! { p.act.offers { @for action in all { (self.order_link(action.verb, &about(action), &action.words)) } } }
+        html! { @for action in all { (self.order_link(action.verb, &about(action), &action.words)) } }
     }
 
     fn body(&self, page: &Page, is_live: bool) -> Markup {
@@ -218,6 +230,7 @@ fn document(address: &Address, title: &str, body: &Markup, is_live: bool) -> Res
                 title { (title) }
                 link rel="icon" href="data:,";
                 link rel="stylesheet" href=(address.to("/page.css"));
+                script src=(address.to("/time.js")) defer {}
                 @if is_live {
                     script src=(address.to("/page.js")) defer {}
                     noscript { meta http-equiv="refresh" content="10"; }

@@ -50,6 +50,10 @@ impl Records {
         self.incidents.take();
     }
 
+    pub(crate) fn forget_all(&mut self) {
+        *self = Self { arrived: self.arrived, ..Self::default() };
+    }
+
     pub(crate) fn arrived(&self) -> u64 {
         self.arrived
     }

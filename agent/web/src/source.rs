@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use palisade_broker::Settings;
-use palisade_core::config::Telemetry;
+use palisade_client::tokens::Role;
 use palisade_core::config::order::Reach;
+use palisade_core::config::{Telemetry, Verb};
 use tokio::sync::mpsc;
 
 use crate::App;
@@ -39,9 +40,9 @@ impl Source {
         Ok((Self::Broker(orders), Reader::Broker(Box::new(broker::settings(telemetry)?), outbox)))
     }
 
-    /// How far an order has to reach from here.
-    pub(crate) fn reach(&self) -> Reach {
-        if self.is_fleet() { Reach::Broker } else { Reach::Page }
+    /// Whether this order can be given from here, by any role.
+    pub(crate) fn can_give(&self, verb: Verb) -> bool {
+        if self.is_fleet() { verb.reach == Reach::Broker } else { Role::needed_for(verb).is_some() }
     }
 
     pub(crate) fn is_fleet(&self) -> bool {

@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use crate::certificate::Identity;
-use crate::clusters::Report;
+use crate::report::Report;
 use crate::source::Source;
 use crate::{App, locked};
 
@@ -163,20 +163,17 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
 fn copies_and_backups_are_shown() {
     palisade_testing::run(async {
         let server = Server::with(palisade_testing::status()).await;
-        let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
+        let page = server.ask("GET /workloads/db", &[&server.log_in("viewer").await], "").await.text;
         let words = |table: &str| {
             let rows =
                 between(between(&page, &format!("aria-label=\"{table}\""), "</table>"), "<tbody", "</tbody>");
             let texts = rows.split('<').filter_map(|part| Some(part.split_once('>')?.1.trim()));
-            texts
-                .filter(|text| !text.is_empty() && !text.ends_with(" s ago") && *text != "now")
-                .collect::<Vec<_>>()
-                .join("|")
+            texts.filter(|text| !text.is_empty()).collect::<Vec<_>>().join("|")
         };
-        assert_eq!(words("Data copies"), "db|primary on a|yes|db|standby on c|no|3 MiB");
+        assert_eq!(words("Replication"), "a|primary|c|not in sync|3 MiB");
         assert_eq!(
             words("Backups"),
-            "db|24 h ago|48.3 s|alarm|old backups were not deleted: the repository is locked by process 812 on c|60 min ago"
+            "db|db|60 min ago|24 h ago|48.3 s|alarm|old backups were not deleted: the repository is locked by process 812 on c"
         );
         let answer = server.ask("GET /v1/backups", &[VIEWER], "").await.text;
         assert!(answer.contains(r#""name":"db""#) && answer.contains(r#""recovery_ms":48300"#), "{answer}");

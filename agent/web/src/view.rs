@@ -13,9 +13,11 @@ use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
 
-use crate::clusters::{Cluster, Problems, Report};
+use crate::clusters::Cluster;
 use crate::incidents::Incident;
+use crate::load::Load;
 use crate::refusal::{Reason, Refusal};
+use crate::report::{Problems, Report};
 
 /// The worst comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -78,7 +80,12 @@ impl Part<'_> {
         let has_topic = |problem: &Problem| match &problem.topic {
             Topic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
             Topic::Missing(host) => self.has([host], None),
-            Topic::Alarm(_, about) if about.host.is_some() => self.has(&about.host, about.workload.as_ref()),
+            Topic::Alarm(_, about) if let Some(host) = &about.host => {
+                // Hosts that say the same, each about itself, share one finding.
+                let is_shared = !problem.planned && reported_by.contains(&host.as_str());
+                self.has([host], about.workload.as_ref())
+                    || matches!(self, Self::Host(name) if is_shared && reported_by.contains(&name))
+            }
             Topic::Alarm(_, about) if self.has(None, about.workload.as_ref()) => true,
             Topic::Alarm(..) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => {
                 matches!(self, Self::Host(name) if !problem.planned && reported_by.contains(&name))
@@ -98,7 +105,7 @@ impl Part<'_> {
     }
 
     pub(crate) fn has_backup(self, backup: &Backup<'_>) -> bool {
-        self.has([&backup.report.status.host], backup.save.workload.as_ref())
+        self.has([&backup.report.host], backup.save.workload.as_ref())
     }
 }
 
@@ -114,14 +121,13 @@ pub(crate) struct Backup<'a> {
 
 impl<'a> View<'a> {
     pub(crate) fn of(name: &'a str, cluster: &'a Cluster, now: Instant) -> Self {
-        let last = cluster.reports.values().min_by_key(|report| report.age(now));
+        let last = cluster.reports.values().map(Box::as_ref).min_by_key(|report| report.age(now));
         let (findings, down) = Default::default();
         let mut view = Self { name, cluster, now, state: State::Unknown, report: last, findings, down };
         let Some(report) = view.best_report() else { return view };
         view.report = Some(report);
         view.add(report, &report.of_cluster);
-        let status = &report.status;
-        for member in status.view.iter().filter(|member| status.quorate && **member != status.host) {
+        for member in report.view.iter().filter(|member| report.is_quorate && **member != report.host) {
             match view.fresh(member) {
                 Some(own) => view.add(own, &own.of_host),
                 None => view.add_silence(member),
@@ -134,35 +140,36 @@ impl<'a> View<'a> {
 
     /// The report of this host, unless it is too old.
     pub(crate) fn fresh(&self, host: &str) -> Option<&'a Report> {
-        self.cluster.reports.get(host).filter(|report| report.is_fresh(self.now))
+        self.cluster.reports.get(host).map(Box::as_ref).filter(|report| report.is_fresh(self.now))
+    }
+
+    /// The load of this host, unless it is too old.
+    pub(crate) fn load(&self, host: &str) -> Option<&'a Load> {
+        self.cluster.loads.get(host).filter(|load| load.is_fresh(self.now))
     }
 
     /// The newest report of a host with a quorum, because an older one may be the last word of a dead host. The coordinator knows more about
     /// a fence, so its report counts if it agrees.
     fn best_report(&self) -> Option<&'a Report> {
         let now = self.now;
-        let fresh = || self.cluster.reports.values().filter(move |report| report.is_fresh(now));
-        let lost_quorum_ms = |report: &Report| {
-            let status = &report.status;
-            let lost = status.no_quorum_for_ms.filter(|_| status.admitted && !status.quorate)?;
-            Some(lost.saturating_add(report.age_ms(now)))
-        };
+        let fresh =
+            || self.cluster.reports.values().map(Box::as_ref).filter(move |report| report.is_fresh(now));
+        let lost_quorum_ms =
+            |report: &Report| Some(report.lost_quorum_ms?.saturating_add(report.age_ms(now)));
         // If a member has lost its quorum, earlier reports of a quorum say nothing about the present.
         let last_loss_ms = fresh().filter_map(lost_quorum_ms).min().unwrap_or(u64::MAX);
-        let has_quorum = |report: &&Report| report.status.quorate && report.age_ms(now) < last_loss_ms;
+        let has_quorum = |report: &&Report| report.is_quorate && report.age_ms(now) < last_loss_ms;
         let Some(newest) = fresh().filter(has_quorum).min_by_key(|report| report.age(now)) else {
-            return fresh().find(|report| !report.status.quorate);
+            return fresh().find(|report| !report.is_quorate);
         };
-        let coordinator =
-            newest.status.coordinator.as_ref().and_then(|host| self.fresh(host)).filter(has_quorum);
-        let agrees = |other: &&Report| {
-            other.of_cluster.down == newest.of_cluster.down && other.status.view == newest.status.view
-        };
+        let coordinator = newest.coordinator.as_ref().and_then(|host| self.fresh(host)).filter(has_quorum);
+        let agrees =
+            |other: &&Report| other.of_cluster.down == newest.of_cluster.down && other.view == newest.view;
         coordinator.filter(agrees).or(Some(newest))
     }
 
     fn add(&mut self, report: &'a Report, problems: &'a Problems) {
-        let host = report.status.host.as_str();
+        let host = report.host.as_str();
         for (state, problem) in &problems.all {
             match self.findings.iter_mut().find(|known| known.problem.what == problem.what) {
                 Some(known) => known.reported_by.push(host),
@@ -219,16 +226,16 @@ impl<'a> View<'a> {
 
     /// The heads of the notes in the report that counts.
     pub(crate) fn heads(&self) -> &'a [NoteHead] {
-        self.report.map_or(&[], |report| &report.status.notes)
+        self.report.map_or(&[], |report| &report.status().notes)
     }
 
     pub(crate) fn host(&self, name: &str) -> Result<(&'a Report, &'a HostStatus), Refusal> {
-        let found = self.report.and_then(|report| Some((report, report.status.host_named(name)?)));
+        let found = self.report.and_then(|report| Some((report, report.status().host_named(name)?)));
         found.ok_or_else(|| Reason::NotFound.because(format!("{} has no host `{name}`", self.name)))
     }
 
     pub(crate) fn workload(&self, name: &str) -> Result<(&'a Report, &'a WorkloadStatus), Refusal> {
-        let found = self.report.and_then(|report| Some((report, report.status.workload_named(name)?)));
+        let found = self.report.and_then(|report| Some((report, report.status().workload_named(name)?)));
         found.ok_or_else(|| Reason::NotFound.because(format!("{} has no workload `{name}`", self.name)))
     }
 
@@ -252,8 +259,8 @@ impl<'a> View<'a> {
     pub(crate) fn with_copies(&self, status: &Status) -> Status {
         let mut all = status.clone();
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
-            all.add_copies_of(&report.status);
-            all.add_guests_of(&report.status);
+            all.add_copies_of(report.status());
+            all.add_guests_of(report.status());
         }
         all
     }
@@ -263,12 +270,12 @@ impl<'a> View<'a> {
         let prefix = BackupTask::Save.job("");
         let mut all = Vec::new();
         for report in self.cluster.reports.values() {
-            for save in &report.status.jobs {
+            for save in &report.status().jobs {
                 let Some(name) = save.name.strip_prefix(&prefix) else { continue };
-                let prove = report.status.jobs.iter().find(|job| job.name == BackupTask::Prove.job(name));
-                let workload = save.workload.as_ref().and_then(|name| report.status.workload_named(name));
-                let is_here = workload
-                    .map_or(save.not_here.is_none(), |one| one.runs_on() == Some(&report.status.host));
+                let prove = report.status().jobs.iter().find(|job| job.name == BackupTask::Prove.job(name));
+                let workload = save.workload.as_ref().and_then(|name| report.status().workload_named(name));
+                let is_here =
+                    workload.map_or(save.not_here.is_none(), |one| one.runs_on() == Some(&report.host));
                 all.push(Backup { name, report, save, prove, is_here });
             }
         }

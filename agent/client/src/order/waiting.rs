@@ -1,4 +1,4 @@
-//! Orders that wait for a second operator. The agent that has checked the first token keeps the order in its memory, and the page of every
+//! Orders that wait for a second operator. The agent that has checked the first token keeps the order until its host reboots, and the page of every
 //! host can read, approve or withdraw it.
 //!
 //! Decides: whether a change of such an order counts (SAFE-7). Never: reads a clock, or checks a token.
@@ -84,9 +84,10 @@ pub enum Change {
 }
 
 /// The orders that one agent keeps. Times are in ms, by a clock that is never set.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct WaitingOrders(Vec<WaitingOrder>);
 
+#[derive(Clone, Serialize, Deserialize)]
 struct WaitingOrder {
     held: Held,
     given_ms: u64,

@@ -212,17 +212,17 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     missing.chain(ailing.map(|what| Problem::named("hosts", what))).collect()
 }
 
-fn policy(policy: Policy) -> &'static str {
+fn consequence(policy: Policy) -> &'static str {
     match policy {
-        Policy::Report => "report",
-        Policy::Drain => "drain",
-        Policy::Fence => "reboot this host",
+        Policy::Report => "",
+        Policy::Drain => ". A failure of this probe drains the host",
+        Policy::Fence => ". A failure of this probe reboots the host",
     }
 }
 
 /// The sentence about a failing probe of this host. A verdict changes only after several looks, so the last look may already be better.
 pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
-    let (level, why) = (unhealthy.level.name(), &unhealthy.why);
+    let why = &unhealthy.why;
     // An agent of an earlier version does not tell the last look.
     let found = match (unhealthy.verdict, unhealthy.last.unwrap_or(unhealthy.verdict)) {
         (verdict, Grade::Healthy) if why.is_empty() => format!("{verdict}, but healthy at the last check"),
@@ -232,5 +232,5 @@ pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
         (verdict, last) if verdict == last => format!("{verdict}, {why}"),
         (verdict, last) => format!("{verdict}, and {last} at the last check: {why}"),
     };
-    format!("probe {} ({level}, on failure: {}): {found}", unhealthy.probe, policy(unhealthy.policy))
+    format!("probe {}: {found}{}", unhealthy.probe, consequence(unhealthy.policy))
 }

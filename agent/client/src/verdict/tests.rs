@@ -240,6 +240,6 @@ fn a_failing_look_is_never_called_healthy() {
         ),
     ] {
         let told = words(verdict, last, why);
-        assert_eq!(told, format!("probe gate (l2, on failure: drain): {expected}"));
+        assert_eq!(told, format!("probe gate: {expected}. A failure of this probe drains the host"));
     }
 }

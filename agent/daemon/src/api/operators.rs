@@ -4,10 +4,9 @@ use std::time::SystemTime;
 
 use hyper::StatusCode;
 use palisade_client::order::operators_needed;
-use palisade_client::tokens::Tokens;
+use palisade_client::tokens::{Role, Tokens};
 use palisade_client::{NEEDS_OPERATOR, RestorePoint, all_of};
 use palisade_core::config::Verb;
-use palisade_core::config::order::Reach;
 
 use super::Caller;
 use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
@@ -55,7 +54,7 @@ pub(super) fn operators(
     now: SystemTime,
 ) -> Result<String, Refusal> {
     let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
-    if verb.reach < Reach::Page {
+    if Role::needed_for(verb).is_none() {
         return Err(forbidden(format!("only root on a host may give the order `{}`", verb.name)));
     }
     let mut names: Vec<&str> = Vec::new();
@@ -85,7 +84,7 @@ pub(super) fn operators(
 mod tests {
     use std::time::Duration;
 
-    use palisade_client::tokens::{Role, Token, hash};
+    use palisade_client::tokens::{Token, hash};
 
     use super::*;
 
@@ -96,6 +95,7 @@ mod tests {
         let tokens = vec![
             token("anna", Role::Operate, 101),
             token("bert", Role::Operate, u64::MAX),
+            token("admin", Role::Admin, 101),
             token("viewer", Role::View, 101),
             token("driller", Role::Drill, 101),
             token("old", Role::Operate, 100),
@@ -117,6 +117,9 @@ mod tests {
             (&["old"], Verb::Fence, 1, Err(403)),
             (&[&*hash("anna")], Verb::Fence, 1, Err(403)),
             (&["anna", "bert"], Verb::Confirm, 1, Err(403)),
+            (&["admin"], Verb::Confirm, 1, Ok("admin")),
+            (&["admin"], Verb::Fence, 2, Err(428)),
+            (&["admin"], Verb::AcceptLoss, 1, Err(403)),
             (&["anna", "bert"], Verb::AcceptLoss, 1, Err(403)),
         ] {
             let secrets: Vec<String> = secrets.iter().map(|secret| (*secret).to_owned()).collect();

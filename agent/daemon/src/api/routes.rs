@@ -9,6 +9,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
+use palisade_client::inventory::{INVENTORY, Inventory, USAGE};
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{NOTE_MAX, NOTES};
 use palisade_client::order::is_name;
@@ -47,8 +48,10 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may use. Beside these, it may pass on orders, change those that wait, and read and store notes.
-const BETWEEN_HOSTS: [&str; 13] =
-    [PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER];
+const BETWEEN_HOSTS: [&str; 14] = [
+    PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER,
+    USAGE,
+];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
 
@@ -107,6 +110,10 @@ impl Shared {
             notes: None,
             devices: None,
         }
+    }
+
+    pub(crate) fn with_stored_orders(self) -> Self {
+        Self { waiting: Mutex::new(waiting::load().unwrap_or_default()), ..self }
     }
 
     pub(crate) fn with_notes(self, notes: Notes) -> Self {
@@ -182,7 +189,10 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let allowed = match path.as_str() {
         _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
         PUSH => Method::POST,
-        path if is_between_hosts || path == PLANS || path == OUTLOOK || is_for_monitoring(path) => {
+        path if is_between_hosts
+            || [PLANS, OUTLOOK, INVENTORY].contains(&path)
+            || is_for_monitoring(path) =>
+        {
             Method::GET
         }
         RELOAD => Method::POST,
@@ -241,6 +251,10 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         WAITING => Ok(waiting::list(shared)),
         NOTES => notes::list(shared).await,
         PLANS => Ok(json(StatusCode::OK, &plans(shared))),
+        USAGE => Ok(json(StatusCode::OK, &shared.health.usage())),
+        INVENTORY => {
+            Ok(json(StatusCode::OK, &shared.peers.membership().map(|here| Inventory::from(&*here.cluster))))
+        }
         LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
         SAVING => match jobs::saving() {
             Ok(backups) => Ok(json(StatusCode::OK, &backups)),

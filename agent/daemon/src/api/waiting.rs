@@ -8,12 +8,39 @@ use http_body_util::BodyExt as _;
 use hyper::{Request, StatusCode};
 use palisade_client::order::is_name;
 use palisade_client::order::waiting::{Act, Change, Held, WAITING, WaitingOrders, WaitingRequest};
+use palisade_client::tokens::Role;
 use palisade_client::{Outcome, all_of};
 
 use super::orders::{self, BODY_MAX};
 use super::routes::{AnyBody, ErrorBody, Refusal, Reply, Shared, body_of, is_root, json};
 use super::{Caller, forward, operators};
-use crate::identity::boottime_ms;
+use crate::identity::{boot_id, boottime_ms};
+use crate::state_file::StateFile;
+
+const FILE: &str = "/run/palisade/waiting-orders";
+
+fn file() -> Result<StateFile, String> {
+    Ok(StateFile::new(FILE.as_ref(), &boot_id().map_err(|error| error.to_string())?))
+}
+
+/// The orders that the previous process of this boot has left.
+pub(super) fn load() -> Option<WaitingOrders> {
+    serde_json::from_slice(&file().ok()?.load().ok()??).ok()
+}
+
+/// SAFE-7: a change counts only once it is stored, so that no restart lets an order be approved twice.
+fn store(
+    shared: &Shared,
+    change: impl FnOnce(&mut WaitingOrders) -> Result<Held, String>,
+) -> Result<Held, String> {
+    let mut kept = kept(shared);
+    let mut changed = kept.clone();
+    let held = change(&mut changed)?;
+    let bytes = serde_json::to_vec(&changed).map_err(|error| error.to_string())?;
+    file()?.save(&bytes).map_err(|error| format!("{FILE}: {error}"))?;
+    *kept = changed;
+    Ok(held)
+}
 
 fn kept(shared: &Shared) -> MutexGuard<'_, WaitingOrders> {
     shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
@@ -46,18 +73,21 @@ pub(super) async fn change(
     }
     let (tokens, now, at) = (operators::read_tokens(shared).await?, SystemTime::now(), at.as_deref());
     let token = tokens.holder(&secret, now).map_err(|why| Refusal(StatusCode::FORBIDDEN, why.to_string()))?;
+    // Hosts of the previous release know no higher role, and no order that waits needs one.
+    let role = token.role.min(Role::Operate);
     let held = match act {
         Act::Hold(wanted) => {
             let wanted = wanted.checked().map_err(bad)?;
             operators::operators(&tokens, &[secret], wanted.verb, 1, now)?;
-            kept(shared).hold(&id, wanted, (&token.name, &token.sha256), boottime_ms()).map_err(conflict)?
+            store(shared, |all| all.hold(&id, wanted, (&token.name, &token.sha256), boottime_ms()))
+                .map_err(conflict)?
         }
         Act::Withdraw | Act::Tell(_) => {
-            tell(at, &id, Change::Withdrawn(token.name.clone(), token.role), shared).await?
+            tell(at, &id, Change::Withdrawn(token.name.clone(), role), shared).await?
         }
         Act::Approve => {
             let Held { wanted, by, .. } =
-                tell(at, &id, Change::Approved(token.name.clone(), token.role), shared).await?;
+                tell(at, &id, Change::Approved(token.name.clone(), role), shared).await?;
             let by = Caller { uid: 0, operators: Some(all_of(&by).into()), ..caller };
             let answer = orders::carry_out(wanted.verb, wanted.body(), false, by, None, shared).await?;
             let outcome: Outcome = read(answer).await?;
@@ -84,7 +114,7 @@ async fn tell(at: Option<&str>, id: &str, change: Change, shared: &Shared) -> Re
     let is_valid = |sha256: &str| {
         tokens.iter().any(|token| token.sha256 == sha256 && token.expires() > SystemTime::now())
     };
-    kept(shared).change(id, change, is_valid, boottime_ms()).map_err(conflict)
+    store(shared, |all| all.change(id, change, is_valid, boottime_ms())).map_err(conflict)
 }
 
 async fn read<T: serde::de::DeserializeOwned>(answer: Reply) -> Result<T, Refusal> {

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
+use palisade_client::inventory::Used;
 use palisade_core::health::Capacity;
 use sysinfo::{Components, MemoryRefreshKind, System};
 
@@ -32,7 +33,7 @@ fn look(disks: &[PathBuf]) -> Capacity {
     let disks = disks.iter().filter_map(|disk| Some((disk.display().to_string(), taken(disk)?)));
     Capacity {
         load_permille: load,
-        memory_permille: memory(),
+        memory_permille: memory().and_then(|Used { used, total }| permille(used, total)),
         pressure_permille: pressure.collect(),
         disk_permille: disks.collect(),
         temperature_millicelsius: temperatures(),
@@ -40,12 +41,11 @@ fn look(disks: &[PathBuf]) -> Capacity {
     }
 }
 
-fn memory() -> Option<u32> {
+pub(super) fn memory() -> Option<Used> {
     let mut system = System::new().ok()?;
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     let total = system.total_memory();
-    let taken = total.saturating_sub(system.available_memory());
-    permille(taken, total)
+    Some(Used { used: total.saturating_sub(system.available_memory()), total })
 }
 
 /// `some avg60` of a pressure stall file (Documentation/accounting/psi.rst).

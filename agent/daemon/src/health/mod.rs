@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use palisade_client::inventory::{Usage, Used};
 use palisade_core::Input;
 use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
@@ -63,6 +64,16 @@ impl Health {
     /// Locks the states. The caller must drop the guard at once.
     pub(crate) fn board(&self) -> MutexGuard<'_, Board> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Processor and memory now, and the last results of the probes. It waits for no disk.
+    pub(crate) fn usage(&self) -> Usage {
+        let processor =
+            std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Used::of_processors(&stat));
+        let (memory, board) = (capacity::memory(), self.board());
+        let values = board.values().map(|(name, value)| (name.to_owned(), value)).collect();
+        let probes = board.levels(Self::now()).into_iter().flat_map(|level| level.probes).collect();
+        Usage { processor, memory, values, probes }
     }
 
     /// The clock by which the states are timed.

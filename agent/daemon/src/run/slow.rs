@@ -200,7 +200,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports));
         let shared =
             api::Shared::new(counters.clone(), health.clone(), requests.clone(), journal_dir.to_owned());
-        let shared = shared.with_devices(for_peers, peers);
+        let shared = shared.with_devices(for_peers, peers).with_stored_orders();
         let shared = Arc::new(shared.with_notes(Notes::new(Path::new(super::start::NOTES_DIR), note_heads)));
         tokio::spawn(api::notes::load(Arc::clone(&shared)));
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use palisade_client::backups::{LEDGER, Listed};
+use palisade_client::backups::{LEDGER, Listed, Listing};
 use palisade_client::format;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
@@ -24,8 +24,6 @@ const NOTES_DIR: &str = "/var/lib/palisade/notes";
 const TIMES_MAX: usize = 53;
 /// The most noted backups of a tool that cannot name the cluster. Further ones are kept.
 const CLAIMED_MAX: usize = 2000;
-/// The most backups that the page offers to restore.
-const LISTED_MAX: usize = 100;
 /// The most machines that the cluster remembers having had.
 const MACHINES_MAX: usize = 256;
 
@@ -38,7 +36,7 @@ pub(super) struct Ledger {
     series: BTreeMap<String, Series>,
     /// The last runs of the jobs that follow the workload, by their names.
     jobs: BTreeMap<String, JobRecord>,
-    /// See [`palisade_client::backups::Listing`].
+    /// See [`Listing`].
     listed: BTreeMap<String, Vec<Listed>>,
     /// Why the note cannot be read, if a later release has written it.
     #[serde(skip)]
@@ -229,7 +227,7 @@ impl Ledger {
             proven: one.proven,
         };
         self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.place == *known));
-        self.listed.insert(place.to_owned(), usable.take(LISTED_MAX).map(listed).collect());
+        self.listed.insert(place.to_owned(), usable.take(Listing::MAX).map(listed).collect());
     }
 
     /// The newest proof of a backup counts.

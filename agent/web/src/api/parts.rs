@@ -13,9 +13,9 @@ use crate::view::{self, Part, View};
 pub(super) async fn host(State(app): Shared, Path(name): Path<String>, Query(which): Query<Which>) -> Answer {
     about(&app, &which, |view| {
         let (report, host) = view.host(&name)?;
-        let runs = report.status.workloads.iter().filter(|one| one.runs_on() == Some(&name));
+        let runs = report.status().workloads.iter().filter(|one| one.runs_on() == Some(&name));
         let own = json!({ "host": present(view, host), "runs": present(view, runs.map(|one| &one.name).collect::<Vec<_>>()) });
-        Ok(with_common(own, view, Part::Host(&name), actions::of_host(host), &app.source))
+        Ok(with_common(own, view, Part::Host(&name), actions::of_host(view, host), &app.source))
     })
 }
 
@@ -31,10 +31,10 @@ pub(super) async fn workload(
             (format!("days_{days}"), json!(Availability::of(&past, now_ms - days * DAY_MS, now_ms)))
         });
         let own = json!({
-            "workload": present(view, view.with_copies(&report.status).workload_named(&name)),
+            "workload": present(view, view.with_copies(report.status()).workload_named(&name)),
             "outages": past.outages,
             "availability": Value::Object(periods.into_iter().collect()),
-            "unread_journals": view.cluster.history.unread(&report.status),
+            "unread_journals": view.cluster.history.unread(report.status()),
         });
         Ok(with_common(own, view, Part::Workload(&name), actions::of_workload(workload), &app.source))
     })
@@ -55,7 +55,7 @@ fn with_common(
     let actions = actions
         .into_iter()
         .chain(actions::of_backups(view, part))
-        .filter(|action| action.verb.reach >= source.reach());
+        .filter(|action| source.can_give(action.verb));
     let incidents = view.incidents().into_iter().filter(|one| part.has_incident(one));
     let common = [
         ("cluster", summary(view)),
@@ -75,7 +75,7 @@ pub(super) fn backups(view: &View<'_>, part: Part<'_>) -> Value {
     all.map(|backup| {
         json!({
             "name": backup.name,
-            "host": backup.report.status.host,
+            "host": backup.report.host,
             "fresh": backup.report.is_fresh(view.now),
             "age_ms": backup.report.age_ms(view.now),
             "backup": backup.save,

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 use palisade_client::effect::Progress;
 use palisade_client::notes::NoteHead;
 use palisade_client::{routes, span};
-use palisade_core::record::Event;
+use palisade_core::record::{Dead, Event};
+use palisade_journal::incident::Moment;
 
 use super::result::Reading;
 use super::{Before, Ending, Order, OrderStep, Stage};
@@ -120,6 +121,17 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
     moments.dedup_by(|next, first| {
         next.entry.event == first.entry.event && matches!(next.event(), Some(Event::Job(_)))
     });
-    let lines = moments.into_iter().take(STEPS_MAX).map(|moment| moment.entry);
-    lines.map(|line| OrderStep { text: line.sentence(), time: line.time, host: line.host }).collect()
+    let step = |moment: Moment| OrderStep {
+        text: sentence(&moment),
+        time: moment.entry.time,
+        host: moment.entry.host,
+    };
+    moments.into_iter().take(STEPS_MAX).map(step).collect()
+}
+
+fn sentence(moment: &Moment) -> String {
+    match moment.event().and_then(Event::of_kind::<Dead>) {
+        Some(Dead { victim, evidence, .. }) => format!("{} is out of the cluster: {evidence}", victim.host),
+        None => moment.entry.sentence(),
+    }
 }

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use palisade_client::order::Wanted;
 use palisade_client::order::signed::{Written, split};
 use palisade_client::order::waiting::{Act, Held, WaitingRequest};
+use palisade_client::order::{Wanted, one_line};
 use palisade_client::plans::Question;
 use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::statement::{NO_LIFE, Statement};
 use palisade_client::time::point;
 use palisade_client::{OrderBody, Outcome};
 use palisade_core::config::Verb;
@@ -35,6 +36,8 @@ pub(crate) struct NewOrder {
     pub(crate) question: Option<Question>,
     pub(crate) reason: String,
     pub(crate) signed: String,
+    /// What the operator has checked before confirming that a host is off.
+    pub(crate) checked: String,
 }
 
 fn not_valid(why: impl Into<String>) -> Refusal {
@@ -43,9 +46,9 @@ fn not_valid(why: impl Into<String>) -> Refusal {
 
 /// The order of this name, if this server can give it.
 pub(crate) fn verb(app: &App, name: &str) -> Result<Verb, Refusal> {
-    let known = Verb::within(app.source.reach());
-    known.iter().find(|(known, _)| *known == name).map(|(_, verb)| *verb).ok_or_else(|| {
-        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+    let known = || Verb::ALL.iter().copied().filter(|verb| app.source.can_give(*verb));
+    known().find(|verb| verb.name == name).ok_or_else(|| {
+        let known: Vec<&str> = known().map(|verb| verb.name).collect();
         not_valid(format!("`order` must be one of {}", known.join(", ")))
     })
 }
@@ -63,7 +66,7 @@ pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Want
         match all.iter().filter(|backup| backup.name == name).collect::<Vec<_>>().as_slice() {
             // The agent says what is wrong with the name.
             [] => {}
-            [one] => to.clone_from(&one.report.status.host),
+            [one] => to.clone_from(&one.report.host),
             _ => {
                 return Err(not_valid(format!(
                     "each host makes the backup {name} by itself. Name one in `to`"
@@ -87,10 +90,15 @@ pub(crate) async fn give(
             "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
-            let order = begin(app, visitor, None, wanted(app, visitor, new)?, key)?;
+            let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
+            let statement =
+                (wanted.verb == Verb::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
+            let order = begin(app, visitor, None, wanted, key)?;
             let id = order.id.clone();
             // A task of its own notes the answer also if the visitor has gone.
-            drop(tokio::spawn(send(Arc::clone(app), socket.clone(), order, visitor.clone())).await);
+            drop(
+                tokio::spawn(send(Arc::clone(app), socket.clone(), order, statement, visitor.clone())).await,
+            );
             Ok(id)
         }
         Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
@@ -125,6 +133,17 @@ pub(crate) async fn give(
             Ok(order.id)
         }
     }
+}
+
+/// SAFE-7: the agent accepts it only for the life of the host that this server has shown.
+fn statement(app: &App, Wanted { name, reason, .. }: &Wanted, checked: &str) -> Result<String, Refusal> {
+    let checked =
+        one_line(checked).map_err(|_| not_valid("`checked` must say in one line what you have checked"))?;
+    let clusters = locked(&app.clusters);
+    let view = clusters.view(None, Instant::now())?;
+    let life = view.host(name)?.1.incarnation.clone().unwrap_or_else(|| NO_LIFE.to_owned());
+    let (cluster, host, reason) = (view.name.to_owned(), name.clone(), reason.clone());
+    Ok(Statement { cluster, host, life, checked, reason, time: SystemTime::now() }.text())
 }
 
 /// A second operator agrees to an order that waits.
@@ -192,17 +211,26 @@ fn begin(
 pub(super) fn request<T>(
     route: fn(Verb, &OrderBody) -> Request<T>,
     wanted: &Wanted,
+    statement: Option<String>,
     visitor: &Visitor,
 ) -> Request<T> {
-    let mut body = wanted.body();
+    let mut body = OrderBody { statement, ..wanted.body() };
     body.tokens.push(visitor.token.as_str().to_owned());
     let request = route(wanted.verb, &body);
     body.tokens.zeroize();
     request
 }
 
-async fn send(app: Arc<App>, socket: PathBuf, Order { id, wanted, .. }: Order, visitor: Visitor) {
-    let (stage, message) = match agent::send(&socket, request(routes::order, &wanted, &visitor)).await {
+async fn send(
+    app: Arc<App>,
+    socket: PathBuf,
+    Order { id, wanted, .. }: Order,
+    statement: Option<String>,
+    visitor: Visitor,
+) {
+    let (stage, message) = match agent::send(&socket, request(routes::order, &wanted, statement, &visitor))
+        .await
+    {
         Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
         Ok(refused) => (Stage::Rejected, refused.message()),
         Err(error) if error.needs_operator() => {

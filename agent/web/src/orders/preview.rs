@@ -1,12 +1,14 @@
 //! What an order would do, for the operator who is about to give or approve it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use palisade_client::RestorePoint;
+use palisade_client::backups::Listing;
 use palisade_client::forecast::Going;
 use palisade_client::order::Wanted;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::routes;
-use palisade_client::status::{Departure, Prediction, Status, WorkloadStatus, one_of};
+use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, one_of};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
 use serde::Serialize;
@@ -18,6 +20,8 @@ use crate::source::{Source, agent};
 use crate::view::{Part, View};
 use crate::{App, locked};
 
+const UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
+
 /// Each entry is a sentence. Commands stand in backticks.
 #[derive(Default, Serialize)]
 pub(crate) struct Preview {
@@ -27,11 +31,36 @@ pub(crate) struct Preview {
     pub(crate) losses: Vec<String>,
     /// What happens.
     pub(crate) consequences: Vec<String>,
+    /// Why it cannot work.
+    pub(crate) obstacle: Option<String>,
+    /// The life of the host that is to be powered off, or confirmed off. After a reboot, the operator has to look again.
+    #[serde(skip)]
+    life: Option<String>,
 }
 
 impl Preview {
     pub(crate) fn is_dangerous(&self) -> bool {
         !self.warnings.is_empty() || !self.losses.is_empty()
+    }
+
+    /// Changes with the consequences, but not with a time or a size in them, which changes by itself.
+    pub(crate) fn digest(&self) -> String {
+        let all = self
+            .warnings
+            .iter()
+            .chain(&self.losses)
+            .chain(&self.consequences)
+            .chain(&self.obstacle)
+            .chain(&self.life);
+        let mut kept: Vec<&str> = Vec::new();
+        for word in all.flat_map(|sentence| sentence.split(' ')) {
+            let is_unit =
+                UNITS.contains(&word.trim_end_matches(|letter: char| letter.is_ascii_punctuation()));
+            if kept.pop_if(|last| is_unit && last.trim_start_matches('(').parse::<f64>().is_ok()).is_none() {
+                kept.push(word);
+            }
+        }
+        palisade_client::tokens::hash(&kept.join("/"))
     }
 
     fn say(&mut self, sentence: impl Into<String>) {
@@ -47,7 +76,7 @@ pub(crate) async fn preview(
 ) -> Result<Preview, Refusal> {
     let (mut preview, mut prediction) = (Preview::default(), None);
     if let Source::Agent(socket) = &app.source {
-        match agent::send(socket, request(routes::losses, wanted, visitor)).await {
+        match agent::send(socket, request(routes::losses, wanted, None, visitor)).await {
             Ok(answer) if wanted.verb.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.losses = answer.losses,
             Err(why) => preview.losses.push(format!("what this order takes away is unknown: {why}")),
@@ -60,8 +89,8 @@ pub(crate) async fn preview(
     let clusters = locked(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
     if let Some(report) = view.report {
-        preview.add_own(wanted, &view, &report.status);
-        preview.add_departure(wanted, prediction.as_ref(), &report.status);
+        preview.add_own(wanted, &view, report.status());
+        preview.add_departure(wanted, prediction.as_ref(), report.status());
     }
     Ok(preview)
 }
@@ -80,6 +109,12 @@ fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, Departure
 impl Preview {
     fn add_departure(&mut self, wanted: &Wanted, prediction: Option<&Prediction>, status: &Status) {
         if let Some(prediction) = prediction {
+            for workload in &prediction.workloads {
+                let to = workload.starts_on.as_ref().and_then(|to| status.host_named(to));
+                self.losses.extend(to.filter(|to| to.drained).map(|HostStatus { name: to, .. }| {
+                    format!("{} is down for a while, because {to} is drained and takes it only as a last resort. Undrain {to} first", workload.name)
+                }));
+            }
             let findings = prediction.findings().into_iter();
             self.consequences
                 .extend(findings.map(|finding| format!("{}: {}", finding.about, finding.detail)));
@@ -94,7 +129,11 @@ impl Preview {
 
     fn add_own(&mut self, wanted: &Wanted, view: &View<'_>, status: &Status) {
         let Wanted { verb, name, .. } = wanted;
+        if [Verb::Fence, Verb::Confirm].contains(verb) {
+            self.life = status.host_named(name).and_then(|host| host.incarnation.clone());
+        }
         match (verb, status.workload_named(name)) {
+            (Verb::Confirm, _) => self.add_confirm(name, view, status),
             (Verb::Move | Verb::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
             (Verb::Stop, Some(workload)) => {
                 let on = workload.runs_on().map(|host| format!(" on {host}")).unwrap_or_default();
@@ -116,6 +155,26 @@ impl Preview {
         }
     }
 
+    fn add_confirm(&mut self, name: &String, view: &View<'_>, status: &Status) {
+        self.warnings = vec![
+            format!("Go on only if you have seen that {name} has no power, and that it cannot get any."),
+            format!(
+                "Its workloads then start on other hosts without any further check. If {name} is still running, both write to the same data, and destroy it."
+            ),
+        ];
+        for workload in status.workloads.iter().filter(|workload| workload.waits_for.contains(name)) {
+            self.say(format!("workload {}: {}", workload.name, could_start(workload)));
+        }
+        self.say(format!("Palisade does not power {name} on again"));
+        if view.cluster.inventory.confirm_needs_key {
+            self.obstacle = Some(format!(
+                "This cluster needs a signature for that. On a host, run `palisade confirm {name} --reason TEXT --checked TEXT --key FILE`"
+            ));
+        } else if status.host_named(name).and_then(|host| crate::actions::confirm(view, host)).is_none() {
+            self.obstacle = Some(format!("{name} is reachable, or is known to be off already"));
+        }
+    }
+
     fn add_move(
         &mut self,
         Wanted { verb, name, to, .. }: &Wanted,
@@ -125,7 +184,7 @@ impl Preview {
         let (from, others) =
             (workload.runs_on().unwrap_or("no host"), could_start_on(workload).unwrap_or_default());
         if others.is_empty() || !(to.is_empty() || others.contains(to)) {
-            return self.say(format!("the order would be rejected: {}", could_start(workload)));
+            return self.say(format!("the move would be rejected: {}", could_start(workload)));
         }
         let to = if to.is_empty() { one_of(&others) } else { to.clone() };
         if workload.guest.is_some() {
@@ -144,7 +203,7 @@ impl Preview {
             ));
         }
         if workload.copies.is_some() {
-            self.say(format!("the copy on {to} has every acknowledged write before it takes over"));
+            self.say(format!("the replica on {to} is in sync before the switchover"));
         }
         let running = view
             .backups()
@@ -158,6 +217,14 @@ impl Preview {
     fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {
         let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != Verb::PlanRun);
         self.consequences.extend(run.and_then(|run| answered(run, wanted)));
+        let listing =
+            wanted.name.strip_prefix("restore-").and_then(|backup| view.cluster.notes.listings.get(backup));
+        if let (Some(time), Some(oldest_ms)) =
+            (wanted.at.as_ref().and_then(RestorePoint::time), listing.and_then(Listing::oldest_ms))
+            && time + Duration::from_secs(1) <= UNIX_EPOCH + Duration::from_millis(oldest_ms)
+        {
+            self.obstacle = Some("No backup is that old. Choose a later time. `palisade backup list` also shows the backups of other clusters".to_owned());
+        }
         let Ok(plan) = view.plan(&wanted.name) else {
             return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.name));
         };
@@ -195,4 +262,20 @@ fn answered(run: &PlanRun, wanted: &Wanted) -> Option<String> {
         (RunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
         _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Preview;
+
+    #[test]
+    fn a_forecast_changes_with_its_hosts_and_counts_and_not_with_its_times() {
+        let digest = |sentence: &str| {
+            Preview { consequences: vec![sentence.to_owned()], ..Preview::default() }.digest()
+        };
+        let read = digest("db starts on node1 after 59.5 s, with 2 votes");
+        assert_eq!(read, digest("db starts on node1 after 2 min, with 2 votes"));
+        assert_ne!(read, digest("db starts on node2 after 59.5 s, with 2 votes"));
+        assert_ne!(read, digest("db starts on node1 after 59.5 s, with 1 votes"));
+    }
 }

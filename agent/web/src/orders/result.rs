@@ -105,7 +105,7 @@ fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> 
 
 impl Before {
     pub(super) fn of(wanted: &Wanted, view: &View<'_>) -> Self {
-        let Some(status) = view.report.map(|report| &report.status) else { return Self::default() };
+        let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
         let place = match wanted.verb.names() == Names::Host {
             true => status.host_named(&wanted.name).and_then(|host| host.incarnation.clone()),
             false => status.workload_named(&wanted.name).and_then(|one| one.runs_on()).map(str::to_owned),
@@ -120,8 +120,8 @@ impl Before {
 
     /// `None`: no report is newer than the order, which is so old.
     pub(super) fn read(&mut self, wanted: &Wanted, age: Duration, view: &View<'_>) -> Option<Reading> {
-        let newer = |host: &str| Some(&view.fresh(host).filter(|report| report.age(view.now) < age)?.status);
-        let status = newer(&view.report?.status.host)?;
+        let newer = |host: &str| Some(view.fresh(host).filter(|report| report.age(view.now) < age)?.status());
+        let status = newer(&view.report?.host)?;
         let Some(mut effect) = Effect::of(wanted, self.place.clone()) else {
             return Some(self.of_note(wanted, status, view));
         };

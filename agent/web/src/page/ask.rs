@@ -5,13 +5,14 @@ use std::time::Instant;
 use axum::extract::{Form, Query};
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::command_line;
 use palisade_client::order::{REASON_MAX, Wanted, one_line};
 use palisade_client::plans::{PlanRun, Question};
+use palisade_client::{RestorePoint, command_line};
 use palisade_core::config::{Verb, duration};
 use serde::Deserialize;
 
 use super::parts::{capital, label, prose};
+use super::time::date;
 use super::{Tab, Visit, order, restore_point};
 use crate::locked;
 use crate::orders::{self, NewOrder, Preview};
@@ -22,6 +23,10 @@ use crate::view::{State, View};
 const LENGTH: &str = "1h";
 /// With more sentences above it, the field for the reason does not get the focus, which would scroll past them.
 const SENTENCES_MAX: usize = 8;
+
+/// Why a form is shown again.
+pub(super) const HAS_CHANGED: &str =
+    "Nothing was done, because the consequences have changed since you read them. Read them again.";
 
 /// The query of the page, and its form.
 #[derive(Default, Deserialize)]
@@ -39,6 +44,11 @@ pub(super) struct Filled {
     question: Option<Question>,
     reason: String,
     signed: String,
+    /// The digest of the preview that the operator has read.
+    forecast: String,
+    /// For a host that is confirmed off: what the operator has checked, and its name once more.
+    checked: String,
+    typed: String,
 }
 
 impl Filled {
@@ -46,7 +56,17 @@ impl Filled {
         let Self { order, about, to, at, question, signed, .. } = self;
         let (order, about, to, at, signed) =
             (order.clone(), about.clone(), to.clone(), at.clone(), signed.clone());
-        NewOrder { order, about, to, length_ms, at, question: *question, reason: reason.to_owned(), signed }
+        NewOrder {
+            order,
+            about,
+            to,
+            length_ms,
+            at,
+            question: *question,
+            reason: reason.to_owned(),
+            signed,
+            checked: self.checked.clone(),
+        }
     }
 }
 
@@ -92,37 +112,59 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
         Ok(length_ms) => length_ms,
         Err(fault) => return page(&visit, &filled, Some(&fault)).await,
     };
-    // An answer to a question counts once by itself.
+    if filled.order == Verb::Confirm.name
+        && (filled.typed.trim() != filled.about || one_line(&filled.checked).is_err())
+    {
+        let fault =
+            format!("Nothing was done. Say what you have checked, and type the name `{}`", filled.about);
+        return page(&visit, &filled, Some(&fault)).await;
+    }
+    // An answer to a question counts once by itself, and only for that question.
     if filled.question.is_none() {
         locked(&visit.app.access).sessions.close_form(&visit.visitor.session, &filled.form)?;
+        if preview(&visit, &filled).await?.1.digest() != filled.forecast {
+            return page(&visit, &filled, Some(HAS_CHANGED)).await;
+        }
     }
-    let id = orders::give(&visit.app, &visit.visitor, filled.order(length_ms, reason), None).await?;
+    let new = match visit.app.source.is_fleet() {
+        true => NewOrder { signed: filled.signed, ..NewOrder::default() },
+        false => filled.order(length_ms, reason),
+    };
+    let id = orders::give(&visit.app, &visit.visitor, new, None).await?;
     order::show(visit, &id)
 }
 
-/// `fault` says why the form was not taken.
-async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Response, Refusal> {
+async fn preview(visit: &Visit, filled: &Filled) -> Result<(Wanted, Preview), Refusal> {
     // The agent tells the losses only of a complete order.
     let lasts = orders::verb(&visit.app, &filled.order)?.lasts;
     let length_ms = duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
     let wanted = orders::wanted(&visit.app, &visit.visitor, filled.order(length_ms, "a question"))?;
     let preview = orders::preview(&visit.app, &visit.visitor, visit.cluster.as_deref(), &wanted).await?;
+    Ok((wanted, preview))
+}
+
+/// `fault` says why the form was not taken.
+async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Response, Refusal> {
+    let (wanted, preview) = preview(visit, filled).await?;
     let form = locked(&visit.app.access).sessions.open_form(&visit.visitor.session)?;
     let page = visit.page(Tab::Orders, |view, _| {
-        let words = capital(&wanted.words());
+        let words = capital(&orders::words(&wanted));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
                 h1 { (words) " in " (view.name) "?" }
+                @if let Some(fault) = fault { (rejected(fault)) }
+                @if let Some(time) = wanted.at.as_ref().and_then(RestorePoint::time) { p { "That is " (date(&humantime::format_rfc3339_seconds(time).to_string())) "." } }
                 (warnings(&preview))
                 @if view.state == State::Unknown { p { (label(State::Unknown, "unknown")) " " (prose(&view.last_word())) } }
             }
-            div.grid {
-                (consequences(&preview))
-                form method="post" action=(visit.link("/orders")) {
-                    input type="hidden" name="form" value=(form);
-                    @if let Some(fault) = fault { p #fault role="alert" { (label(State::Down, "rejected")) " " (prose(fault)) } }
-                    @if visit.app.source.is_fleet() { (signed_fields(view, &wanted)) } @else { (own_fields(&wanted, filled, &preview)) }
-                    div.act { button.down[preview.is_dangerous()] { (words) } " " a href=(visit.link("/")) { "Do nothing" } }
+            @if preview.obstacle.is_none() {
+                div.grid {
+                    (consequences(&preview))
+                    form method="post" action=(visit.link("/orders")) {
+                        (hidden_fields(&wanted, &form, &preview))
+                        @if visit.app.source.is_fleet() { (signed_fields(view, &wanted, filled)) } @else { (own_fields(&wanted, filled, &preview, fault.is_none())) }
+                        div.act { button.down[preview.is_dangerous()] { (words) } " " a href=(visit.link("/")) { "Do nothing" } }
+                    }
                 }
             }
         };
@@ -131,8 +173,15 @@ async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Res
     Ok(visit.still(&page))
 }
 
+pub(super) fn rejected(why: &str) -> Markup {
+    html! { p #fault role="alert" { (label(State::Down, "rejected")) " " (prose(why)) } }
+}
+
 pub(super) fn warnings(preview: &Preview) -> Markup {
-    html! { @for warning in &preview.warnings { p { strong { (prose(warning)) } } } }
+    html! {
+        @if let Some(why) = &preview.obstacle { p { (label(State::Down, "not possible")) " " (prose(why)) } }
+        @else { @for warning in &preview.warnings { p { strong { (prose(warning)) } } } }
+    }
 }
 
 pub(super) fn consequences(preview: &Preview) -> Markup {
@@ -143,24 +192,39 @@ pub(super) fn consequences(preview: &Preview) -> Markup {
     }
 }
 
-fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview) -> Markup {
-    let is_short = preview.losses.len() + preview.consequences.len() <= SENTENCES_MAX;
+fn hidden_fields(wanted: &Wanted, form: &str, preview: &Preview) -> Markup {
     html! {
+        input type="hidden" name="form" value=(form);
+        input type="hidden" name="forecast" value=(preview.digest());
         input type="hidden" name="order" value=(wanted.verb.name);
         input type="hidden" name="about" value=(wanted.name);
         input type="hidden" name="to" value=(wanted.to);
         @if let Some(at) = &wanted.at { input type="hidden" name="at" value=(at); }
         @if let Some(question) = wanted.question { input type="hidden" name="question" value=(question); }
+    }
+}
+
+/// `is_first`: a form that is shown again gets no focus, so that a second Enter does not send it unread.
+fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: bool) -> Markup {
+    let is_short = preview.losses.len() + preview.consequences.len() <= SENTENCES_MAX;
+    html! {
+        @if wanted.verb == Verb::Confirm {
+            label for="checked" { "What have you checked?" }
+            p.hint #checks { "Such as: both power cords are out." }
+            input #checked name="checked" value=(filled.checked) required maxlength=(REASON_MAX) autocomplete="off" aria-describedby="checks";
+            label for="typed" { "Type the name of the host" }
+            input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
+        }
         @if wanted.verb.lasts { label for="length" { "For how long" } input #length name="length" value=(filled.length) required autocomplete="off"; }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
-        p.hint #hint { "The journal keeps it, with your name and the time." }
-        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short]
+        p.hint #hint { "The audit log keeps it, with your name and the time." }
+        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.verb != Verb::Confirm]
             maxlength=(REASON_MAX) autocomplete="off" aria-describedby="hint";
     }
 }
 
-fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
-    let hosts = view.report.iter().flat_map(|report| &report.status.view);
+fn signed_fields(view: &View<'_>, wanted: &Wanted, filled: &Filled) -> Markup {
+    let hosts = view.report.iter().flat_map(|report| &report.status().view);
     // A host does not fence itself.
     let to = hosts.into_iter().find(|host| **host != wanted.name).map_or("HOST", String::as_str);
     let lasts = if wanted.verb.lasts { " --for 1h" } else { "" };
@@ -174,6 +238,6 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted) -> Markup {
             "Hosts accept only signed orders from the broker. Run this command where your key is, and paste its output: "
             code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) (question) " --reason TEXT --key FILE" }
         }
-        textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" {}
+        textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" { (filled.signed) }
     }
 }

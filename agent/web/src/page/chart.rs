@@ -6,8 +6,9 @@ use maud::{Markup, html};
 use palisade_client::span;
 use palisade_journal::incident::outages::Past;
 
+use super::parts::length;
 use super::rfc3339;
-use crate::history::{Availability, DAY_MS};
+use crate::history::{Availability, DAY_MS, PERIODS_DAYS};
 
 /// A longer period has a bar for each week.
 const DAYS_MAX: i64 = 60;
@@ -25,7 +26,13 @@ pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
     html! {
         h2 {
             "Last " (days) " days "
-            small { @if let Some(percent) = whole.percent { (percent) " % available" } @else { "availability unknown" } }
+            small {
+                @match whole.percent {
+                    Some(percent) if whole.known_ms == days * DAY_MS => { (percent) " % available" }
+                    Some(percent) if whole.known_ms >= DAY_MS => { (percent) " % available in the " (length(whole.known_ms.unsigned_abs())) " on record" }
+                    Some(_) | None => { "less than a day on record" }
+                }
+            }
         }
         div.chart {
             div aria-hidden="true" { @for line in ["1 h", "1 min", "1 s"] { span { (line) } } }
@@ -44,6 +51,26 @@ pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
     }
 }
 
+/// The last days in a line: grey where nothing is on record, and red for each day with an outage.
+pub(super) fn strip(past: &Past, now_ms: i64) -> Markup {
+    let [days, _] = PERIODS_DAYS;
+    let since = |day: i64, until: i64| {
+        Availability::of(past, now_ms - (days - day) * DAY_MS, now_ms - (days - until) * DAY_MS)
+    };
+    let Availability { known_ms, down_ms, .. } = since(0, days);
+    let known_days = (known_ms + DAY_MS - 1) / DAY_MS;
+    html! {
+        svg.strip viewBox={ "0 0 " (days) " 1" } preserveAspectRatio="none" aria-hidden="true" {
+            rect x=(days - known_days) width=(known_days) height="1" {}
+            @for day in (0..days).filter(|day| down_ms > 0 && since(*day, day + 1).down_ms > 0) { rect.down x=(day) width="1" height="1" {} }
+        }
+        " "
+        @if known_ms == 0 { "no record" }
+        @else if down_ms > 0 { (length(down_ms.unsigned_abs().max(1000))) " down" }
+        @else { "no outage" @if known_days < days { " in " (length(known_ms.unsigned_abs())) } }
+    }
+}
+
 fn bar(class: &str, x: i64, width: i64, ms: i64, words: &str) -> Markup {
     let lines = 1.0 + Duration::from_millis(ms.unsigned_abs()).as_secs_f64().log(60.0);
     let height = (lines * HEIGHT / 4.0).clamp(4.0, HEIGHT).round();
@@ -57,7 +84,7 @@ fn day(time_ms: i64) -> String {
 fn words(Availability { known_ms, down_ms, planned_ms, outages, .. }: &Availability, days: i64) -> String {
     let length = |ms: &i64| span(ms.unsigned_abs());
     let mut words = match outages {
-        _ if *known_ms == 0 => return "The journals do not show that the workload has run.".to_owned(),
+        _ if *known_ms == 0 => return "The audit logs do not show that the workload has run.".to_owned(),
         0 => "No outage.".to_owned(),
         1 => format!("1 outage of {}.", length(down_ms)),
         many => format!("{many} outages of {} together.", length(down_ms)),
@@ -66,7 +93,7 @@ fn words(Availability { known_ms, down_ms, planned_ms, outages, .. }: &Availabil
         words += &format!(" Planned interruptions of {} (thin bars) do not count.", length(planned_ms));
     }
     if *known_ms < days * DAY_MS {
-        words += &format!(" The journals know the last {} (shaded).", length(known_ms));
+        words += &format!(" The audit logs cover the last {} (shaded).", length(known_ms));
     }
     words
 }

@@ -1,19 +1,20 @@
-//! One cluster now: the verdict first, then why, what happens, and what helps.
+//! The overview of a cluster: the verdict with what helps, then the hosts, then the protection of each workload.
 
 use maud::{Markup, html};
-use palisade_client::all_of;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notice, notices_of};
-use palisade_client::status::NoteState;
-use palisade_client::verdict::outlook;
+use palisade_client::status::{HostState, HostStatus, NoteState};
+use palisade_client::verdict::{outlook, without_watchdog};
 use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
-use super::parts::{class, label, lasting, length, moment, prose, text, value};
-use super::tables::Tables;
-use super::{Page, Tab, Visit, incident, ms_since, order};
-use crate::actions::Action;
+use super::cards::Cards;
+use super::parts::{class, label, length, prose, some_of, text, value};
+use super::time::{lasting, moment};
+use super::{Page, Tab, Visit, failover, incident, ms_since, order, protection};
+use crate::actions::{self, Action};
 use crate::incidents::Incident;
+use crate::protection::is_unreachable;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{Finding, Part, State, View};
 
@@ -27,7 +28,7 @@ pub(super) const LISTED_OF_PART: usize = 20;
 pub(super) fn page(visit: &Visit) -> Result<Page, Refusal> {
     let orders = order::open(visit);
     let page =
-        visit.page(Tab::Now, |view, trouble| Ok((view.title(), content(visit, view, trouble, &orders))));
+        visit.page(Tab::Overview, |view, trouble| Ok((view.title(), content(visit, view, trouble, &orders))));
     page.or_else(|refusal| {
         if refusal.reason != Reason::Unavailable {
             return Err(refusal);
@@ -40,49 +41,75 @@ pub(super) fn page(visit: &Visit) -> Result<Page, Refusal> {
 }
 
 fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Markup) -> Markup {
-    let mut incidents = view.incidents();
-    incidents.retain(|one| !one.planned);
-    let awaited =
-        view.report.iter().flat_map(|report| &report.status.workloads).flat_map(|one| &one.waits_for);
-    let awaited: Vec<&String> = awaited.filter(|_| view.state == State::Down).collect();
-    // The newest incident of a host is the one that goes on.
-    let running = incidents
-        .iter()
-        .copied()
-        .find(|one| one.account.workload.is_none() && awaited.contains(&&one.account.host));
-    let is_recent = |one: &&Incident| one.last.is_some_and(|last| ms_since(last) < RECENT_MS);
-    // The command that helps must not stand below a long list of steps.
-    let needs_operator = view.findings.first().is_some_and(|worst| worst.problem.remedy.is_some());
-    let (running, unfinished) = if needs_operator { (None, running) } else { (running, None) };
-    let over = incidents.iter().copied().find(is_recent).filter(|_| running.or(unfinished).is_none());
-    let last = |incident: Option<&Incident>| {
-        html! {
-            @if let Some(incident) = incident {
-                section { h2 { "Last incident" } p { (incident::link(visit, incident)) } (incident::steps(&incident.account, None)) }
-            }
-        }
-    };
+    let (status, failover) =
+        (view.report.map(|report| view.with_copies(report.status())), last_failover(view));
+    let steps = status
+        .as_ref()
+        .zip(failover)
+        .map(|(status, (host, incident))| failover::steps(status, host, incident));
+    let is_under_way = failover.is_some_and(|(host, _)| host.state != HostState::Member);
+    let (steps, past_steps) = if is_under_way { (steps, None) } else { (None, steps) };
+    let incident = failover.and_then(|(_, incident)| incident);
+    let (notices, is_unacknowledged) = notifications(view);
+    let mut buttons =
+        view.findings.first().map(|worst| actions::of_problem(view, &worst.problem)).unwrap_or_default();
+    buttons.retain(|button| button.verb != Verb::Acknowledge);
+    let has_button = buttons.iter().any(|button| visit.may_give(button.verb));
+    let unfenced = failover.map(|(host, _)| &host.name).filter(|name| {
+        let is_awaited = status
+            .iter()
+            .flat_map(|status| &status.workloads)
+            .any(|one| one.is_down() && one.waits_for.contains(name));
+        is_awaited && view.has_alarm(AlarmCode::FenceFailed, name)
+    });
+    buttons.extend(is_unacknowledged.then(|| Action::new(Verb::Acknowledge, "", "Acknowledge")));
     html! {
         section class={ "verdict " (class(view.state)) } data-now {
             h1 { span role="status" { (headline(view)) } (lasting(view.for_ms())) }
-            (explanation(view, running))
+            p {
+                (prose(&reason(view)))
+                @if let Some(name) = unfenced { " No fence device has confirmed that. " strong { "If you can see that " (name) " has no power, confirm it." } }
+            }
+            p.act.offers {
+                (visit.buttons(&buttons))
+                @if let Some(incident) = incident.filter(|_| is_under_way) { a.plain href=(incident::address(visit, incident)) { "Full timeline" } }
+                @if view.state == State::Alarm { a.plain href="#alarms" { "All alarms" } }
+            }
+            (steps.unwrap_or_default())
+            (outages(visit, view, !has_button))
             @if let Some(trouble) = trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
         }
         div.grid {
             (orders)
-            (notifications(visit, view))
-            (alarms(view.findings.iter().filter(|finding| finding.state != State::Down)))
             (under_way(visit, view))
-            (last(unfinished))
-            @if let Some(report) = view.report {
-                @let tables = Tables::new(visit, view, report, Part::All);
-                (tables.sites()) (tables.hosts()) (tables.workloads()) (tables.copies()) (tables.backups())
-                (last(over))
-                (tables.paths())
-                div.half { (tables.quorum()) (incident::section(visit, view, Part::All, LISTED)) }
-            }
+            @if let Some(status) = &status { (Cards { visit, view, status }.all()) (protection::section(visit, view, status)) }
+            (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != State::Down)))
+            (notices)
+            @if let Some(steps) = past_steps { section { h2 { "Last failover" } (steps) } }
+            (incident::section(visit, view, Part::All, LISTED))
+            @if let Some(note) = status.as_ref().and_then(without_watchdog) { p.quiet #watchdog { (prose(&note)) } }
         }
     }
+}
+
+/// The host whose failover is under way or has just ended, with its incident if the records have arrived.
+fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Incident>)> {
+    let status = view.report.filter(|_| view.state != State::Unknown)?.status();
+    let mut incidents = view.incidents();
+    incidents.retain(|one| one.account.workload.is_none());
+    let newest = |host: &HostStatus| incidents.iter().copied().find(|one| one.account.host == host.name);
+    let lost = status.hosts.iter().filter(|host| status.admitted && is_unreachable(host));
+    if let Some(host) = lost.min_by_key(|host| host.last_ran.is_empty()) {
+        return Some((
+            host,
+            newest(host).filter(|one| one.account.life.is_none() || one.account.life == host.incarnation),
+        ));
+    }
+    let is_recent = |one: &&Incident| {
+        !one.planned && !one.milestones.is_empty() && one.last.is_some_and(|last| ms_since(last) < RECENT_MS)
+    };
+    let recent = status.hosts.iter().filter_map(|host| Some((host, newest(host).filter(is_recent)?)));
+    recent.max_by_key(|(_, incident)| incident.last).map(|(host, incident)| (host, Some(incident)))
 }
 
 /// The title and the verdict of a host or a workload. A problem makes its state worse.
@@ -114,45 +141,72 @@ pub(super) fn of_part(
 fn headline(view: &View<'_>) -> String {
     match (view.report, view.down.as_slice()) {
         (_, []) | (None, _) => view.title(),
-        (Some(report), _) if !report.status.quorate => format!("Host {} has no quorum", report.status.host),
+        (Some(report), _) if !report.status().quorate => format!("Host {} has no quorum", report.host),
         (_, [one]) => format!("{one} is down"),
-        (_, several) => format!("{} are down", all_of(several)),
+        (_, several) => format!("{} are down", some_of(several)),
     }
 }
 
-fn explanation(view: &View<'_>, running: Option<&Incident>) -> Markup {
-    let down: Vec<&Finding<'_>> =
-        view.findings.iter().filter(|finding| finding.state == State::Down).collect();
-    let alone = |finding: &Finding<'_>| finding.problem.what == headline(view);
+/// The sentence below the verdict.
+fn reason(view: &View<'_>) -> String {
+    let (Some(report), worst) = (view.report.filter(|_| view.state != State::Unknown), view.findings.first())
+    else {
+        return format!("No host of {} reports. {}", view.name, view.last_word());
+    };
+    let status = report.status();
+    let is_awaited = |host: &&String| {
+        status.quorate && status.workloads.iter().any(|one| one.is_down() && one.waits_for.contains(host))
+    };
+    let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
+    let Some(Finding { problem, .. }) = worst else { return outlook(status, &view.cluster.predictions) };
+    let first = |text: &str| format!("{}.", text.split(". ").next().unwrap_or(text));
+    match awaited.as_slice() {
+        [] if view.state == State::Down => {
+            first(problem.why.as_ref().or(problem.now.as_ref()).unwrap_or(&problem.what))
+        }
+        [] if view.state == State::Planned => first(&problem.what),
+        [] => format!("No workload is down, but {}", first(&problem.what)),
+        [host] => format!(
+            "Host {host} is unreachable. Its workloads can start elsewhere once {host} is known to be off."
+        ),
+        hosts => format!(
+            "Hosts {} are unreachable. Their workloads can start elsewhere once they are known to be off.",
+            some_of(hosts)
+        ),
+    }
+}
+
+/// All that is known about each outage, and the commands that help.
+fn outages(visit: &Visit, view: &View<'_>, is_open: bool) -> Markup {
+    let down: Vec<_> = view
+        .findings
+        .iter()
+        .filter(|finding| finding.state == State::Down)
+        .map(|finding| &finding.problem)
+        .collect();
     html! {
-        @match view.state {
-            State::Well | State::Planned => { p { @if let Some(report) = view.report { (outlook(&report.status, &view.cluster.predictions)) } } }
-            State::Alarm => { p { "No workload is down, but the next incident may end badly." } }
-            State::Unknown => { p { "No host of " (view.name) " reports. " (prose(&view.last_word())) } }
-            State::Down => {
-                @for (at, finding) in down.iter().enumerate() {
-                    @let problem = &finding.problem;
-                    @let running = running.filter(|_| at == 0);
-                    @if !alone(finding) { h2 { (problem.what) } }
+        @if !down.is_empty() {
+            details open[is_open] {
+                summary { "Details, and what you can do on a host" }
+                @for (at, problem) in down.iter().enumerate() {
+                    @if down.len() > 1 { h2 { (problem.what) } }
                     dl.facts {
-                        @if let Some(why) = &problem.why { dt { "Why" } dd { (prose(why)) } }
-                        @if let Some(running) = running {
-                            dt { "Now" }
-                            dd { "Seconds since the last contact:" (incident::steps(&running.account, problem.now.as_deref())) }
-                        } @else if let Some(now) = &problem.now { dt { "Now" } dd { (prose(now)) } }
-                        @if let Some(remedy) = &problem.remedy { dt { "You can" } dd { (prose(remedy)) } }
+                        @for (name, words) in [("Why", &problem.why), ("Now", &problem.now), ("You can", &problem.remedy)] {
+                            @if let Some(words) = words { dt { (name) } dd { (prose(words)) } }
+                        }
                         @for one in &problem.follows { dt { "Also" } dd { (prose(&one.what)) } }
                     }
+                    @if at > 0 { (visit.actions(&actions::of_problem(view, problem))) }
                 }
             }
         }
     }
 }
 
-/// The open incidents, with what each channel has answered, and who takes care of them.
-fn notifications(visit: &Visit, view: &View<'_>) -> Markup {
+/// The open incidents, with what each channel has answered, and who takes care of them. Also whether one waits to be acknowledged.
+fn notifications(view: &View<'_>) -> (Markup, bool) {
     // A host without a quorum has incidents of its own.
-    let status = view.report.map(|report| &report.status).filter(|status| !status.quorate);
+    let status = view.report.map(|report| report.status()).filter(|status| !status.quorate);
     let own = status.and_then(|status| Some(notices_of(status.host_named(&status.host)?.id)));
     let named = |name: &str| view.heads().iter().find(|head| head.name == name);
     let head =
@@ -161,7 +215,7 @@ fn notifications(visit: &Visit, view: &View<'_>) -> Markup {
         view.cluster.notes.notices.all.iter().filter(|notice| notice.is_open()).collect();
     let waits =
         head.is_some_and(|head| head.state == NoteState::Waiting) || open.iter().any(|notice| notice.waits());
-    html! {
+    let section = html! {
         @if let Some(head) = head.filter(|_| view.state != State::Unknown && (waits || !open.is_empty())) {
             section {
                 h2 { "Notifications " @if head.state == NoteState::Waiting { small { (head.summary) } } }
@@ -176,10 +230,10 @@ fn notifications(visit: &Visit, view: &View<'_>) -> Markup {
                         }
                     }
                 }
-                @if waits { (visit.actions(&[Action::new(Verb::Acknowledge, "", "Acknowledge")])) }
             }
         }
-    }
+    };
+    (section, waits && view.state != State::Unknown)
 }
 
 /// The drill and the plans that are running.
@@ -212,11 +266,15 @@ fn under_way(visit: &Visit, view: &View<'_>) -> Markup {
     }
 }
 
-pub(super) fn alarms<'a>(findings: impl Iterator<Item = &'a Finding<'a>>) -> Markup {
+pub(super) fn alarms<'a>(
+    visit: &Visit,
+    view: &View<'_>,
+    findings: impl Iterator<Item = &'a Finding<'a>>,
+) -> Markup {
     let mut alarms = findings.peekable();
     html! {
         @if alarms.peek().is_some() {
-            section {
+            section #alarms {
                 h2 { "Alarms " small { "and planned work" } }
                 ul.list.pair {
                     @for Finding { state, problem, reported_by } in alarms {
@@ -224,12 +282,13 @@ pub(super) fn alarms<'a>(findings: impl Iterator<Item = &'a Finding<'a>>) -> Mar
                             span {
                                 (label(*state, match state { State::Planned => "planned", State::Down => "down", State::Well | State::Alarm | State::Unknown => "alarm" }))
                                 @if let Some(ms) = problem.for_ms { " for " (length(ms)) }
-                                @if !reported_by.is_empty() && *state != State::Planned { span.quiet { " reported by " (all_of(reported_by)) } }
+                                @if !reported_by.is_empty() && *state != State::Planned { span.quiet { " reported by " (some_of(reported_by)) } }
                             }
-                            span {
+                            div {
                                 (prose(&problem.what))
                                 @for more in [&problem.why, &problem.now, &problem.remedy].into_iter().flatten() { ". " (prose(more)) }
                                 @for one in &problem.follows { br; span.quiet { "As a result: " (prose(&one.what)) } }
+                                (visit.actions(&actions::of_problem(view, problem)))
                             }
                         }
                     }

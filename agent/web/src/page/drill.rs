@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_core::config::Verb;
 
-use super::parts::{label, moment, prose, seconds, table, text};
+use super::parts::{label, prose, seconds, table, text};
+use super::time::moment;
 use super::{Tab, Visit, live};
 use crate::refusal::Refusal;
 use crate::view::State;
@@ -59,7 +60,7 @@ pub(crate) fn all(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) ->
         vec![
             number,
             verdict(drill.verdict),
-            text(moment(drill.began_ms)),
+            moment(drill.began_ms),
             text(drill.fault.to_string()),
             prose(&drill.result()),
         ]
@@ -107,7 +108,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
                 section {
                     h2 { "How to check this report" }
                     p { (prose(&format!(
-                        "The journals of the hosts have this report. Export it with `{export}` and check the file on any machine with `palisade audit verify {file}`"
+                        "The audit logs of the hosts have this report. Export it with `{export}` and check the file on any machine with `palisade audit verify {file}`"
                     ))) }
                 }
             }

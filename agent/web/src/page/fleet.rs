@@ -5,7 +5,8 @@ use std::time::Instant;
 use maud::html;
 use serde::Deserialize;
 
-use super::parts::{ago, class, clock, label, length, prose, value};
+use super::parts::{ago, class, label, length, prose, value};
+use super::time::clock;
 use super::{Page, Visit};
 use crate::locked;
 use crate::view::{State, View};
@@ -28,8 +29,10 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
     let (unhealthy, well) = views.split_at(views.partition_point(|view| view.state != State::Well));
     let count = |state| views.iter().filter(|view| view.state == state).count();
     let worst = views.first().map_or(State::Unknown, |view| view.state);
+    let is_partial = clusters.left_out.is_some() && worst <= State::Planned;
     let of_all = format!("{} of {} clusters", count(worst), views.len());
     let headline = match worst {
+        _ if is_partial => "Some clusters are not shown".to_owned(),
         _ if views.is_empty() && !clusters.all.is_empty() => "No cluster has such a name".to_owned(),
         _ if views.is_empty() => "No cluster has reported yet".to_owned(),
         State::Down => format!("DOWN: {of_all}"),
@@ -49,19 +52,20 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
     let counts: Vec<String> = counts.map(|(state, words)| format!("{} {words}", count(*state))).collect();
     let oldest_ms = well.iter().filter_map(|view| Some(view.report?.age_ms(now))).max();
     let main = html! {
-        section class={ "verdict " (class(worst)) } data-now {
+        section class={ "verdict " (class(if is_partial { State::Unknown } else { worst })) } data-now {
             h1 { span role="status" { (headline) } }
             p {
                 (counts.join(", "))
                 @if oldest_ms.is_some() { span.quiet { " · oldest report of those that are well: " (ago(oldest_ms)) } }
             }
+            @if let Some(why) = &clusters.left_out { p { (label(State::Unknown, "incomplete")) " " (why) } }
             @if let Some(trouble) = &clusters.trouble { p { (label(State::Unknown, "no reports")) " " (prose(trouble)) } }
         }
         form.find method="get" role="search" {
             label for="name" { "Name contains" }
             input #name name="name" type="search" value=(filter.name) autocomplete="off" spellcheck="false";
         }
-        section {
+        section.card hidden[unhealthy.is_empty()] {
             @if !unhealthy.is_empty() {
                 ul.fleet aria-label="Clusters that are not well, the worst first" {
                     @for view in unhealthy.iter().take(LINES_MAX) {
@@ -84,7 +88,7 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
             }
         }
     };
-    let top = html! { strong { "All clusters" } span.quiet { "from the telemetry broker, at " time { (clock(0)) " UTC" } } };
+    let top = html! { strong { "Palisade · All clusters" } span.quiet { "from the telemetry broker, at " (clock(0)) } };
     Page { title: format!("{headline} · All clusters"), top, main }
 }
 

@@ -1,34 +1,35 @@
-//! One host: its state, its orders, what it has, and its history.
+//! One host: its state, its orders, its load, what it runs, its probes, and its history.
 
 use axum::extract::Path;
 use axum::response::Response;
-use maud::html;
-use palisade_client::status::HostState;
+use maud::{Markup, html};
+use palisade_client::status::HostStatus;
+use palisade_core::config::Policy;
+use palisade_core::health::{ProbeReport, Verdict};
 
-use super::tables::Tables;
-use super::{Tab, Visit, cluster, incident, live, order};
-use crate::actions;
+use super::cards::{Cards, meter};
+use super::parts::{ago, label, prose, rating, text, titled, value};
+use super::{Tab, Visit, backups, cluster, incident, live, order};
 use crate::refusal::Refusal;
-use crate::view::{Part, State};
+use crate::view::{Part, State, View};
+use crate::{actions, protection};
 
 pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
     live::respond(visit, live::QUICK, move |visit| {
         visit.page(Tab::Part, |view, _| {
             let ((report, host), part) = (view.host(&name)?, Part::Host(&name));
-            let (state, words) = match host.state == HostState::Member {
-                true if host.drained => (State::Planned, "is drained".to_owned()),
-                true => (State::Well, "is a member".to_owned()),
-                false if host.state == HostState::Maintenance => (State::Planned, "is in maintenance".to_owned()),
-                false => (if host.is_out() { State::Planned } else { State::Down }, format!("is not a member: {}", host.state_in_words())),
-            };
-            let title = format!("Host {name} {words}");
-            let (title, verdict) = cluster::of_part(visit, view, part, (state, title), &actions::of_host(host));
-            let tables = Tables::new(visit, view, report, part);
+            let (state, words) = protection::of_host(host);
+            let (title, verdict) = cluster::of_part(visit, view, part, (state, format!("Host {name} is {words}")), &actions::of_host(view, host));
+            let cards = Cards { visit, view, status: &view.with_copies(report.status()) };
             let main = html! {
                 (verdict)
                 div.grid {
-                    (cluster::alarms(view.findings.iter().filter(|finding| part.has_finding(finding))))
-                    (tables.hosts()) (tables.workloads()) (tables.copies()) (tables.backups()) (tables.paths())
+                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
+                    (facts(&cards, host))
+                    section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
+                    (devices(view, host))
+                    (probes(view, &name))
+                    (backups::section(visit, view, part))
                     (incident::section(visit, view, part, cluster::LISTED_OF_PART))
                     (order::earlier(view, part, cluster::LISTED_OF_PART))
                 }
@@ -36,4 +37,64 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
             Ok((title, main))
         })
     })
+}
+
+fn facts(cards: &Cards<'_>, host: &HostStatus) -> Markup {
+    let view = cards.view;
+    let values = || view.load(&host.name).into_iter().flat_map(|load| &load.usage.values);
+    // The cast saturates.
+    let disks =
+        values().filter_map(|(name, percent)| Some((name.strip_prefix("disk ")?, percent.round() as u64)));
+    let version = view.cluster.reports.get(&host.name).map(|own| {
+        value(own.is_fresh(view.now), &text(own.status().version.as_deref().unwrap_or("0.3 or older")))
+    });
+    html! {
+        section.half {
+            h2 { "This host" }
+            (cards.meters(host))
+            div.meters { @for (path, percent) in disks { (meter(&format!("Disk {path}"), Some((percent, percent, format!("{percent} % full"))))) } }
+            dl.facts {
+                @for (_, percent) in values().filter(|(name, _)| *name == "load") { dt { "Load average" } dd { (value(true, &text(format!("{:.2} per core", percent / 100.0)))) } }
+                dt { "Version" } dd { (version.unwrap_or_else(|| label(State::Unknown, "unknown"))) }
+                @if let Some(site) = &host.site { dt { "Site" } dd { (site) } }
+                dt { "Safeguards" } dd { (value(view.state != State::Unknown, &cards.safeguards(host))) }
+            }
+        }
+    }
+}
+
+fn devices(view: &View<'_>, host: &HostStatus) -> Markup {
+    let rows = view.fence_devices(host).into_iter().map(|(state, path)| {
+        let state = html! { (rating(&state)) " " (prose(path.error.as_deref().unwrap_or_default())) };
+        vec![text(&path.device), value(true, &state), text(ago(path.proven_ms))]
+    });
+    titled(
+        "Fence devices",
+        &[("Device", ""), ("State", ""), ("Last passed test", "")],
+        &rows.collect::<Vec<_>>(),
+    )
+}
+
+fn probes(view: &View<'_>, host: &str) -> Markup {
+    let row = |ProbeReport { name, verdict, why, policy, sampled_ms, .. }: &ProbeReport| {
+        let state = match verdict {
+            Verdict::Healthy => label(State::Well, "passes"),
+            Verdict::Degraded => label(State::Alarm, "warns"),
+            Verdict::Failed => label(State::Alarm, "fails"),
+            Verdict::Unknown => label(State::Unknown, "no result"),
+        };
+        let consequence = match policy {
+            Policy::Report => "alarm",
+            Policy::Drain => "the host is drained",
+            Policy::Fence => "the host reboots",
+        };
+        vec![
+            text(name),
+            value(true, &html! { (state) " " (prose(why)) }),
+            text(consequence),
+            text(ago(*sampled_ms)),
+        ]
+    };
+    let rows: Vec<_> = view.load(host).into_iter().flat_map(|load| &load.usage.probes).map(row).collect();
+    titled("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)
 }

@@ -4,23 +4,21 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::all_of;
-use palisade_journal::incident::{Account, Step};
+use palisade_journal::incident::Step;
 
-use super::parts::{date, prose, seconds, table, text};
+use super::parts::{prose, seconds, table, text};
+use super::time::{date, story};
 use super::{Tab, Visit, live};
-use crate::incidents::{Incident, Milestone};
+use crate::incidents::{Incident, Milestone, Phase};
 use crate::refusal::Refusal;
 use crate::view::{Part, View};
-
-/// The most steps on the page of a cluster. Those that say least are left out.
-const STEPS_MAX: usize = 12;
 
 pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     live::respond(visit, live::SLOW, |visit| {
         visit.page(Tab::Incidents, |view, _| {
             let known = match visit.app.source.is_fleet() {
                 true => "This server knows the newest incidents that have happened while it was connected to the broker.",
-                false => "These are the newest incidents in the journals of the hosts.",
+                false => "These are the newest incidents in the audit logs of the hosts.",
             };
             let (planned, others): (Vec<_>, Vec<_>) = view.incidents().into_iter().partition(|one| one.planned);
             let main = html! {
@@ -57,8 +55,8 @@ fn content(title: &str, incident: &Incident, has_numbers: bool) -> Markup {
     let rows: Vec<_> = account.steps.iter().map(row).collect();
     html! {
         section.verdict {
-            h1 { (title) @if let Some(since) = &account.since { " " small { (date(since)) } } }
-            p { (prose(&account.headline)) }
+            h1 { (title) @if let Some(began) = &incident.began { " " small { (date(began)) } } }
+            p { (story(&account.headline, incident.began.as_deref())) }
         }
         (bars(&incident.milestones))
         div.grid {
@@ -66,8 +64,8 @@ fn content(title: &str, incident: &Incident, has_numbers: bool) -> Markup {
                 section { h2 { "Not done, and why" } ul.list { @for line in &account.not_done { li { (prose(line)) } } } }
             }
             section {
-                h2 { "Time line " small { "from the journals of " (all_of(&account.told_by)) ", whose clocks may differ" } }
-                (table("Time line", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
+                h2 { "Timeline " small { "from the audit logs of " (all_of(&account.told_by)) ", whose clocks may differ" } }
+                (table("Timeline", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
             }
             @if account.workload.is_none() {
                 section {
@@ -85,11 +83,11 @@ fn bars(milestones: &[Milestone]) -> Markup {
     let begins = [0].into_iter().chain(milestones.iter().map(|one| one.at_ms));
     html! {
         @if !milestones.is_empty() {
-            ol.fall aria-label="What took how long" {
+            ol.fall.card aria-label="What took how long" {
                 @for (one, begin) in milestones.iter().zip(begins) {
                     li {
                         b { (seconds(one.at_ms)) " s" }
-                        span { strong { (one.what) } " " (one.detail) }
+                        span { strong { (phase_in_words(one.what)) } " " (one.detail) }
                         svg viewBox={ "0 0 " (whole) " 1" } preserveAspectRatio="none" aria-hidden="true" {
                             rect x=(begin) width=((one.at_ms - begin).max(0)) height="1" {}
                         }
@@ -100,29 +98,28 @@ fn bars(milestones: &[Milestone]) -> Markup {
     }
 }
 
+fn phase_in_words(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Lost => "Last contact",
+        Phase::Noticed => "Detected",
+        Phase::Off => "Confirmed off",
+        Phase::Isolated => "Isolated",
+        Phase::WorkloadsBack => "Workloads back",
+        Phase::ClientsBack => "Clients back",
+    }
+}
+
 fn sentence(step: &Step) -> Markup {
     html! { (prose(&step.text)) @if step.times > 1 { span.quiet { " (" (step.times) " times)" } } }
 }
 
-/// The steps of an incident, and what the cluster does now. The last step is always shown.
-pub(super) fn steps(account: &Account, now: Option<&str>) -> Markup {
-    let mut kept: Vec<(usize, &Step)> =
-        account.steps.iter().filter(|step| step.at_ms >= 0).enumerate().collect();
-    let last = kept.len().saturating_sub(1);
-    kept.sort_by_key(|(at, step)| (*at != last, std::cmp::Reverse(step.weight)));
-    kept.truncate(STEPS_MAX);
-    kept.sort_by_key(|(at, _)| *at);
-    html! {
-        ol.steps aria-label="Steps, in seconds" {
-            @for (_, step) in kept { li { span { (seconds(step.at_ms)) } span { (sentence(step)) } } }
-            @if let Some(now) = now { li.now { span { "now" } span { (prose(now)) } } }
-        }
-    }
+pub(super) fn address(visit: &Visit, incident: &Incident) -> String {
+    visit.link(&format!("/incidents/{}", super::escaped(&incident.id)))
 }
 
 pub(super) fn link(visit: &Visit, incident: &Incident) -> Markup {
-    let since = incident.account.since.as_deref().map_or_else(|| "time unknown".to_owned(), date);
-    html! { a href=(visit.link(&format!("/incidents/{}", super::escaped(&incident.id)))) { (since) } " " (prose(&incident.account.headline)) }
+    let began = incident.began.as_deref();
+    html! { a href=(address(visit, incident)) { (began.map_or_else(|| text("time unknown"), date)) } " " (story(&incident.account.headline, began)) }
 }
 
 pub(super) fn links(visit: &Visit, incidents: &[&Incident]) -> Markup {

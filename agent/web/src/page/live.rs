@@ -75,11 +75,12 @@ impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
     }
 }
 
-/// Cuts the HTML before each section and each row of a table.
+/// Cuts the HTML before each section, card and row of a table.
 fn parts(html: &str) -> Vec<String> {
     let cuts = html.match_indices('<').map(|(at, _)| at).filter(|at| {
-        html.get(*at..)
-            .is_some_and(|rest| ["<section", "<tr ", "<details"].iter().any(|tag| rest.starts_with(tag)))
+        html.get(*at..).is_some_and(|rest| {
+            ["<section", "<article", "<tr ", "<details"].iter().any(|tag| rest.starts_with(tag))
+        })
     });
     let mut from = 0;
     let part = |to: usize| html.get(std::mem::replace(&mut from, to)..to).unwrap_or_default().to_owned();

@@ -30,7 +30,7 @@ pub(super) fn form(address: &Address, trouble: Option<&str>) -> Response {
         header.top { strong { "Palisade" } span {} }
         main {
             section.verdict { h1 { "Log in" } @if let Some(trouble) = trouble { p role="alert" { (prose(trouble)) } } }
-            form method="post" action=(address.to(&format!("/login?next={}", escaped(&address.after_login)))) {
+            form.card method="post" action=(address.to(&format!("/login?next={}", escaped(&address.after_login)))) {
                 label for="token" { "Token" }
                 p.hint #hint { (prose("Root makes a token with `palisade web token NAME`")) }
                 input #token name="token" type="password" required autofocus autocomplete="current-password" aria-describedby="hint";

@@ -1,6 +1,6 @@
 //! Orders that were given: their list, and how far one is.
 
-use axum::extract::Path;
+use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, RunState};
@@ -8,9 +8,10 @@ use palisade_client::{all_of, span};
 use palisade_core::config::Verb;
 use palisade_core::config::order::Names;
 
-use super::parts::{capital, date, label, prose, share, table, text};
+use super::parts::{capital, label, prose, share, table, text};
+use super::time::{date, exact};
 use super::{Tab, Visit, ask, escaped, live};
-use crate::orders::{self, Ending, Order, Stage};
+use crate::orders::{self, Ending, Order, Preview, Stage};
 use crate::refusal::Refusal;
 use crate::view::{Part, State, View};
 use crate::{actions, locked};
@@ -24,19 +25,19 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
         visit.page(Tab::Orders, |view, _| {
             let main = html! {
                 section.verdict {
-                    h1 { "Orders" }
-                    @if let Err(refusal) = visit.visitor.may_order() { p { "You can give no orders, because " (refusal.detail) "." } }
+                    h1 { "Actions" }
+                    @if let Err(refusal) = visit.visitor.may_order() { p { "You can take no action, because " (refusal.detail) "." } }
                     @else if let Some(report) = view.report {
-                        p { "The orders for a host or a workload are on its page. Each order first shows what it would do." }
-                        (visit.actions(&actions::of_cluster(&report.status)))
+                        p { "The actions for a host or a workload are on its page. Each action first shows what it would do." }
+                        (visit.actions(&actions::of_cluster(report.status())))
                     }
                 }
                 div.grid {
-                    section { h2 { "Given here" } ul.list { @if given.0.is_empty() { li.quiet { "None" } } (given) } }
+                    section { h2 { "Started here" } ul.list { @if given.0.is_empty() { li.quiet { "None" } } (given) } }
                     (earlier(view, Part::All, EARLIER_MAX))
                 }
             };
-            Ok(("Orders".to_owned(), main))
+            Ok(("Actions".to_owned(), main))
         })
     })
 }
@@ -44,7 +45,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
 /// The orders that wait for a second operator, or are under way.
 pub(super) fn open(visit: &Visit) -> Markup {
     let open = lines(visit, |order| order.ending == Ending::Open);
-    html! { @if !open.0.is_empty() { section { h2 { "Open orders" } ul.list { (open) } } } }
+    html! { @if !open.0.is_empty() { section { h2 { "Open actions" } ul.list { (open) } } } }
 }
 
 fn lines(visit: &Visit, is_meant: impl Fn(&Order) -> bool) -> Markup {
@@ -70,16 +71,37 @@ pub(super) fn earlier(view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
         .iter()
         .filter(|(_, order)| part.has(&order.about.host, order.about.workload.as_ref()));
     let rows: Vec<_> = own.take(most).map(|(time, order)| {
-        vec![text(date(time)), html! { (order.asked) @if order.refused.is_some() { " " (label(State::Planned, "rejected")) } }, text(&order.by)]
+        vec![date(time), html! { (order.asked) @if order.refused.is_some() { " " (label(State::Planned, "rejected")) } }, text(&order.by)]
     }).collect();
     html! {
         @if !rows.is_empty() {
-            section { h2 { "Orders in the journals" } (table("Orders in the journals", "", &[("Given", ""), ("Order and reason", ""), ("By", "")], &rows)) }
+            section { h2 { "Audit log" } (table("Audit log", "", &[("When", ""), ("Action and reason", ""), ("By", "")], &rows)) }
         }
     }
 }
 
-pub(super) async fn approve(visit: Visit, Path(id): Path<String>) -> Result<Response, Refusal> {
+/// What a second operator has read.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct Read {
+    /// In the form: the digest of the preview.
+    forecast: String,
+    /// In the query: that preview was no longer true.
+    changed: bool,
+}
+
+pub(super) async fn approve(
+    visit: Visit,
+    Path(id): Path<String>,
+    Form(read): Form<Read>,
+) -> Result<Response, Refusal> {
+    visit.visitor.may_order()?;
+    let order = locked(&visit.app.orders).find(&id)?.clone();
+    if order.stage == Stage::Waiting
+        && orders::preview(&visit.app, &visit.visitor, None, &order.wanted).await?.digest() != read.forecast
+    {
+        return Ok(Redirect::to(&visit.link(&format!("/orders/{id}?changed=true"))).into_response());
+    }
     orders::approve(&visit.app, &visit.visitor, &id).await?;
     show(visit, &id)
 }
@@ -97,7 +119,11 @@ pub(super) fn show(mut visit: Visit, id: &str) -> Result<Response, Refusal> {
     Ok(Redirect::to(&visit.link(&format!("/orders/{id}"))).into_response())
 }
 
-pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Response, Refusal> {
+pub(super) async fn one(
+    mut visit: Visit,
+    Path(id): Path<String>,
+    Query(read): Query<Read>,
+) -> Result<Response, Refusal> {
     let order = locked(&visit.app.orders).find(&id)?.clone();
     visit.cluster = visit.app.source.is_fleet().then_some(order.cluster);
     // The second operator reads the same as the first one.
@@ -108,11 +134,8 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
     live::respond(visit, live::QUICK, move |visit| {
         let order = locked(&visit.app.orders).find(&id)?.clone();
         let steps = orders::steps(&visit.app, &order).into_iter();
-        let rows: Vec<_> = steps
-            .map(|step| {
-                vec![text(step.time.get(11..23).unwrap_or_default()), text(&step.host), prose(&step.text)]
-            })
-            .collect();
+        let rows: Vec<_> =
+            steps.map(|step| vec![exact(&step.time), text(&step.host), prose(&step.text)]).collect();
         let preview = preview.as_ref().filter(|_| order.stage == Stage::Waiting);
         let words = capital(&order.words());
         visit.page(Tab::Orders, |view, _| {
@@ -125,18 +148,21 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
                             dt { "Result" }
                             dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } } }
                         }
-                        dt { "Given" } dd { (origin(&order)) }
+                        dt { "Started" } dd { (origin(&order)) }
                         @if order.wanted.verb.lasts { dt { "For" } dd { (span(order.wanted.length_ms)) } }
                         dt { "Reason" } dd { (order.wanted.reason) }
                     }
-                    @if let Some(preview) = preview { (ask::warnings(preview)) }
+                    @if let Some(preview) = preview {
+                        @if read.changed { (ask::rejected(ask::HAS_CHANGED)) }
+                        (ask::warnings(preview))
+                    }
                     (last_question(visit, view, &order))
                     (onward(visit, &order))
                 }
                 div.grid {
-                    @if let Some(preview) = preview { (ask::consequences(preview)) (second_operator(visit, &order)) }
+                    @if let Some(preview) = preview { (ask::consequences(preview)) (second_operator(visit, &order, preview)) }
                     @if !rows.is_empty() {
-                        section { h2 { "Steps" } (table("Steps", "", &[("UTC", "n"), ("Host", ""), ("What", "")], &rows)) }
+                        section { h2 { "Steps" } (table("Steps", "", &[("Time", ""), ("Host", ""), ("What", "")], &rows)) }
                     }
                 }
             };
@@ -145,12 +171,13 @@ pub(super) async fn one(mut visit: Visit, Path(id): Path<String>) -> Result<Resp
     })
 }
 
-fn second_operator(visit: &Visit, order: &Order) -> Markup {
+fn second_operator(visit: &Visit, order: &Order, preview: &Preview) -> Markup {
     let is_first = order.by.iter().any(|name| name.eq_ignore_ascii_case(&visit.visitor.name));
     html! {
         form.act method="post" {
+            input type="hidden" name="forecast" value=(preview.digest());
             @if !is_first { button.down { "Approve: " (order.words()) } }
-            button formaction=(visit.link(&format!("/orders/{}/withdrawal", order.id))) { "Withdraw the order" }
+            button formaction=(visit.link(&format!("/orders/{}/withdrawal", order.id))) { "Withdraw" }
         }
     }
 }
@@ -208,7 +235,7 @@ fn stage(stage: Stage) -> Markup {
     }
 }
 
-fn origin(order: &Order) -> String {
+fn origin(order: &Order) -> Markup {
     let time = humantime::format_rfc3339_seconds(order.time).to_string();
-    format!("by {} at {}", all_of(&order.by), date(&time))
+    html! { "by " (all_of(&order.by)) " at " (date(&time)) }
 }

@@ -1,16 +1,14 @@
 //! The pieces that all pages are made of.
 
-use std::time::{Duration, SystemTime};
-
 use maud::{Markup, html};
 use palisade_client::{size, span};
 
 use crate::orders::Share;
+use crate::protection::Rated;
 use crate::view::State;
 
-const DAY_MS: u64 = 86_400_000;
-/// The end of the year 9999, which is the last one that RFC 3339 can write.
-const TIME_MAX_MS: u64 = 253_402_300_799_999;
+/// More names would push the buttons off the first screen of a phone.
+const NAMED_MAX: usize = 3;
 
 pub(super) fn class(state: State) -> &'static str {
     match state {
@@ -25,6 +23,10 @@ pub(super) fn class(state: State) -> &'static str {
 /// The state of one thing. If it is well, this is plain text.
 pub(super) fn label(state: State, text: &str) -> Markup {
     html! { @if state == State::Well { (text) } @else { span class={ "s " (class(state)) } { (text) } } }
+}
+
+pub(super) fn rating((state, words): &Rated) -> Markup {
+    label(*state, words)
 }
 
 /// A value that can grow old. The script marks each `.value` if the page itself gets no updates.
@@ -49,41 +51,9 @@ pub(super) fn length(ms: u64) -> String {
 pub(super) fn ago(ms: Option<u64>) -> String {
     match ms {
         None => "never".to_owned(),
-        Some(0..1000) => "now".to_owned(),
+        Some(0..1000) => "just now".to_owned(),
         Some(ms) => format!("{} ago", length(ms)),
     }
-}
-
-/// When a value was seen.
-pub(super) fn seen(ms: Option<u64>) -> Markup {
-    html! { span.seen { (ago(ms)) } }
-}
-
-/// A time in ms since 1970, as the journal writes it.
-pub(crate) fn rfc3339(time_ms: u64) -> Option<String> {
-    let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Some(time_ms).filter(|ms| *ms <= TIME_MAX_MS)?);
-    Some(humantime::format_rfc3339_millis(time).to_string())
-}
-
-/// The time of day so long ago, in UTC. After a day, it is the date.
-pub(super) fn clock(ago_ms: u64) -> String {
-    let time = rfc3339(super::ms_since(SystemTime::UNIX_EPOCH).saturating_sub(ago_ms)).unwrap_or_default();
-    time.get(if ago_ms < DAY_MS { 11..19 } else { 0..10 }).unwrap_or_default().to_owned()
-}
-
-/// `2026-12-23 14:03:21 UTC`, from a time in the journal.
-pub(super) fn date(time: &str) -> String {
-    format!("{} UTC", time.get(..19).unwrap_or(time).replace('T', " "))
-}
-
-/// `2026-12-23 14:03:21 UTC`, from a time in ms since 1970.
-pub(super) fn moment(time_ms: u64) -> String {
-    rfc3339(time_ms).map_or_else(|| "time unknown".to_owned(), |time| date(&time))
-}
-
-/// `for 6 min, since 13:57:01`.
-pub(super) fn lasting(ms: Option<u64>) -> Markup {
-    html! { @if let Some(ms) = ms { " " small { "for " (length(ms)) ", since " (clock(ms)) } } }
 }
 
 pub(super) fn seconds(ms: i64) -> String {
@@ -95,6 +65,14 @@ pub(super) fn names(all: &[impl AsRef<str>], none: &str) -> String {
         none.to_owned()
     } else {
         all.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The first names, and how many more there are.
+pub(super) fn some_of(all: &[impl AsRef<str>]) -> String {
+    match all.split_at_checked(NAMED_MAX) {
+        Some((first, more @ [_, _, ..])) => format!("{} and {} more", names(first, ""), more.len()),
+        Some(_) | None => palisade_client::all_of(all),
     }
 }
 
@@ -119,6 +97,11 @@ pub(super) fn table(name: &str, style: &str, columns: &[(&str, &str)], rows: &[V
             }
         }
     }
+}
+
+/// A table with its heading, unless it has no rows.
+pub(super) fn titled(title: &str, columns: &[(&str, &str)], rows: &[Vec<Markup>]) -> Markup {
+    html! { @if !rows.is_empty() { section { h2 { (title) } (table(title, "fold", columns, rows)) } } }
 }
 
 /// How far a migration or a backup is.

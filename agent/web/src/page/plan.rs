@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, PlanText, RunState, StepState};
 use palisade_core::config::Verb;
 
-use super::parts::{label, moment, prose, table, text, value};
+use super::parts::{label, prose, table, text, value};
+use super::time::moment;
 use super::{Tab, Visit, live};
 use crate::refusal::Refusal;
 use crate::view::State;
@@ -21,7 +22,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                     html! { a href=(visit.link(&format!("/plans/{}", plan.name))) { (plan.name) } },
                     last.map_or_else(|| text("never run"), |run| value(view.state != State::Unknown, &state(run))),
                     text(&plan.about),
-                    text(last.map(|run| moment(run.began_ms)).unwrap_or_default()),
+                    last.map(|run| moment(run.began_ms)).unwrap_or_default(),
                 ]
             };
             let rows: Vec<_> = notes.plans.iter().map(row).collect();

@@ -9,8 +9,8 @@ use palisade_client::time::point;
 use palisade_core::config::Verb;
 
 use super::Visit;
-use super::parts::{label, prose};
-use crate::view::{State, View};
+use super::parts::prose;
+use crate::view::View;
 
 /// Whether this order about a plan should say which data to restore.
 pub(super) fn is_asked(view: &View<'_>, verb: Verb, plan: &str) -> bool {
@@ -45,10 +45,11 @@ pub(super) fn question(
                 @if let Some(question) = question { input type="hidden" name="question" value=(question); }
                 label for="at" { "Time" }
                 p.hint #hint {
-                    (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. A time without a zone is in the zone of this page's server. "))
+                    (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
+                    span #zone { "A time without a zone is in the zone of this server. " }
                     (prose("For one backup, write `snapshot ID`. For the newest data, write `newest`. The next page shows your choice, and asks you."))
                 }
-                @if !fault.is_empty() { p #fault role="alert" { (label(State::Down, "rejected")) " " (prose(fault)) } }
+                @if !fault.is_empty() { (super::ask::rejected(fault)) }
                 input #at name="at" value=(typed) required autofocus maxlength=(point::TYPED_MAX) autocomplete="off"
                     aria-invalid=[(!fault.is_empty()).then_some("true")] aria-describedby={ "hint" @if !fault.is_empty() { " fault" } };
                 div.act { button { "Continue" } " " a href=(visit.link("/")) { "Do nothing" } }

@@ -4,17 +4,19 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::backups::Listed;
-use palisade_client::status::WorkloadStatus;
-use palisade_client::{RestorePoint, all_of, span};
+use palisade_client::status::{CopyRole, CopyStatus, WorkloadStatus};
+use palisade_client::{RestorePoint, all_of, copy_words, span};
 use palisade_core::config::Verb;
 use palisade_journal::incident::outages::Outage;
 
 use super::cluster::{self, LISTED_OF_PART};
-use super::parts::{label, moment, prose, table, text};
-use super::tables::Tables;
-use super::{Tab, Visit, chart, escaped, incident, live, order};
+use super::parts::{label, length, names, prose, rating, share, table, text, titled, value};
+use super::time::moment;
+use super::{Tab, Visit, backups, chart, escaped, incident, live, order, protection};
 use crate::actions;
 use crate::history::{PERIODS_DAYS, now_ms};
+use crate::orders::Share;
+use crate::protection::of_replica;
 use crate::refusal::Refusal;
 use crate::view::{Part, State, View};
 
@@ -26,21 +28,22 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
         visit.page(Tab::Part, |view, _| {
             let ((report, workload), part) = (view.workload(&name)?, Part::Workload(&name));
             let state = match workload.runs_on() {
-                _ if !report.status.quorate => (State::Unknown, format!("The state of {name} is unknown")),
+                _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
                 _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
                 Some(host) => (State::Well, format!("{name} runs on {host}")),
                 None => (State::Planned, format!("{name} is stopped")),
             };
             let (title, verdict) = cluster::of_part(visit, view, part, state, &actions::of_workload(workload));
-            let tables = Tables::new(visit, view, report, part);
+            let status = view.with_copies(report.status());
+            let workload = status.workload_named(&name).unwrap_or(workload);
             let main = html! {
                 (verdict)
                 div.grid {
-                    (cluster::alarms(view.findings.iter().filter(|finding| part.has_finding(finding))))
-                    (tables.workloads()) (tables.copies()) (tables.backups())
+                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
+                    (facts(visit, view, workload)) (replicas(visit, view, workload)) (backups::section(visit, view, part))
                     (snapshots(visit, view, part))
-                    @if visit.app.source.is_fleet() { p { "The page of each host has the outages of " (name) ", and can move it and back it up." } }
-                    @else { (history(view, workload, &view.cluster.history.unread(&report.status))) }
+                    @if visit.app.source.is_fleet() { p { "The web UI of each host has the outages of " (name) ", and can move it and back it up." } }
+                    @else { (history(view, workload, &view.cluster.history.unread(report.status()))) }
                     (incident::section(visit, view, part, LISTED_OF_PART))
                     (order::earlier(view, part, LISTED_OF_PART))
                 }
@@ -48,6 +51,55 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
             Ok((title, main))
         })
     })
+}
+
+/// What the workload is, and how it is protected.
+fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
+    let (inventory, is_fresh) =
+        (view.cluster.inventory.workloads.get(&workload.name), view.state != State::Unknown);
+    let parts = inventory.into_iter().flat_map(|one| &one.parts).filter(|(kind, _)| kind != "address");
+    // Only the host that a guest leaves knows of its migration.
+    let migration = workload.on.iter().find_map(|host| {
+        view.fresh(host)?.status().workload_named(&workload.name)?.guest.as_ref()?.migration.as_ref()
+    });
+    html! {
+        section.half {
+            h2 { "This " (view.kind(workload)) }
+            dl.facts {
+                @for (kind, name) in parts { dt { "Part" } dd { code { (kind) } " " (name) } }
+                @for address in &workload.addresses { dt { "Virtual IP" } dd { (address.ip) @if let Some(site) = &address.site { " at " (site) } } }
+                @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (names(&inventory.hosts, "none")) } }
+                @if let Some(host) = workload.runs_on() {
+                    dt { "Runs on" }
+                    dd { (value(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (length(ms)) } })) }
+                }
+                @if let Some(one) = migration {
+                    dt { "Migrates to" } dd { (one.to) " " (share(Share { done_bytes: one.total.saturating_sub(one.remaining), total_bytes: one.total })) }
+                }
+            }
+        }
+        section.half {
+            h2 { "Protection" }
+            dl.facts { @for (name, rated) in protection::cells(visit, view, workload, &view.backups()) { dt { (name) } dd { (protection::cell(view, rated.as_ref())) } } }
+        }
+    }
+}
+
+fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
+    let is_fresh = view.state != State::Unknown;
+    let row = |copy: &CopyStatus| {
+        vec![
+            visit.host_link(&copy.host),
+            value(
+                is_fresh,
+                &if copy.state == CopyRole::Primary { text("primary") } else { rating(&of_replica(copy)) },
+            ),
+            copy_words::behind(copy).map(|behind| value(is_fresh, &text(behind))).unwrap_or_default(),
+            prose(&copy_words::remarks(&workload.name, copy).join(". ")),
+        ]
+    };
+    let rows: Vec<_> = workload.copies.iter().flat_map(|all| &all.hosts).map(row).collect();
+    titled("Replication", &[("Host", ""), ("State", ""), ("Lag", ""), ("Remarks", "")], &rows)
 }
 
 /// The backups that can be restored.
@@ -59,7 +111,7 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
             let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_time);
             let restore = html! { @if is_offered { (visit.order_link(Verb::PlanRun, &about, &format!("Restore {id}"))) } };
             vec![
-                text(moment(*time_ms)),
+                moment(*time_ms),
                 text(if *proven { "yes" } else { "no" }),
                 html! { @if restore.0.is_empty() { (id) } @else { (restore) } },
             ]
@@ -67,7 +119,7 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
         table(
             &format!("Backups {name} to restore"),
             "",
-            &[("Made", ""), ("Proven", ""), ("Snapshot", "")],
+            &[("Made", ""), ("Restore tested", ""), ("Snapshot", "")],
             &all.iter().map(row).collect::<Vec<_>>(),
         )
     };
@@ -92,7 +144,7 @@ fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Marku
     let row = |Outage { from_ms, until_ms, planned, why }: &Outage| {
         let lasted = span(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
         vec![
-            text(moment(from_ms.unsigned_abs())),
+            moment(from_ms.unsigned_abs()),
             html! { (lasted) @if until_ms.is_none() { " so far" } },
             if *planned { label(State::Planned, "planned") } else { label(State::Down, "outage") },
             prose(why),
@@ -106,11 +158,11 @@ fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Marku
     listed.sort_by_key(|outage| std::cmp::Reverse(outage.from_ms));
     html! {
         @for days in PERIODS_DAYS { section.half { (chart::of(&past, days, now_ms)) } }
-        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The journal of " (all_of(unread)) " has not been read, so outages may be missing." } }
+        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The audit log of " (all_of(unread)) " has not been read, so outages may be missing." } }
         @if !listed.is_empty() {
             section {
                 h2 { "Outages " small { "and the last planned interruptions" } }
-                (table("Outages", "", &[("Began", ""), ("Lasted", ""), ("Kind", ""), ("Why", "")], &listed.into_iter().map(row).collect::<Vec<_>>()))
+                (table("Outages", "fold", &[("Began", ""), ("Lasted", ""), ("Kind", ""), ("Why", "")], &listed.into_iter().map(row).collect::<Vec<_>>()))
             }
         }
     }

@@ -20,7 +20,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::pace::POLL;
-use crate::clusters::{Notes, Report};
+use crate::clusters::Notes;
+use crate::load::Load;
+use crate::report::Report;
 use crate::{App, locked};
 
 /// The longest time between two answers of this host that is normal.
@@ -73,7 +75,7 @@ impl Drop for Tasks {
 pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
     let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
     tokio::spawn(Arc::clone(&asker).follow_journal(None));
-    tokio::spawn(Arc::clone(&asker).follow_waiting(None));
+    tokio::spawn(Arc::clone(&asker).follow_load_and_orders(None));
     tokio::spawn(Arc::clone(&asker).digest_history());
     tokio::spawn(Arc::clone(&asker).follow_notes());
     tokio::spawn(Arc::clone(&asker).follow_forecast());
@@ -89,7 +91,8 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                     others.entry(name.clone()).or_insert_with(|| {
                         asker.app.pace.keep_up();
                         let state = tokio::spawn(Arc::clone(&asker).follow_state(name.clone()));
-                        let waiting = tokio::spawn(Arc::clone(&asker).follow_waiting(Some(name.clone())));
+                        let waiting =
+                            tokio::spawn(Arc::clone(&asker).follow_load_and_orders(Some(name.clone())));
                         Tasks([
                             state,
                             waiting,
@@ -118,7 +121,11 @@ impl Asker {
         let mut clusters = locked(&self.app.clusters);
         (clusters.trouble, clusters.here) = (None, Some(status.host.clone()));
         clusters.all.retain(|name, _| *name == status.cluster);
-        let reports = &mut clusters.all.entry(status.cluster.clone()).or_default().reports;
+        let cluster = clusters.all.entry(status.cluster.clone()).or_default();
+        if cluster.reports.get(&status.host).is_some_and(|before| before.view != status.view) {
+            cluster.predictions.clear();
+        }
+        let reports = &mut cluster.reports;
         reports.retain(|name, _| status.hosts.iter().any(|host| host.name == *name));
         reports.insert(status.host.clone(), Report::new(status, OWN_INTERVAL, asked));
     }
@@ -164,8 +171,8 @@ impl Asker {
         Some((cluster, host.map(str::to_owned).or_else(|| locked(&self.app.clusters).here.clone())?))
     }
 
-    /// Asks for the orders that wait for a second operator.
-    async fn follow_waiting(self: Arc<Self>, host: Option<String>) {
+    /// Asks how busy a host is, and for the orders that wait for a second operator.
+    async fn follow_load_and_orders(self: Arc<Self>, host: Option<String>) {
         let mut last = None::<Instant>;
         loop {
             self.pause(host.as_deref(), None).await;
@@ -178,6 +185,13 @@ impl Asker {
                 && let Some((cluster, host)) = self.names(host.as_deref())
             {
                 locked(&self.app.orders).take_held(&cluster, &host, held, asked);
+            }
+            if let Some(usage) = self.get_at(host.as_deref(), routes::usage()).await
+                && let Some((name, host)) = self.names(host.as_deref())
+                && let Some(cluster) = locked(&self.app.clusters).all.get_mut(&name)
+            {
+                let load = Load::new(usage, cluster.loads.get(&host), Instant::now());
+                cluster.loads.insert(host, load);
             }
         }
     }
@@ -210,6 +224,11 @@ impl Asker {
                 continue;
             }
             asked = Some(Instant::now());
+            if let Some(inventory) = self.get_at(None, routes::inventory()).await
+                && let Some(cluster) = locked(&self.app.clusters).all.values_mut().next()
+            {
+                cluster.inventory = inventory;
+            }
             if self.read_notes(&mut known).await.is_some() {
                 shown = now;
             }

@@ -3,9 +3,11 @@
 //! Each server subscribes to all clusters by itself. A shared subscription would give each server only a part of the reports, and none of
 //! the retained ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant, SystemTime};
 
+use miniz_oxide::DataFormat;
+use miniz_oxide::deflate::core::{CompressorOxide, TDEFLFlush, compress_to_output};
 use palisade_broker::{Session, Settings, Talk};
 use palisade_client::Status;
 use palisade_client::order::is_name;
@@ -17,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::clusters::Report;
+use crate::report::Report;
 use crate::{App, locked, random_id};
 
 /// How often a host reports its state (manual/19-telemetry.md).
@@ -27,10 +29,12 @@ const AHEAD_MAX: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// How often the state of the connection is copied to the page.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The size of all hosts' last reports together. 1,000 clusters of three hosts need a seventh of it.
-const STATE_BYTES: usize = 64 << 20;
-/// A host counts at least as much as a report of this size.
-const HOST_BYTES: usize = 4096;
+/// The memory for all hosts' last reports together. A new host gets only three quarters of it, because reports grow in an incident.
+const STATE_BYTES: usize = 96 << 20;
+/// What a host takes beside its report.
+const HOST_BYTES: usize = 512;
+/// Only the clusters with the newest records keep any.
+const RECORDED_MAX: usize = 256;
 /// The records of one cluster that are kept: about two incidents.
 const RECORD_BYTES: usize = 64 * 1024;
 
@@ -61,7 +65,17 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
+    let tidy = async {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let all = &mut locked(&app.clusters).all;
+            all.values_mut()
+                .flat_map(|one| one.reports.values_mut())
+                .for_each(|report| report.forget_unpacked());
+        }
+    };
     tokio::select! {
+        () = tidy => {}
         () = palisade_broker::keep(settings, &session, outbox, Listener::new(app)) => {}
         () = watch => {}
     }
@@ -72,7 +86,11 @@ pub(crate) struct Listener<'a> {
     /// By cluster and host.
     hosts: BTreeMap<(String, String), Known>,
     bytes: usize,
-    has_warned: bool,
+    pub(crate) bytes_max: usize,
+    /// It has large tables, so it is used again.
+    compressor: Box<CompressorOxide>,
+    /// The clusters that have records. The one with the newest record comes last.
+    recorded: VecDeque<String>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -110,7 +128,26 @@ struct EventMessage {
 
 impl<'a> Listener<'a> {
     pub(crate) fn new(app: &'a App) -> Self {
-        Self { app, hosts: BTreeMap::new(), bytes: 0, has_warned: false }
+        let mut compressor = Box::<CompressorOxide>::default();
+        compressor.set_format_and_level(DataFormat::Raw, 2);
+        Self {
+            app,
+            hosts: BTreeMap::new(),
+            bytes: 0,
+            bytes_max: STATE_BYTES,
+            compressor,
+            recorded: VecDeque::new(),
+        }
+    }
+
+    fn packed(&mut self, json: &[u8]) -> Box<[u8]> {
+        let mut packed = Vec::new();
+        self.compressor.reset();
+        compress_to_output(&mut self.compressor, json, TDEFLFlush::Finish, |bytes| {
+            packed.extend_from_slice(bytes);
+            true
+        });
+        packed.into()
     }
 
     fn take_state(&mut self, cluster: &str, host: &str, publish: &Publish) -> Option<()> {
@@ -126,18 +163,23 @@ impl<'a> Listener<'a> {
         }
         let head: Head = serde_json::from_slice(&publish.payload).ok()?;
         let is_gone = head.agent == AgentState::Gone;
+        let mut report = if is_gone { None } else { Some(report(cluster, host, head.time_ms, publish)?) };
+        report.iter_mut().for_each(|report| report.pack(self.packed(&publish.payload)));
         // The last will leaves the last report in its place.
-        let bytes = HOST_BYTES.max(if is_gone { before.bytes } else { publish.payload.len() });
-        if self.bytes - before.bytes + bytes > STATE_BYTES {
-            if !std::mem::replace(&mut self.has_warned, true) {
-                tracing::warn!(
-                    "the reports of all hosts take more than {} MiB. Further hosts are not shown",
-                    STATE_BYTES >> 20
+        let bytes =
+            report.as_ref().map_or(before.bytes.max(HOST_BYTES), |report| HOST_BYTES + report.bytes());
+        let most = if before.bytes == 0 { self.bytes_max / 4 * 3 } else { self.bytes_max };
+        if self.bytes - before.bytes + bytes > most {
+            locked(&self.app.clusters).left_out.get_or_insert_with(|| {
+                let why = format!(
+                    "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
+                    most >> 20
                 );
-            }
+                tracing::warn!("{why}");
+                why
+            });
             return None;
         }
-        let report = if is_gone { None } else { Some(report(cluster, host, head.time_ms, publish)?) };
         self.bytes = self.bytes - before.bytes + bytes;
         self.hosts.insert(key, Known { bytes, time_ms: head.time_ms });
         let mut clusters = locked(&self.app.clusters);
@@ -151,7 +193,7 @@ impl<'a> Listener<'a> {
         Some(())
     }
 
-    fn take_event(&self, cluster: &str, payload: &[u8]) -> Option<()> {
+    fn take_event(&mut self, cluster: &str, payload: &[u8]) -> Option<()> {
         let EventMessage { host, life, boot_us, time_ms, event } = serde_json::from_slice(payload).ok()?;
         self.hosts.get(&(cluster.to_owned(), host.clone()))?;
         // An event does not tell the number of its record. Its time since the boot is unique too.
@@ -163,12 +205,18 @@ impl<'a> Listener<'a> {
             life,
             event,
         };
-        locked(&self.app.clusters).all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
+        let all = &mut locked(&self.app.clusters).all;
+        all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
+        self.recorded.retain(|name| name != cluster);
+        self.recorded.push_back(cluster.to_owned());
+        if self.recorded.len() > RECORDED_MAX {
+            all.get_mut(&self.recorded.pop_front()?)?.records.forget_all();
+        }
         Some(())
     }
 }
 
-fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Report> {
+fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Box<Report>> {
     let status: Status = serde_json::from_slice(&publish.payload).ok()?;
     // The broker's access list lets each host write only to its own topic.
     if status.cluster != cluster || status.host != host {

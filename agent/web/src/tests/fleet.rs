@@ -79,3 +79,25 @@ fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
         assert_eq!(found.matches("?cluster=").count(), 10);
     });
 }
+
+#[test]
+fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
+    run(async {
+        let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let (viewer, mut listener) = (server.log_in("viewer").await, Listener::new(&server.app));
+        listener.bytes_max = 16 << 10;
+        let alone = |name: &str| Status { view: vec!["a".to_owned()], ..well(name, "a") };
+        for name in (0..30).map(|at| format!("site-{at}")) {
+            publish(&mut listener, &name, "a", &state_message(&alone(&name), 0), false);
+        }
+        assert_eq!(
+            between(&server.ask("GET /", &[&viewer], "").await.text, "<title>", " ·"),
+            "Some clusters are not shown"
+        );
+        let down = Status { quorate: false, ..alone("site-0") };
+        publish(&mut listener, "site-0", "a", &state_message(&down, 0), false);
+        let page = server.ask("GET /", &[&viewer], "").await.text;
+        assert!(page.contains("<title>DOWN: 1 of") && page.contains("not shown"), "{page}");
+        assert_eq!(json!(locked(&server.app.clusters).all["site-0"].reports["a"].status()), json!(down));
+    });
+}

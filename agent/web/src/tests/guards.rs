@@ -18,11 +18,12 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
         let server = Server::with(well("secret-name", "a")).await;
         let (viewer, anna) = (server.log_in("viewer").await, server.log_in("+AN-NA%0D%0A").await);
         let page = server.ask("GET /orders/new?order=fence+b", &[&anna], "").await.text;
-        let order =
-            format!("order=fence&about=b&reason=x&form={}", between(&page, "name=\"form\" value=\"", "\""));
+        let [form, forecast] =
+            ["form", "forecast"].map(|name| between(&page, &format!("name=\"{name}\" value=\""), "\""));
+        let order = format!("order=fence&about=b&reason=x&form={form}&forecast={forecast}");
         let guess = format!("cookie: {}=guess", locked(&server.app.access).sessions.cookie_name);
         let large = "x".repeat(BODY_MAX + 1);
-        let cases: [(&str, &[&str], &str, u16, &str); 21] = [
+        let cases: [(&str, &[&str], &str, u16, &str); 22] = [
             ("GET /", &[], "", 401, "no_token"),
             ("GET /nothing", &[], "", 401, "no_token"),
             ("GET /", &[VIEWER], "", 401, "no_token"),
@@ -43,6 +44,13 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
                 "POST /v1/orders",
                 &[JSON, ANNA],
                 r#"{"order":"confirm","about":"b","reason":"x"}"#,
+                403,
+                "wrong_role",
+            ),
+            (
+                "POST /v1/orders",
+                &[JSON, ANNA],
+                r#"{"order":"workload-accept-loss","about":"db","reason":"x"}"#,
                 400,
                 "not_valid",
             ),

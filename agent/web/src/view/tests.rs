@@ -107,8 +107,9 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
     for (case, reports, title, seen_by) in cases {
         let mut cluster = Cluster::default();
         for (status, age) in reports {
-            let (host, report) = (status.host.clone(), Report::new(status, Duration::from_secs(10), now));
-            cluster.reports.insert(host, Report { age_then: Duration::from_secs(age), ..report });
+            let (host, mut report) = (status.host.clone(), Report::new(status, Duration::from_secs(10), now));
+            report.age_then = Duration::from_secs(age);
+            cluster.reports.insert(host, report);
         }
         let view = View::of("edge", &cluster, now);
         assert_eq!(

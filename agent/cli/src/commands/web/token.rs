@@ -18,7 +18,7 @@ pub(super) const VALID: &str = "365days";
 pub(crate) struct Options {
     /// The name of the person or the program. The journal names the operator of an order by it.
     name: String,
-    /// view: may read everything. operate: may also give orders, such as a fence.
+    /// view: may read everything. drill: may also run drills. operate: may also give orders, such as a fence. admin: may also confirm that a host is off.
     #[arg(long, default_value = "view")]
     role: Role,
     /// How long the token is valid.

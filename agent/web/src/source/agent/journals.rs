@@ -23,7 +23,7 @@ const DIGEST_PAUSE: u32 = 20;
 
 impl Asker {
     fn with_cluster<T>(&self, name: &str, work: impl FnOnce(&mut Cluster) -> T) -> Option<T> {
-        locked(&self.app.clusters).all.get_mut(name).map(work)
+        locked(&self.app.clusters).all.get_mut(name).map(|cluster| work(cluster))
     }
 
     pub(super) async fn follow_journal(self: Arc<Self>, other: Option<String>) {
@@ -76,7 +76,7 @@ impl Asker {
             let news = self.with_cluster(&name, |Cluster { history, reports, .. }| {
                 let is_new = std::mem::replace(&mut digested, history.records.arrived()) != digested;
                 is_new.then(|| {
-                    (history.records.after(0), reports.get(&host).map(|report| report.status.clone()))
+                    (history.records.after(0), reports.get(&host).map(|report| report.status().clone()))
                 })
             });
             let Some((records, status)) = news.flatten() else { continue };

@@ -1,0 +1,124 @@
+//! What a host has and how busy it is, and what its workloads consist of. No decision depends on it, so it is not part of the status.
+
+use std::collections::BTreeMap;
+
+use palisade_core::config::Cluster;
+use palisade_core::health::ProbeReport;
+use serde::{Deserialize, Serialize};
+
+/// A GET returns the [`Usage`] of a host. Versions before 0.4 do not have this route.
+pub const USAGE: &str = "/v1/usage";
+/// A GET returns the [`Inventory`].
+pub const INVENTORY: &str = "/v1/inventory";
+
+/// A reading of one host. What cannot be read is absent.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    /// The clock ticks of all processors since the boot.
+    pub processor: Option<Used>,
+    /// In bytes. A cache that the kernel would give up counts as free.
+    pub memory: Option<Used>,
+    /// The last values of the probes, as in `/metrics/capacity`.
+    pub values: BTreeMap<String, f64>,
+    /// All probes.
+    pub probes: Vec<ProbeReport>,
+}
+
+/// A part of a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Used {
+    /// The part.
+    pub used: u64,
+    /// The whole.
+    pub total: u64,
+}
+
+impl Used {
+    /// From the text of /proc/stat (`man proc_stat`). The time of guests is part of the first two numbers.
+    #[must_use]
+    pub fn of_processors(stat: &str) -> Option<Self> {
+        let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
+        let ticks: Vec<u64> = ticks.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+        let total = ticks.iter().sum();
+        Some(Self { used: total - ticks.get(3..5)?.iter().sum::<u64>(), total })
+    }
+
+    /// What was added since an earlier reading. `None`: the host has rebooted in between.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Option<Self> {
+        Some(Self {
+            used: self.used.checked_sub(earlier.used)?,
+            total: self.total.checked_sub(earlier.total)?,
+        })
+    }
+
+    /// At most 100. `None`: the whole is empty.
+    #[must_use]
+    pub fn percent(self) -> Option<u64> {
+        self.used.saturating_mul(100).checked_div(self.total).map(|percent| percent.min(100))
+    }
+}
+
+/// What the configuration says, as far as every reader of the status may know it (SAFE-6).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inventory {
+    /// The number of each host's links.
+    pub links: BTreeMap<String, usize>,
+    /// By their names.
+    pub workloads: BTreeMap<String, WorkloadInventory>,
+    /// Only a signed statement confirms that a host is off.
+    pub confirm_needs_key: bool,
+}
+
+/// What one workload consists of.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkloadInventory {
+    /// The kind of each part, as in `cluster.toml`, and the name of its unit, guest or database.
+    pub parts: Vec<(String, String)>,
+    /// The hosts that may run it, the preferred one first.
+    pub hosts: Vec<String>,
+    /// Its shared storage.
+    pub storage: Vec<String>,
+    /// The bytes of memory that it needs.
+    pub memory: Option<u64>,
+}
+
+impl From<&Cluster> for Inventory {
+    fn from(cluster: &Cluster) -> Self {
+        let mut all = Self { confirm_needs_key: !cluster.operators.is_empty(), ..Self::default() };
+        for host in &cluster.hosts {
+            all.links.insert(host.name.clone(), host.links.len());
+        }
+        for workload in &cluster.workloads {
+            let parts =
+                workload.parts.iter().map(|part| (part.kind.name().to_owned(), part.kind.which())).collect();
+            let hosts =
+                workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone())).collect();
+            let one = WorkloadInventory {
+                parts,
+                hosts,
+                storage: workload.storage.clone(),
+                memory: workload.memory,
+            };
+            all.workloads.insert(workload.name.clone(), one);
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_processor_that_waits_for_a_disk_is_idle_and_guests_count_once() {
+        let [first, next] = ["cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1", "cpu  30 0 15 120 35 0 0 0 25 0"]
+            .map(|stat| Used::of_processors(stat).unwrap());
+        assert_eq!(next.since(first).and_then(Used::percent), Some(25));
+        assert_eq!((first.since(next), first.since(first).unwrap().percent()), (None, None));
+        assert_eq!(Used::of_processors("cpu  1 2"), None);
+    }
+}

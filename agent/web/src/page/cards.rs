@@ -1,0 +1,263 @@
+//! The picture of a cluster: a card for each host, by site, and one for the witness.
+
+use maud::{Markup, html};
+use palisade_client::inventory::Used;
+use palisade_client::status::{
+    CopyRole, HostHealth, HostState, HostStatus, SiteState, SiteStatus, Status, WorkloadStatus,
+};
+use palisade_client::verdict::{Topic, could_start_on};
+use palisade_core::record::AlarmCode;
+
+use super::Visit;
+use super::parts::{ago, class, label, length, rating, value};
+use crate::protection::{self, is_unreachable};
+use crate::view::{State, View};
+
+/// With more hosts, those that are well are folded up.
+const OPEN_MAX: usize = 6;
+/// The workloads that a card names. The page of the host has all.
+const LISTED_MAX: usize = 6;
+/// A witness whose last answer is older says its age.
+const WITNESS_FRESH_MS: u64 = 10_000;
+
+pub(super) struct Cards<'a> {
+    pub(super) visit: &'a Visit,
+    pub(super) view: &'a View<'a>,
+    /// With what all hosts know about replicas.
+    pub(super) status: &'a Status,
+}
+
+impl Cards<'_> {
+    fn value(&self, last: &Markup) -> Markup {
+        value(self.view.state != State::Unknown, last)
+    }
+
+    pub(super) fn all(&self) -> Markup {
+        let Status { hosts, sites, .. } = self.status;
+        let group = |site: Option<&String>, last: Markup| {
+            let is_folded = |host: &&HostStatus| hosts.len() > OPEN_MAX && self.is_well(host);
+            let (well, open): (Vec<_>, Vec<_>) =
+                hosts.iter().filter(|host| host.site.as_ref() == site).partition(is_folded);
+            html! {
+                div.hosts { @for host in open { (self.host(host)) } (last) }
+                @if !well.is_empty() {
+                    details { summary { (self.value(&html! { "Hosts that are well: " (well.len()) })) } div.hosts { @for host in well { (self.host(host)) } } }
+                }
+            }
+        };
+        html! {
+            section.bare #hosts {
+                h2 { "Hosts " small { (self.value(&self.quorum())) } }
+                @for site in sites { p.site { (self.site(site)) } (group(Some(&site.name), html! {})) }
+                (group(None, self.witness()))
+            }
+        }
+    }
+
+    fn is_well(&self, host: &HostStatus) -> bool {
+        let name = &host.name;
+        let has_alarm = self.view.findings.iter().any(|finding| match &finding.problem.topic {
+            Topic::Alarm(_, about) if about.host.is_some() => about.host.as_ref() == Some(name),
+            Topic::Alarm(..) | Topic::Probe(_) => finding.reported_by == [name],
+            Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
+        });
+        let is_troubled = |one: &WorkloadStatus| {
+            comes_to(one, name) || (one.runs_on() == Some(name) && self.view.outage(one).is_some())
+        };
+        protection::of_host(host).0 == State::Well
+            && self.view.fresh(name).is_some()
+            && !has_alarm
+            && !self.status.workloads.iter().any(is_troubled)
+    }
+
+    fn quorum(&self) -> Markup {
+        let status = self.status;
+        html! {
+            @if !status.quorate { (label(State::Down, "no quorum")) " " }
+            (status.view.len()) " of " (status.hosts.len()) " online"
+            @match status.quorum_margin() {
+                ..0 => {}
+                0 => { ". No further host may fail" }
+                more => { ". The quorum survives the loss of " (more) }
+            }
+        }
+    }
+
+    fn site(&self, site: &SiteStatus) -> Markup {
+        let weight = match site.state {
+            SiteState::Up => State::Well,
+            SiteState::Away => State::Planned,
+            SiteState::Out => State::Alarm,
+            SiteState::Unreachable => State::Down,
+        };
+        html! { strong { "Site " (site.name) } " " (self.value(&label(weight, site.state.name()))) @if site.preferred { ", preferred" } }
+    }
+
+    fn witness(&self) -> Markup {
+        let witness = &self.status.witness;
+        let state = match witness.proven_ms {
+            _ if witness.rejects => label(State::Alarm, "rejects this cluster"),
+            _ if witness.is_silent() => label(State::Alarm, "does not answer"),
+            Some(ms) if ms > WITNESS_FRESH_MS => {
+                label(State::Unknown, &format!("answered {}", ago(Some(ms))))
+            }
+            Some(_) => label(State::Well, "online"),
+            None => label(State::Unknown, "no answer yet"),
+        };
+        html! {
+            @if witness.configured {
+                article.card.host.witness {
+                    h3 { "Witness " small { (self.value(&state)) } }
+                    p.quiet { @if witness.granting { "Its vote counts towards the quorum now." } @else { "It breaks the tie if half of the hosts are unreachable." } }
+                }
+            }
+        }
+    }
+
+    fn host(&self, host: &HostStatus) -> Markup {
+        let (state, mut words) = protection::of_host(host);
+        if let Some(ms) = host.heard_ms.filter(|_| is_unreachable(host)) {
+            words += &format!(" for {}", length(ms));
+        } else if let Some(left) = host.maintenance_ms {
+            words += &if left == 0 { ", overdue".to_owned() } else { format!(", {} left", length(left)) };
+        }
+        let heading = html! {
+            (label(state, &words))
+            @if self.status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
+            @if host.state == HostState::Member && host.health == Some(HostHealth::Failed) { " " (label(State::Alarm, "a probe fails")) }
+        };
+        html! {
+            article class={ "card host " (class(state)) } {
+                h3 { (self.visit.host_link(&host.name)) " " small { (self.value(&heading)) } }
+                (self.meters(host))
+                (self.workloads(host, LISTED_MAX))
+                footer { (self.value(&self.safeguards(host))) }
+            }
+        }
+    }
+
+    pub(super) fn meters(&self, host: &HostStatus) -> Markup {
+        let load = self.view.load(&host.name).filter(|_| !is_unreachable(host));
+        let needs = |one: &WorkloadStatus| {
+            one.guest
+                .as_ref()
+                .and_then(|guest| guest.memory)
+                .or_else(|| self.view.cluster.inventory.workloads.get(&one.name)?.memory)
+        };
+        let soon: u64 =
+            self.status.workloads.iter().filter(|one| comes_to(one, &host.name)).filter_map(needs).sum();
+        let gib = |bytes: u64| format!("{:.*}", usize::from(bytes < 10 << 30), (bytes >> 20) as f64 / 1024.0);
+        let memory = load.and_then(|load| load.usage.memory).and_then(|now| {
+            let more = if soon == 0 { String::new() } else { format!(" + {}", gib(soon)) };
+            let later = Used { used: now.used.saturating_add(soon), ..now };
+            Some((
+                now.percent()?,
+                later.percent()?,
+                format!("{}{more} of {} GiB", gib(now.used), gib(now.total)),
+            ))
+        });
+        let processor = load
+            .and_then(|load| load.processor?.percent())
+            .map(|percent| (percent, percent, format!("{percent} %")));
+        html! { @if !self.visit.app.source.is_fleet() { div.meters { (meter("CPU", processor)) (meter("Memory", memory)) } } }
+    }
+
+    /// What runs on a host, what is about to, and its replicas. Trouble is never among what is left out.
+    pub(super) fn workloads(&self, host: &HostStatus, most: usize) -> Markup {
+        let mut all: Vec<_> =
+            self.status.workloads.iter().filter_map(|one| Some((one, self.place(one, host)?))).collect();
+        if all.len() > most {
+            all.sort_by_key(|(_, (style, (state, _)))| {
+                (std::cmp::Reverse(*state), *style != "comes", *style == "replica")
+            });
+        }
+        html! {
+            ul.loads {
+                @for (workload, (style, state)) in all.iter().take(most) {
+                    li class=(style) {
+                        (self.visit.workload_link(&workload.name)) " "
+                        small { (if *style == "replica" { "replica" } else { self.view.kind(workload) }) } " "
+                        small { (self.value(&rating(state))) }
+                    }
+                }
+                @if all.is_empty() { li.none { "No workloads" } }
+                @if all.len() > most { li.none { "and " (all.len() - most) " more" } }
+            }
+        }
+    }
+
+    /// The style and the state of a workload on this host. `None`: it has nothing there.
+    fn place(
+        &self,
+        workload: &WorkloadStatus,
+        host: &HostStatus,
+    ) -> Option<(&'static str, protection::Rated)> {
+        let name = &host.name;
+        if workload.on.contains(name) && !workload.not_yet_on.contains(name) {
+            let address = workload.addresses.iter().find(|address| self.status.is_used_on(address, name));
+            let words =
+                match (workload.home.as_ref().filter(|home| Some(*home) != host.site.as_ref()), address) {
+                    (Some(home), _) => format!("home: {home}"),
+                    (None, _) if workload.copies.is_some() => "primary".to_owned(),
+                    (None, Some(address)) => address.ip.to_string(),
+                    (None, None) => "running".to_owned(),
+                };
+            return Some(
+                self.view.outage(workload).map_or(("runs", (State::Well, words)), |state| ("down", state)),
+            );
+        }
+        if is_unreachable(host) && workload.runs_on().is_none() && host.last_ran.contains(&workload.name) {
+            let (state, words) = self.view.outage(workload)?;
+            return Some((class(state), (state, format!("{words}, perhaps still here"))));
+        }
+        if comes_to(workload, name) {
+            let words = if workload.waits_for.is_empty() { "starting" } else { "can start here" };
+            return Some(("comes", protection::rated(State::Well, words)));
+        }
+        let copy = workload
+            .copies
+            .as_ref()?
+            .hosts
+            .iter()
+            .find(|copy| copy.host == *name && copy.state != CopyRole::Primary)?;
+        Some(("replica", protection::of_replica(copy)))
+    }
+
+    pub(super) fn safeguards(&self, host: &HostStatus) -> Markup {
+        let devices = self.view.fence_devices(host);
+        let has_device = self.status.fence_paths.iter().any(|path| path.fences == host.name);
+        let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_ms).is_some();
+        html! {
+            @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating(state)) }
+            @if devices.is_empty() { "fence device " @if has_device { (label(State::Unknown, "not tested")) } @else { (label(State::Alarm, "none")) } }
+            @if !host.is_out() {
+                " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
+                @if let Some(links) = self.view.cluster.inventory.links.get(&host.name) {
+                    " · "
+                    @if is_unreachable(host) { span.bad { "0 of " (links) " links" } }
+                    @else if self.view.has_alarm(AlarmCode::LinkSilent, &host.name) { span.warn { "a link is down" } }
+                    @else { span { (links) " of " (links) " links" } }
+                }
+            }
+        }
+    }
+}
+
+/// Whether this host is the first one that could start a workload which is down.
+fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
+    let is_first = || {
+        !workload.waits_for.is_empty() && could_start_on(workload).unwrap_or_default().first() == Some(host)
+    };
+    workload.is_down() && (workload.claimed_on.contains(host) || is_first())
+}
+
+/// A reading is the percentage now, the percentage soon, and its words.
+pub(super) fn meter(name: &str, reading: Option<(u64, u64, String)>) -> Markup {
+    html! {
+        span { (name) }
+        svg aria-hidden="true" {
+            @if let Some((now, soon, _)) = &reading { rect.soon width={ (soon) "%" } height="100%" {} rect width={ (now) "%" } height="100%" {} }
+        }
+        @if let Some((.., words)) = &reading { span.value { (words) } } @else { span { "unknown" } }
+    }
+}

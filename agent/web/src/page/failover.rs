@@ -1,0 +1,86 @@
+//! Where a failover stands, in five steps. Their times count from the last contact with the host.
+
+use std::time::SystemTime;
+
+use maud::{Markup, html};
+use palisade_client::span;
+use palisade_client::status::{HostState, HostStatus, Status};
+
+use super::parts::{length, some_of};
+use super::time::ms_of;
+use crate::incidents::{Incident, Phase};
+use crate::protection;
+
+/// The words of a step, whether it is done, and its time or what it waits for.
+type Step = (String, bool, String);
+
+/// The status says which steps are done. The records of the `incident` may arrive later, and add the times.
+pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> Markup {
+    let all = five(status, host, incident);
+    let now = all.iter().position(|(_, is_done, _)| !is_done);
+    html! {
+        ol.phases aria-label={ "Failover from " (host.name) } {
+            @for (at, (words, is_done, detail)) in all.iter().enumerate() {
+                li.done[*is_done] aria-current=[(now == Some(at)).then_some("step")] { b { (words) } " " small { (detail) } }
+            }
+        }
+    }
+}
+
+fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Step; 5] {
+    let (name, is_back) = (&host.name, host.state == HostState::Member);
+    let after = |ms: Option<i64>| {
+        ms.map_or_else(|| "done".to_owned(), |ms| format!("after {}", span(ms.unsigned_abs())))
+    };
+    let time_of = |phase| Some(incident?.reached(phase)?.at_ms);
+    let is_off = !protection::is_unreachable(host);
+    let quorum = match incident.and_then(|one| one.decided_ms) {
+        decided if is_off => ("Quorum held".to_owned(), true, after(decided)),
+        Some(_) | None => {
+            let witness = if status.witness.granting { " and the witness" } else { "" };
+            let words = if status.quorate { "Quorum holds" } else { "No quorum" };
+            (
+                words.to_owned(),
+                status.quorate,
+                format!("{} of {}{witness}", status.view.len(), status.electorate.len()),
+            )
+        }
+    };
+    let fence = match (host.watchdog_ms, host.next_fence_ms) {
+        _ if host.state == HostState::Isolated => {
+            (format!("{name} is isolated"), true, after(time_of(Phase::Isolated)))
+        }
+        _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
+        (Some(ms), _) => (format!("Power off {name}"), false, format!("by its watchdog in {}", length(ms))),
+        (None, Some(ms)) => (format!("Power off {name}"), false, format!("next attempt in {}", length(ms))),
+        (None, None) => (format!("Power off {name}"), false, "not confirmed yet".to_owned()),
+    };
+    let own = status.workloads.iter().filter(|one| {
+        let was_there = !is_back && (host.last_ran.contains(&one.name) || one.waits_for.contains(name));
+        one.is_wanted() && (was_there || incident.is_some_and(|incident| incident.concerns(&one.name)))
+    });
+    let is_back_too = own.clone().all(|one| one.runs_on().is_some());
+    let start = match own.map(|one| &one.name).collect::<Vec<_>>().as_slice() {
+        [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),
+        all => (
+            format!("Start {}", some_of(all)),
+            is_back_too,
+            if is_back_too { after(time_of(Phase::WorkloadsBack)) } else { "waits".to_owned() },
+        ),
+    };
+    let rejoined_ms = || {
+        let began_ms = ms_of(incident?.began.as_ref()?)?;
+        let ms =
+            super::ms_since(SystemTime::UNIX_EPOCH).checked_sub(began_ms)?.checked_sub(host.state_for_ms?)?;
+        Some(format!("after {}", length(ms)))
+    };
+    let rejoin =
+        if is_back { rejoined_ms().unwrap_or_else(|| after(None)) } else { protection::of_host(host).1 };
+    [
+        ("Detected".to_owned(), true, after(time_of(Phase::Noticed))),
+        quorum,
+        fence,
+        start,
+        (format!("{name} rejoins"), is_back, rejoin),
+    ]
+}

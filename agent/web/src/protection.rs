@@ -1,0 +1,174 @@
+//! What protects each workload and each host, in a few words.
+//!
+//! Decides: how heavy each of these looks. Never: calls something well without a reading that is newer than the trouble.
+
+use palisade_client::status::{
+    CheckState, Concern, CopyRole, CopyStatus, Fate, FencePathStatus, HostState, HostStatus, Status,
+    Takeover, WorkloadStatus,
+};
+use palisade_client::{all_of, span};
+use palisade_core::record::AlarmCode;
+
+use crate::view::{State, View};
+
+/// A few words, and how heavy they look.
+pub(crate) type Rated = (State, String);
+
+pub(crate) fn rated(state: State, words: impl Into<String>) -> Rated {
+    (state, words.into())
+}
+
+/// Whether the host is silent, and may still be running.
+pub(crate) fn is_unreachable(host: &HostStatus) -> bool {
+    matches!(host.state, HostState::Suspect | HostState::Fencing | HostState::Isolated | HostState::Unheard)
+}
+
+pub(crate) fn of_host(host: &HostStatus) -> Rated {
+    match &host.state {
+        HostState::Member if host.drained => rated(State::Planned, "drained"),
+        HostState::Member => rated(State::Well, "online"),
+        HostState::Maintenance => rated(State::Planned, "in maintenance"),
+        HostState::Joining => rated(State::Alarm, "rejoining"),
+        HostState::Left => rated(State::Planned, "stopped"),
+        HostState::Dead if host.has_left => rated(State::Planned, "stopped"),
+        HostState::Dead if host.is_rebooting => rated(State::Alarm, "rebooting"),
+        HostState::Dead => rated(State::Alarm, "confirmed off"),
+        HostState::Away => rated(State::Alarm, "away"),
+        HostState::Isolated => rated(State::Down, "isolated"),
+        HostState::Suspect | HostState::Fencing | HostState::Unheard => rated(State::Down, "unreachable"),
+        HostState::Other(_) => rated(State::Unknown, host.state_in_words()),
+    }
+}
+
+pub(crate) fn of_replica(copy: &CopyStatus) -> Rated {
+    match copy.takeover() {
+        _ if copy.state == CopyRole::Unknown => rated(State::Unknown, "unknown"),
+        Takeover::Prompt => rated(State::Well, "in sync"),
+        Takeover::Slow(ms) => rated(State::Well, format!("in sync, {} to fail over", span(ms))),
+        Takeover::Unknown => rated(State::Unknown, "unknown"),
+        Takeover::Fails(_) => rated(State::Alarm, "cannot fail over"),
+        Takeover::Incomplete => rated(State::Alarm, "not in sync"),
+    }
+}
+
+impl View<'_> {
+    /// Whether a host that reports has this alarm about `host`.
+    pub(crate) fn has_alarm(&self, code: AlarmCode, host: &str) -> bool {
+        let mut alarms = self.fresh_statuses().flat_map(Status::active_alarms);
+        alarms.any(|alarm| alarm.code == code && alarm.about.host.as_deref() == Some(host))
+    }
+
+    fn fresh_statuses(&self) -> impl Iterator<Item = &Status> {
+        self.cluster.reports.values().filter(|report| report.is_fresh(self.now)).map(|report| report.status())
+    }
+
+    /// Each fence device of a host, by the worst test of the other hosts. A test from before the loss of the host says nothing about now.
+    pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rated, &FencePathStatus)> {
+        let has_failed = is_unreachable(host) && self.has_alarm(AlarmCode::FenceFailed, &host.name);
+        let rate = |path: &FencePathStatus| match (&path.error, path.proven_ms) {
+            (Some(_), _) if host.state == HostState::Maintenance => rated(State::Planned, "fails"),
+            (Some(_), _) => rated(State::Alarm, "fails"),
+            (None, _) if has_failed => rated(State::Alarm, "has not confirmed"),
+            (None, Some(_)) if is_unreachable(host) => rated(State::Unknown, "unknown"),
+            (None, Some(_)) => rated(State::Well, "answers"),
+            (None, None) => rated(State::Unknown, "not tested"),
+        };
+        let paths =
+            self.fresh_statuses().flat_map(Status::paths_to_others).filter(|path| path.fences == host.name);
+        let mut paths: Vec<&FencePathStatus> = paths.collect();
+        paths.sort_by_key(|path| (&path.device, path.error.is_none(), path.proven_ms.unwrap_or(u64::MAX)));
+        paths.dedup_by_key(|path| &path.device);
+        paths.into_iter().map(|path| (rate(path), path)).collect()
+    }
+
+    /// What a workload is, such as `VM`.
+    pub(crate) fn kind(&self, workload: &WorkloadStatus) -> &'static str {
+        let parts = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.parts);
+        let has = |kind: &str| parts.into_iter().flatten().any(|(own, _)| own == kind);
+        match () {
+            () if workload.guest.is_some() => "VM",
+            () if has("postgres") => "PostgreSQL",
+            () if has("podman") => "container",
+            () if parts.is_some() => "service",
+            () => "workload",
+        }
+    }
+
+    /// The state of a workload that does not serve. `None`: it does.
+    pub(crate) fn outage(&self, workload: &WorkloadStatus) -> Option<Rated> {
+        let is_down = self.down.contains(&workload.name.as_str());
+        let hangs = |host| {
+            let there = self.fresh(host).and_then(|report| report.status().workload_named(&workload.name));
+            there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == CheckState::Hangs)
+        };
+        Some(match workload.runs_on() {
+            Some(_) if !is_down => return None,
+            Some(host) => rated(State::Down, if hangs(host) { "does not answer" } else { "paused" }),
+            None if !workload.is_wanted() => rated(State::Planned, "stopped"),
+            None if is_down => rated(State::Down, "down"),
+            // A host without a quorum may be the one that is cut off.
+            None => rated(State::Unknown, "unknown"),
+        })
+    }
+
+    /// What happens to a running workload if its host crashes now, by the forecast.
+    pub(crate) fn failover(&self, workload: &WorkloadStatus) -> Rated {
+        let of_host = self
+            .cluster
+            .predictions
+            .iter()
+            .find(|one| one.hosts.first().map(String::as_str) == workload.runs_on());
+        let found =
+            of_host.and_then(|all| Some((all, all.workloads.iter().find(|one| one.name == workload.name)?)));
+        let Some((prediction, own)) = found else {
+            return match workload.can_run_on.as_deref() {
+                Some([]) => rated(State::Alarm, "no other host can run it"),
+                Some(_) | None => rated(State::Unknown, "no forecast"),
+            };
+        };
+        let is_doubt = |concern: &Concern| {
+            let is_of_other =
+                matches!(concern, Concern::Down(name) | Concern::WritesWait(name) if *name != workload.name);
+            concern.objects(prediction.departure) && !is_of_other
+        };
+        let Some(to) = &own.starts_on else { return rated(State::Alarm, "no other host can run it") };
+        match &own.fate {
+            _ if !prediction.quorum.holds() || !prediction.is_proven() => {
+                rated(State::Alarm, "waits for an operator")
+            }
+            Fate::Starts | Fate::StartsWithLoss(_) if prediction.concerns.iter().any(is_doubt) => {
+                rated(State::Alarm, "failover is not certain")
+            }
+            Fate::Starts if self.host(to).is_ok_and(|(_, to)| to.drained) => {
+                rated(State::Planned, format!("fails over late, to the drained {to}"))
+            }
+            Fate::Starts => rated(State::Well, format!("fails over to {to}")),
+            Fate::StartsWithLoss(ms) => {
+                rated(State::Well, format!("fails over to {to}, may lose {}", span(*ms)))
+            }
+            Fate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
+            Fate::Waits(other) => rated(State::Alarm, format!("waits for {other}")),
+            Fate::Contested(_) | Fate::Stranded(_) => rated(State::Alarm, "no other host may run it"),
+        }
+    }
+
+    /// Where the data of a workload is. `None`: the configuration names none.
+    pub(crate) fn data(&self, workload: &WorkloadStatus) -> Option<Rated> {
+        let Some(copies) = &workload.copies else {
+            let storage = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.storage);
+            return match storage.filter(|storage| !storage.is_empty()) {
+                Some(storage) => Some(rated(State::Well, format!("shared storage {}", all_of(storage)))),
+                None => workload.guest.as_ref().map(|_| rated(State::Well, "disks, not replicated")),
+            };
+        };
+        let replicas = || copies.hosts.iter().filter(|copy| copy.state != CopyRole::Primary);
+        Some(match replicas().map(|copy| (of_replica(copy), &copy.host)).max() {
+            None => rated(State::Alarm, "no replica"),
+            Some(((State::Well, _), _)) => rated(
+                State::Well,
+                format!("replica on {}", all_of(&replicas().map(|copy| &copy.host).collect::<Vec<_>>())),
+            ),
+            Some(((state, words), host)) => rated(state, format!("replica on {host}: {words}")),
+        })
+    }
+}

@@ -1,0 +1,131 @@
+//! The last report of one host. Of many clusters, only what their verdicts need is kept ready, and the rest is unpacked for a visitor.
+
+use std::cell::OnceCell;
+use std::time::{Duration, Instant};
+
+use palisade_client::Status;
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
+
+use crate::view::State;
+
+/// What an allocation takes beside its content, roughly.
+const ALLOCATION_BYTES: usize = 48;
+/// A value is unknown after so many intervals without a report: after two missed reports, and so early that the page shows it within three.
+const MISSED_INTERVALS: f32 = 2.5;
+
+/// What one host has said last.
+pub(crate) struct Report {
+    pub(crate) host: String,
+    pub(crate) is_quorate: bool,
+    /// For how long the host, as a member, had been without its quorum.
+    pub(crate) lost_quorum_ms: Option<u64>,
+    pub(crate) coordinator: Option<String>,
+    /// The hosts that it is connected with.
+    pub(crate) view: Vec<String>,
+    status: OnceCell<Box<Status>>,
+    /// The status as JSON, compressed with DEFLATE.
+    packed: Option<Box<[u8]>>,
+    /// The problems of the cluster, without those that other hosts know better.
+    pub(crate) of_cluster: Problems,
+    /// The problems of this host alone.
+    pub(crate) of_host: Problems,
+    pub(crate) received: Instant,
+    /// Its age when it was received. A broker keeps the last report of a host for ever.
+    pub(crate) age_then: Duration,
+    /// The time between two reports of this host.
+    pub(crate) interval: Duration,
+    /// The broker has lost its connection to the host since.
+    pub(crate) is_withdrawn: bool,
+}
+
+/// The problems that a report tells.
+pub(crate) struct Problems {
+    /// The workloads that are down, or `quorum`.
+    pub(crate) down: Vec<String>,
+    pub(crate) all: Box<[(State, Problem)]>,
+}
+
+impl Report {
+    pub(crate) fn new(status: Status, interval: Duration, received: Instant) -> Box<Self> {
+        let of_cluster = Problems::of(Verdict::of_cluster(&status, |_| true));
+        let of_host = Problems::of(Verdict::of_host(&status));
+        Box::new(Self {
+            host: status.host.clone(),
+            is_quorate: status.quorate,
+            lost_quorum_ms: status.no_quorum_for_ms.filter(|_| status.admitted && !status.quorate),
+            coordinator: status.coordinator.clone(),
+            view: status.view.clone(),
+            status: Box::new(status).into(),
+            packed: None,
+            of_cluster,
+            of_host,
+            received,
+            age_then: Duration::ZERO,
+            interval,
+            is_withdrawn: false,
+        })
+    }
+
+    pub(crate) fn status(&self) -> &Status {
+        self.status.get_or_init(|| {
+            let json =
+                self.packed.as_ref().and_then(|packed| miniz_oxide::inflate::decompress_to_vec(packed).ok());
+            // These bytes were read as a status before they were packed.
+            json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+        })
+    }
+
+    /// Keeps the status only in this form.
+    pub(crate) fn pack(&mut self, packed: Box<[u8]>) {
+        self.packed = Some(packed);
+        self.forget_unpacked();
+    }
+
+    pub(crate) fn forget_unpacked(&mut self) {
+        if self.packed.is_some() {
+            self.status.take();
+        }
+    }
+
+    /// The memory that it takes when it is packed, roughly.
+    pub(crate) fn bytes(&self) -> usize {
+        let problems = self.of_cluster.all.iter().chain(&self.of_host.all);
+        let problems = problems.flat_map(|(_, problem)| problem.follows.iter().chain([problem])).map(|one| {
+            let texts = [&one.why, &one.now, &one.remedy].into_iter().flatten().chain([&one.what]);
+            size_of::<Problem>() + texts.map(|text| text.len() + ALLOCATION_BYTES).sum::<usize>()
+        });
+        let names = self.view.iter().chain(&self.of_cluster.down).map(|name| name.len() + ALLOCATION_BYTES);
+        size_of::<Self>()
+            + self.packed.as_ref().map_or(0, |packed| packed.len())
+            + problems.chain(names).sum::<usize>()
+    }
+
+    pub(crate) fn age(&self, now: Instant) -> Duration {
+        self.age_then.saturating_add(now.duration_since(self.received))
+    }
+
+    pub(crate) fn age_ms(&self, now: Instant) -> u64 {
+        u64::try_from(self.age(now).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
+        !self.is_withdrawn && self.age(now) < self.interval.mul_f32(MISSED_INTERVALS)
+    }
+}
+
+impl Problems {
+    fn of(Verdict { problems, .. }: Verdict) -> Self {
+        let state = |problem: &Problem| match problem.condition {
+            Condition::Down => State::Down,
+            _ if problem.planned => State::Planned,
+            Condition::Alarm | Condition::Well => State::Alarm,
+        };
+        let down = problems
+            .iter()
+            .filter_map(|problem| if let Topic::Down(names) = &problem.topic { Some(names) } else { None });
+        Self {
+            down: down.flatten().cloned().collect(),
+            all: problems.into_iter().map(|problem| (state(&problem), problem)).collect(),
+        }
+    }
+}
