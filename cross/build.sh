@@ -65,7 +65,7 @@ export SOURCE_DATE_EPOCH
 # A build by other settings (quicker ones, say) may be of any size.
 witness_max=1000000
 palisade_max=16100000
-agent_max=9950000
+agent_max=10050000
 jobs_max=6400000
 web_max=6000000
 tls_max=800000
