@@ -352,6 +352,7 @@ paths:
                   losses: { type: array, items: { type: string }, description: The protection that it takes away }
                   consequences: { type: array, items: { type: string }, description: What happens }
                   obstacle: { type: [string, "null"], description: Why the order cannot work }
+                  evidence: { type: [string, "null"], description: "For `confirm`: what the fence devices of the host have answered" }
         "400": { $ref: "#/components/responses/NotValid" }
         "401": { $ref: "#/components/responses/NoToken" }
         "403": { $ref: "#/components/responses/WrongRole" }
@@ -485,7 +486,7 @@ components:
               by: { type: string }
               text: { type: string }
         not_done: { type: array, items: { type: string } }
-        began: { type: [string, "null"], description: "The time from which the steps count. `since` may be that of an earlier warning" }
+        began: { type: [string, "null"], description: "The last contact with the host, or the first failure of the workload. `since` may be earlier" }
         milestones:
           type: array
           items:

@@ -219,7 +219,7 @@ const acts = {
     await shows(page, "dd", "<b>new disk</b>");
     await shows(page, "table", "db is stopped");
     await inspect(page);
-    await enter(withoutScript, "nav a:text('Actions')");
+    await withoutScript.click("nav a:text('Actions')");
     await shows(withoutScript, "main", "You can take no action");
   },
 
@@ -255,7 +255,7 @@ const acts = {
     await enter(bert, `a[href$='${id}']`);
     await enter(bert, "button:text('Withdraw')");
     await page.goto(`${address}orders/${id}`);
-    await shows(page, "dd", "bert has withdrawn the order");
+    await shows(page, "dd", "bert has withdrawn the action");
     assert.equal(api("bert", `orders/${id}/approvals`, undefined, "POST").status, 409);
     await bert.context().close();
     await withoutScript.context().close();

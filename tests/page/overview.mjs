@@ -62,7 +62,7 @@ export const overview = {
   async "confirms"() {
     assert.equal(api("anna", "orders", { order: "confirm", about: "b", reason: "test", checked: "the cords" }).status, 403);
     await choose(page, "b", "Confirm that b is off…");
-    await shows(page, ".verdict", "destroy");
+    await shows(page, ".verdict", /destroy.*What Palisade knows: .*bmc-b/s);
     await inspect(page);
     await page.fill("#checked", "both cords are out");
     await page.fill("#typed", "a");

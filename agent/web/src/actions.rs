@@ -173,7 +173,7 @@ pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
             &[
                 (true, Verb::SiteAway, &format!("Move away from site {name}")),
                 (is_away, Verb::SiteBack, &format!("Let site {name} run workloads")),
-                (true, Verb::DrillSite, &format!("Drill a takeover from site {name}")),
+                (true, Verb::DrillSite, &format!("Drill a failover from site {name}")),
                 (true, Verb::DrillSiteCut, &format!("Drill the loss of the link to site {name}")),
             ],
         ));

@@ -26,7 +26,7 @@ pub(crate) struct Incident {
     #[serde(flatten)]
     pub(crate) account: Account,
     pub(crate) milestones: Vec<Milestone>,
-    /// The time from which the steps count. The first record may be a warning that came before it.
+    /// The last contact with the host, or the first failure of the workload. The first record may be older.
     pub(crate) began: Option<String>,
     /// When a host with a quorum decided to fence, since the last contact.
     #[serde(skip)]
@@ -170,7 +170,14 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
             .filter(|step| step.at_ms >= 0)
             .filter_map(move |step| Some((step.at_ms, moment_of(step)?)))
     };
-    let began = recorded().next().and_then(|(at_ms, moment)| {
+    // The steps of a workload may begin with its last start.
+    let is_trouble = |moment: &&&Moment| match moment.event() {
+        Some(Event::Workload(workload)) => workload.state == WorkloadState::Failed,
+        other => matches!(other, Some(Event::Alarm(_))),
+    };
+    let trouble =
+        own.iter().find(is_trouble).filter(|_| account.workload.is_some() && !account.cause.is_planned());
+    let began = trouble.map(|moment| (0, moment)).or(recorded().next()).and_then(|(at_ms, moment)| {
         humantime::parse_rfc3339(&moment.entry.time)
             .ok()?
             .checked_sub(Duration::from_millis(at_ms.unsigned_abs()))

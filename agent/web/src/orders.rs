@@ -103,7 +103,7 @@ impl Orders {
     pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut Order> {
         for order in &mut self.all {
             if order.stage == Stage::Waiting && order.time.elapsed().is_ok_and(|age| age > COUNTS_MAX) {
-                order.answer(Stage::Expired, "no second operator has approved the order in time");
+                order.answer(Stage::Expired, "no second operator has approved the action in time");
             } else if order.stage == Stage::Sent && order.age() > ANSWER_TIME {
                 order.answer(
                     Stage::Unknown,
@@ -117,7 +117,7 @@ impl Orders {
     pub(crate) fn find(&mut self, id: &str) -> Result<&mut Order, Refusal> {
         self.all().find(|order| order.id == id).ok_or_else(|| {
             Reason::NotFound
-                .because("this server does not know this order. `palisade why` on a host shows all orders")
+                .because("this server does not know this action. `palisade why` on a host shows all actions")
         })
     }
 
@@ -137,7 +137,7 @@ impl Orders {
             |order: &&mut Order| order.stage == Stage::Waiting && order.kept_by.as_deref() == Some(host);
         for order in self.all().filter(is_there).filter(|order| order.sent < asked) {
             if held.iter().all(|held| held.id != order.id) {
-                order.answer(Stage::Expired, format!("the order has expired, or {host} has rebooted"));
+                order.answer(Stage::Expired, format!("the action has expired, or {host} has rebooted"));
             }
         }
         for held in held {
@@ -157,13 +157,13 @@ impl Orders {
         let is_same = |known: &&mut Order| known.key == order.key && known.stage != Stage::Rejected;
         if let Some(first) = self.all().filter(|known| known.key.is_some()).find(is_same) {
             return Err(
-                Reason::Replayed.because(format!("this order was sent before, and has the id {}", first.id))
+                Reason::Replayed.because(format!("this action was sent before, and has the id {}", first.id))
             );
         }
         if self.all.len() >= ORDERS_MAX && self.all.pop_back_if(|oldest| oldest.age() > COUNTS_MAX).is_none()
         {
             return Err(
-                Reason::TooManyOrders.because("too many orders. Wait, or use the command line of a host")
+                Reason::TooManyOrders.because("too many actions. Wait, or use the command line of a host")
             );
         }
         self.all.push_front(order);
@@ -223,7 +223,7 @@ impl Order {
             HeldState::Accepted(words) => self.answer(Stage::Accepted, words),
             HeldState::Rejected(words) => self.answer(Stage::Rejected, words),
             HeldState::Withdrawn(by) => {
-                self.answer(Stage::Withdrawn, format!("{by} has withdrawn the order"))
+                self.answer(Stage::Withdrawn, format!("{by} has withdrawn the action"))
             }
         }
         (self.by, self.kept_by) = (by, Some(host.to_owned()));

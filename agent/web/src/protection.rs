@@ -52,10 +52,12 @@ pub(crate) fn of_replica(copy: &CopyStatus) -> Rated {
 }
 
 impl View<'_> {
-    /// Whether a host that reports has this alarm about `host`.
-    pub(crate) fn has_alarm(&self, code: AlarmCode, host: &str) -> bool {
+    /// The words of this alarm about `host`, if a host that reports has it.
+    pub(crate) fn alarm(&self, code: AlarmCode, host: &str) -> Option<&str> {
         let mut alarms = self.fresh_statuses().flat_map(Status::active_alarms);
-        alarms.any(|alarm| alarm.code == code && alarm.about.host.as_deref() == Some(host))
+        alarms
+            .find(|alarm| alarm.code == code && alarm.about.host.as_deref() == Some(host))
+            .map(|alarm| alarm.what)
     }
 
     fn fresh_statuses(&self) -> impl Iterator<Item = &Status> {
@@ -64,17 +66,23 @@ impl View<'_> {
 
     /// Each fence device of a host, by the worst test of the other hosts. A test from before the loss of the host says nothing about now.
     pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rated, &FencePathStatus)> {
-        let has_failed = is_unreachable(host) && self.has_alarm(AlarmCode::FenceFailed, &host.name);
+        let has_failed = is_unreachable(host) && self.alarm(AlarmCode::FenceFailed, &host.name).is_some();
         let rate = |path: &FencePathStatus| match (&path.error, path.proven_ms) {
             (Some(_), _) if host.state == HostState::Maintenance => rated(State::Planned, "fails"),
             (Some(_), _) => rated(State::Alarm, "fails"),
             (None, _) if has_failed => rated(State::Alarm, "has not confirmed"),
-            (None, Some(_)) if is_unreachable(host) => rated(State::Unknown, "unknown"),
+            (None, Some(ms)) if is_unreachable(host) || (host.is_out() && Some(ms) >= host.heard_ms) => {
+                rated(State::Unknown, "unknown")
+            }
             (None, Some(_)) => rated(State::Well, "answers"),
             (None, None) => rated(State::Unknown, "not tested"),
         };
-        let paths =
-            self.fresh_statuses().flat_map(Status::paths_to_others).filter(|path| path.fences == host.name);
+        let paths = self
+            .fresh_statuses()
+            .flat_map(|status| {
+                status.fence_paths.iter().filter(|path| path.fences != status.host || path.error.is_some())
+            })
+            .filter(|path| path.fences == host.name);
         let mut paths: Vec<&FencePathStatus> = paths.collect();
         paths.sort_by_key(|path| (&path.device, path.error.is_none(), path.proven_ms.unwrap_or(u64::MAX)));
         paths.dedup_by_key(|path| &path.device);
@@ -123,7 +131,7 @@ impl View<'_> {
         let Some((prediction, own)) = found else {
             return match workload.can_run_on.as_deref() {
                 Some([]) => rated(State::Alarm, "no other host can run it"),
-                Some(_) | None => rated(State::Unknown, "no forecast"),
+                Some(_) | None => rated(State::Unknown, "not known yet"),
             };
         };
         let is_doubt = |concern: &Concern| {
@@ -144,7 +152,7 @@ impl View<'_> {
             }
             Fate::Starts => rated(State::Well, format!("fails over to {to}")),
             Fate::StartsWithLoss(ms) => {
-                rated(State::Well, format!("fails over to {to}, may lose {}", span(*ms)))
+                rated(State::Planned, format!("fails over to {to}, may lose {}", span(*ms)))
             }
             Fate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
             Fate::Waits(other) => rated(State::Alarm, format!("waits for {other}")),
@@ -158,7 +166,7 @@ impl View<'_> {
             let storage = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.storage);
             return match storage.filter(|storage| !storage.is_empty()) {
                 Some(storage) => Some(rated(State::Well, format!("shared storage {}", all_of(storage)))),
-                None => workload.guest.as_ref().map(|_| rated(State::Well, "disks, not replicated")),
+                None => workload.guest.as_ref().map(|_| rated(State::Well, "its disks")),
             };
         };
         let replicas = || copies.hosts.iter().filter(|copy| copy.state != CopyRole::Primary);

@@ -106,7 +106,7 @@ impl Sessions {
         forms.and_then(|forms| forms.remove(forms.iter().position(|open| open == id)?)).map(drop).ok_or_else(
             || {
                 Reason::Replayed.because(
-                    "this form was sent before, or is too old. Look at the orders before you repeat it",
+                    "this form was sent before, or is too old. Look at the actions before you repeat it",
                 )
             },
         )

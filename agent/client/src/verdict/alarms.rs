@@ -198,6 +198,9 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             None if host.state == HostState::Joining => {
                 Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
             }
+            None if host.state == HostState::Dead => {
+                Problem::alarm(format!("{} is not connected, and is confirmed off", host.name))
+            }
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
         (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));

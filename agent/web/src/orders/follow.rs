@@ -48,7 +48,7 @@ pub(crate) async fn follow(app: &App) {
                     Progress::Failed(words) => (Ending::Failed, words),
                     Progress::Pending(words) | Progress::Stuck(words) if is_late => {
                         let limit = span(palisade_client::jobs::ms(limit.unwrap_or_default()));
-                        (Ending::Failed, format!("after {limit}, {words}. The order is not taken back"))
+                        (Ending::Failed, format!("after {limit}, {words}. The action is not taken back"))
                     }
                     Progress::Pending(words) => (Ending::Open, words),
                     Progress::Stuck(words) => {
@@ -89,7 +89,7 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
     }
     is_given.then(|| {
         let reading = view.and_then(|view| order.before.read(&order.wanted, age, &view));
-        reading.unwrap_or_else(|| unread("no host has reported since the order".to_owned()))
+        reading.unwrap_or_else(|| unread("no host has reported since the action".to_owned()))
     })
 }
 

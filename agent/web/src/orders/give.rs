@@ -162,13 +162,13 @@ async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), 
     visitor.may_give(order.wanted.verb)?;
     let (Source::Agent(socket), Stage::Waiting, Some(host)) = (&app.source, order.stage, &order.kept_by)
     else {
-        return Err(Reason::Replayed.because("this order does not wait for an approval"));
+        return Err(Reason::Replayed.because("this action does not wait for an approval"));
     };
     let asked = SystemTime::now();
     let held = change_held_order(socket, Some(host), id, act, visitor).await.map_err(|error| match error
         .may_have_effect()
     {
-        true => Reason::Unavailable.because(format!("{error}. Look at the order before you try again")),
+        true => Reason::Unavailable.because(format!("{error}. Look at the action before you try again")),
         false => Reason::Rejected.because(error.to_string()),
     })?;
     let mut orders = locked(&app.orders);

@@ -8,9 +8,10 @@ use palisade_client::forecast::Going;
 use palisade_client::order::Wanted;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::routes;
-use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, one_of};
+use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
+use palisade_core::record::AlarmCode;
 use serde::Serialize;
 
 use super::give::request;
@@ -33,6 +34,8 @@ pub(crate) struct Preview {
     pub(crate) consequences: Vec<String>,
     /// Why it cannot work.
     pub(crate) obstacle: Option<String>,
+    /// What the fence devices of a host that is to be confirmed off have answered. Its words change with each attempt.
+    pub(crate) evidence: Option<String>,
     /// The life of the host that is to be powered off, or confirmed off. After a reboot, the operator has to look again.
     #[serde(skip)]
     life: Option<String>,
@@ -43,7 +46,7 @@ impl Preview {
         !self.warnings.is_empty() || !self.losses.is_empty()
     }
 
-    /// Changes with the consequences, but not with a time or a size in them, which changes by itself.
+    /// Changes with the consequences, but not with a time or a size in them that keeps its unit, because these change by themselves.
     pub(crate) fn digest(&self) -> String {
         let all = self
             .warnings
@@ -56,9 +59,8 @@ impl Preview {
         for word in all.flat_map(|sentence| sentence.split(' ')) {
             let is_unit =
                 UNITS.contains(&word.trim_end_matches(|letter: char| letter.is_ascii_punctuation()));
-            if kept.pop_if(|last| is_unit && last.trim_start_matches('(').parse::<f64>().is_ok()).is_none() {
-                kept.push(word);
-            }
+            kept.pop_if(|last| is_unit && last.trim_start_matches('(').parse::<f64>().is_ok());
+            kept.push(word);
         }
         palisade_client::tokens::hash(&kept.join("/"))
     }
@@ -79,7 +81,7 @@ pub(crate) async fn preview(
         match agent::send(socket, request(routes::losses, wanted, None, visitor)).await {
             Ok(answer) if wanted.verb.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.losses = answer.losses,
-            Err(why) => preview.losses.push(format!("what this order takes away is unknown: {why}")),
+            Err(why) => preview.losses.push(format!("what this action takes away is unknown: {why}")),
         }
         if let Some((going, how)) = departure(wanted) {
             prediction = agent::send(socket, routes::prediction(going, how)).await.ok();
@@ -144,7 +146,7 @@ impl Preview {
             (Verb::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
             (Verb::Undrain | Verb::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
             (Verb::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
-            (Verb::Arm, _) => self.say("lost hosts are fenced again, also those that are lost now"),
+            (Verb::Arm, _) => self.say("unreachable hosts are fenced again, also those that are unreachable now"),
             (Verb::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
             (Verb::Unmute, _) => self.say("the incidents that are still open are sent now"),
             (Verb::DrillStop, _) => self.say("a running drill takes its fault back. The alarm about a failed one ends"),
@@ -162,8 +164,24 @@ impl Preview {
                 "Its workloads then start on other hosts without any further check. If {name} is still running, both write to the same data, and destroy it."
             ),
         ];
+        if !status.quorate {
+            let host = &status.host;
+            self.warnings.push(format!(
+                "Host {host} has no quorum, so it may be the one that is cut off while {name} runs the workloads. Try to reach {name} by another way first."
+            ));
+            self.say(format!(
+                "{host} may get a quorum by this, and then starts every workload that it can run"
+            ));
+        }
+        self.evidence = view.alarm(AlarmCode::FenceFailed, name).map(str::to_owned);
         for workload in status.workloads.iter().filter(|workload| workload.waits_for.contains(name)) {
-            self.say(format!("workload {}: {}", workload.name, could_start(workload)));
+            let others: Vec<&String> = workload.waits_for.iter().filter(|other| *other != name).collect();
+            let fate = if others.is_empty() {
+                could_start(workload)
+            } else {
+                format!("it still waits for {}", all_of(&others))
+            };
+            self.say(format!("workload {}: {fate}", workload.name));
         }
         self.say(format!("Palisade does not power {name} on again"));
         if view.cluster.inventory.confirm_needs_key {
@@ -184,7 +202,9 @@ impl Preview {
         let (from, others) =
             (workload.runs_on().unwrap_or("no host"), could_start_on(workload).unwrap_or_default());
         if others.is_empty() || !(to.is_empty() || others.contains(to)) {
-            return self.say(format!("the move would be rejected: {}", could_start(workload)));
+            let why = format!("the move would be rejected: {}", could_start(workload));
+            self.obstacle = Some(why.clone());
+            return self.say(why);
         }
         let to = if to.is_empty() { one_of(&others) } else { to.clone() };
         if workload.guest.is_some() {
@@ -194,9 +214,9 @@ impl Preview {
                 "it is restarted there".to_owned()
             };
             self.say(format!(
-                "a guest that is set to migrate moves live from {from} to {to}. If that fails, {otherwise}"
+                "a VM that is set to migrate moves live from {from} to {to}. If that fails, {otherwise}"
             ));
-            self.say(format!("any other guest is shut down on {from}, and starts on {to}"));
+            self.say(format!("any other VM is shut down on {from}, and starts on {to}"));
         } else {
             self.say(format!(
                 "{name} stops on {from}, and starts on {to}. Its clients lose their connections"
@@ -223,7 +243,7 @@ impl Preview {
             (wanted.at.as_ref().and_then(RestorePoint::time), listing.and_then(Listing::oldest_ms))
             && time + Duration::from_secs(1) <= UNIX_EPOCH + Duration::from_millis(oldest_ms)
         {
-            self.obstacle = Some("No backup is that old. Choose a later time. `palisade backup list` also shows the backups of other clusters".to_owned());
+            self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
         }
         let Ok(plan) = view.plan(&wanted.name) else {
             return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.name));
@@ -274,7 +294,8 @@ mod tests {
             Preview { consequences: vec![sentence.to_owned()], ..Preview::default() }.digest()
         };
         let read = digest("db starts on node1 after 59.5 s, with 2 votes");
-        assert_eq!(read, digest("db starts on node1 after 2 min, with 2 votes"));
+        assert_eq!(read, digest("db starts on node1 after 41 s, with 2 votes"));
+        assert_ne!(read, digest("db starts on node1 after 3 h, with 2 votes"));
         assert_ne!(read, digest("db starts on node2 after 59.5 s, with 2 votes"));
         assert_ne!(read, digest("db starts on node1 after 59.5 s, with 1 votes"));
     }

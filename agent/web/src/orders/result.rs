@@ -155,7 +155,7 @@ impl Before {
         let Some((head, _)) =
             note(wanted, status).filter(|(_, number)| *number > self.number || verb == Verb::DrillStop)
         else {
-            return Reading::of(Progress::Pending("the cluster has not recorded the order yet".to_owned()));
+            return Reading::of(Progress::Pending("the cluster has not recorded the action yet".to_owned()));
         };
         let words = head.summary.clone();
         if verb.is_drill() || verb.names() == Names::Plan {

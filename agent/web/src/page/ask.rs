@@ -181,6 +181,7 @@ pub(super) fn warnings(preview: &Preview) -> Markup {
     html! {
         @if let Some(why) = &preview.obstacle { p { (label(State::Down, "not possible")) " " (prose(why)) } }
         @else { @for warning in &preview.warnings { p { strong { (prose(warning)) } } } }
+        @if let Some(words) = &preview.evidence { p { "What Palisade knows: " (prose(words)) } }
     }
 }
 
@@ -215,7 +216,7 @@ fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: boo
             label for="typed" { "Type the name of the host" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
-        @if wanted.verb.lasts { label for="length" { "For how long" } input #length name="length" value=(filled.length) required autocomplete="off"; }
+        @if wanted.verb.lasts { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
         p.hint #hint { "The audit log keeps it, with your name and the time." }
         input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.verb != Verb::Confirm]

@@ -180,7 +180,7 @@ impl Cards<'_> {
                         small { (self.value(&rating(state))) }
                     }
                 }
-                @if all.is_empty() { li.none { "No workloads" } }
+                @if all.is_empty() { li.none { @if is_unreachable(host) && !self.status.quorate { "Its workloads are unknown" } @else { "No workloads" } } }
                 @if all.len() > most { li.none { "and " (all.len() - most) " more" } }
             }
         }
@@ -197,7 +197,7 @@ impl Cards<'_> {
             let address = workload.addresses.iter().find(|address| self.status.is_used_on(address, name));
             let words =
                 match (workload.home.as_ref().filter(|home| Some(*home) != host.site.as_ref()), address) {
-                    (Some(home), _) => format!("home: {home}"),
+                    (Some(home), _) => format!("from site {home}"),
                     (None, _) if workload.copies.is_some() => "primary".to_owned(),
                     (None, Some(address)) => address.ip.to_string(),
                     (None, None) => "running".to_owned(),
@@ -225,17 +225,19 @@ impl Cards<'_> {
 
     pub(super) fn safeguards(&self, host: &HostStatus) -> Markup {
         let devices = self.view.fence_devices(host);
-        let has_device = self.status.fence_paths.iter().any(|path| path.fences == host.name);
+        // A host does not know the devices that only another site reaches.
+        let may_have_device =
+            host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fences == host.name);
         let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_ms).is_some();
         html! {
             @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating(state)) }
-            @if devices.is_empty() { "fence device " @if has_device { (label(State::Unknown, "not tested")) } @else { (label(State::Alarm, "none")) } }
+            @if devices.is_empty() { "fence device " @if may_have_device { (label(State::Unknown, "unknown")) } @else { (label(State::Alarm, "none")) } }
             @if !host.is_out() {
                 " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
                 @if let Some(links) = self.view.cluster.inventory.links.get(&host.name) {
                     " · "
                     @if is_unreachable(host) { span.bad { "0 of " (links) " links" } }
-                    @else if self.view.has_alarm(AlarmCode::LinkSilent, &host.name) { span.warn { "a link is down" } }
+                    @else if self.view.alarm(AlarmCode::LinkSilent, &host.name).is_some() { span.warn { "a link is down" } }
                     @else { span { (links) " of " (links) " links" } }
                 }
             }

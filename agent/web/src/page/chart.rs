@@ -45,7 +45,7 @@ pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
                 }
                 @for y in [25, 50, 75, 100] { line x2=(count * WIDTH) y1=(y) y2=(y) {} }
             }
-            p aria-hidden="true" { span { (day(begin_ms(0))) } span { "today" } }
+            p aria-hidden="true" { span { (day(begin_ms(0))) } span { "today, by UTC" } }
         }
         p { (words) }
     }

@@ -53,14 +53,19 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
     let (notices, is_unacknowledged) = notifications(view);
     let mut buttons =
         view.findings.first().map(|worst| actions::of_problem(view, &worst.problem)).unwrap_or_default();
-    buttons.retain(|button| button.verb != Verb::Acknowledge);
+    // A host without a quorum may be the one that is cut off. It offers to confirm another one off only on that host's page.
+    let is_quorate = view.report.is_some_and(|report| report.is_quorate);
+    buttons.retain(|button| button.verb != Verb::Acknowledge && (is_quorate || button.verb != Verb::Confirm));
     let has_button = buttons.iter().any(|button| visit.may_give(button.verb));
     let unfenced = failover.map(|(host, _)| &host.name).filter(|name| {
         let is_awaited = status
             .iter()
             .flat_map(|status| &status.workloads)
             .any(|one| one.is_down() && one.waits_for.contains(name));
-        is_awaited && view.has_alarm(AlarmCode::FenceFailed, name)
+        is_awaited
+            && view
+                .alarm(AlarmCode::FenceFailed, name)
+                .is_some_and(|words| words.contains("`palisade confirm"))
     });
     buttons.extend(is_unacknowledged.then(|| Action::new(Verb::Acknowledge, "", "Acknowledge")));
     html! {
@@ -109,7 +114,16 @@ fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Inci
         !one.planned && !one.milestones.is_empty() && one.last.is_some_and(|last| ms_since(last) < RECENT_MS)
     };
     let recent = status.hosts.iter().filter_map(|host| Some((host, newest(host).filter(is_recent)?)));
-    recent.max_by_key(|(_, incident)| incident.last).map(|(host, incident)| (host, Some(incident)))
+    recent
+        .max_by_key(|(host, incident)| {
+            (
+                view.down
+                    .iter()
+                    .any(|name| incident.concerns(name) || host.last_ran.iter().any(|ran| ran == name)),
+                incident.last,
+            )
+        })
+        .map(|(host, incident)| (host, Some(incident)))
 }
 
 /// The title and the verdict of a host or a workload. A problem makes its state worse.
@@ -167,10 +181,10 @@ fn reason(view: &View<'_>) -> String {
         [] if view.state == State::Planned => first(&problem.what),
         [] => format!("No workload is down, but {}", first(&problem.what)),
         [host] => format!(
-            "Host {host} is unreachable. Its workloads can start elsewhere once {host} is known to be off."
+            "Host {host} is unreachable. Its workloads cannot start elsewhere until {host} is known to be off."
         ),
         hosts => format!(
-            "Hosts {} are unreachable. Their workloads can start elsewhere once they are known to be off.",
+            "Hosts {} are unreachable. Their workloads cannot start elsewhere until they are known to be off.",
             some_of(hosts)
         ),
     }

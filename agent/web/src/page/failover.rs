@@ -35,7 +35,7 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
     let time_of = |phase| Some(incident?.reached(phase)?.at_ms);
     let is_off = !protection::is_unreachable(host);
     let quorum = match incident.and_then(|one| one.decided_ms) {
-        decided if is_off => ("Quorum held".to_owned(), true, after(decided)),
+        decided if is_off => ("Quorum".to_owned(), true, after(decided)),
         Some(_) | None => {
             let witness = if status.witness.granting { " and the witness" } else { "" };
             let words = if status.quorate { "Quorum holds" } else { "No quorum" };
@@ -61,6 +61,7 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
     });
     let is_back_too = own.clone().all(|one| one.runs_on().is_some());
     let start = match own.map(|one| &one.name).collect::<Vec<_>>().as_slice() {
+        _ if !status.quorate => ("Start workloads".to_owned(), false, "unknown".to_owned()),
         [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),
         all => (
             format!("Start {}", some_of(all)),

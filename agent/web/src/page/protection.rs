@@ -56,7 +56,8 @@ pub(super) fn cell(view: &View<'_>, rated: Option<&Rated>) -> Markup {
 
 /// `status` has what all hosts know about replicas.
 pub(super) fn section(visit: &Visit, view: &View<'_>, status: &Status) -> Markup {
-    let (backups, now_ms, has_history) = (view.backups(), now_ms(), !visit.app.source.is_fleet());
+    let (backups, now_ms, has_history) =
+        (view.backups(), now_ms(), status.quorate && !visit.app.source.is_fleet());
     let row = |workload: &WorkloadStatus| {
         let cells = cells(visit, view, workload, &backups).map(|(_, rated)| rated);
         let mut row = vec![visit.workload_link(&workload.name)];
@@ -76,7 +77,7 @@ pub(super) fn section(visit: &Visit, view: &View<'_>, status: &Status) -> Markup
     let unread = view.cluster.history.unread(status);
     html! {
         section {
-            h2 { "Protection " small { (value(view.state != State::Unknown, &html! { (running) " of " (all) " workloads running" })) } }
+            h2 { "Protection " small { (value(view.state != State::Unknown, &html! { @if status.quorate { (running) " of " (all) " workloads running" } @else { "unknown without a quorum" } })) } }
             @if !open.is_empty() { (table("Protection", "fold", columns, open)) }
             @if !folded.is_empty() {
                 details {

@@ -35,7 +35,7 @@ fn south_is_lost() -> Status {
 fn a_lost_site_is_told_once_and_not_host_by_host() {
     let mut taken_over = south_is_lost();
     (taken_over.workloads[0].on, taken_over.workloads[0].waits_for) = (vec!["a".to_owned()], Vec::new());
-    for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "home: south")] {
+    for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "from site south")] {
         palisade_testing::run(async {
             let server = Server::with(status).await;
             let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
