@@ -18,7 +18,7 @@ use crate::keeper::POLL_INTERVAL;
 use crate::link::{Agent, Event};
 
 /// The data program has written nothing for far longer by then.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 const HANGS: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
 
 /// A write that has not ended yet.
@@ -30,7 +30,7 @@ pub(crate) struct HungDisk {
 
 impl HungDisk {
     /// Writes a file without a name into each folder. An error is an answer, too.
-    pub(crate) fn find(folders: Vec<PathBuf>, sync_set: SyncSet) -> Option<Self> {
+    pub(crate) fn find(folders: Vec<PathBuf>, sync_set: SyncSet, patience: Duration) -> Option<Self> {
         let (sender, answer) = channel();
         std::thread::spawn(move || {
             for folder in folders {
@@ -40,7 +40,7 @@ impl HungDisk {
             }
             drop(sender);
         });
-        (answer.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout)).then_some(Self { answer, sync_set })
+        (answer.recv_timeout(patience) == Err(RecvTimeoutError::Timeout)).then_some(Self { answer, sync_set })
     }
 
     /// Returns when the disk answers, with the events that have waited for it.

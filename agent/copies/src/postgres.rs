@@ -43,7 +43,7 @@ use palisade_client::copies::{CopyDetails, CopyMessage, CopySettings};
 use palisade_core::action::{CopyOrder, CopyReport};
 use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
-use palisade_proto::copies::CopyState;
+use palisade_proto::copies::{CopyState, SyncSet};
 use positions::StoredPositions;
 use primary::Primary;
 use probe::Health;
@@ -269,6 +269,18 @@ impl Postgres {
         self.next_look = Instant::now();
     }
 
+    /// Returns whether its disk hangs.
+    fn kill_primary(&mut self, why: &str) -> bool {
+        let file = self.settings.clone().and_then(|settings| self.file(settings.me).ok());
+        self.hung_disk = self.server.kill_hung(file.map(|file| file.sync_set));
+        eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
+        if self.hung_disk.is_some() {
+            self.reported = None;
+            self.forget_primary();
+        }
+        self.hung_disk.is_some()
+    }
+
     fn look_at_primary(&mut self, agent: &Agent) {
         let Some(primary) = &mut self.primary else { return };
         let health = primary.look(agent, &mut self.problems);
@@ -294,14 +306,8 @@ impl Postgres {
             ),
             Health::Works | Health::Refuses(_) | Health::NotReady(_) => (None, Duration::ZERO),
         };
-        if let Some(why) = &why {
-            let file = self.settings.clone().and_then(|settings| self.file(settings.me).ok());
-            self.hung_disk = self.server.kill_hung(file.map(|file| file.sync_set));
-            eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
-        }
-        if self.hung_disk.is_some() {
-            self.reported = None;
-            return self.forget_primary();
+        if why.as_ref().is_some_and(|why| self.kill_primary(why)) {
+            return;
         }
         let has_ended = self.server.pid().is_none();
         if why.is_some()
@@ -448,6 +454,14 @@ impl Store for Postgres {
     }
 
     fn demote(&mut self) -> Result<(), String> {
+        // A clean stop would wait for a disk that hangs, and so would the failover.
+        let hung = self
+            .primary
+            .as_ref()
+            .and_then(|primary| self.server.hung_disk(SyncSet::default(), primary.hang_timeout()));
+        if hung.is_some() && self.kill_primary("its disk does not answer") {
+            return Ok(());
+        }
         if let Some(upkeep) = self.upkeep.take() {
             upkeep.hand_over();
         }

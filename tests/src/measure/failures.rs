@@ -63,6 +63,7 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
         Failure::Site => {
             let mut sites = Hardware::read(&databases::folder().join("two-sites.toml"))?;
             (sites.workload, sites.folders, sites.disk) = (usual.workload, usual.folders, usual.disk);
+            sites.fencing.clear();
             row("site lost", None, &|phase| pulled_cord(&sites, &["a", "b"], phase))?
         }
         Failure::SlowBmc => {

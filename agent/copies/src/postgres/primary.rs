@@ -120,6 +120,12 @@ impl Primary {
         self.configure()
     }
 
+    pub(super) fn hang_timeout(&self) -> Duration {
+        Duration::from_millis(
+            self.settings.hang_timeout_ms.unwrap_or(palisade_core::config::part::Postgres::HANG_TIMEOUT.0),
+        )
+    }
+
     /// Whether clients wait for the next look.
     pub(super) fn is_in_gate(&self) -> bool {
         self.gate.as_ref().is_some_and(|gate| !gate.is_proved)
@@ -234,9 +240,7 @@ impl Primary {
         self.is_idle = false;
         // PostgreSQL ends all connections when one of its processes crashes, and goes on.
         let asked = if was_connected { self.ask(agent) } else { Ok(()) };
-        let limit =
-            self.settings.hang_timeout_ms.unwrap_or(palisade_core::config::part::Postgres::HANG_TIMEOUT.0);
-        let health = self.probe.look(self.end > before, Duration::from_millis(limit));
+        let health = self.probe.look(self.end > before, self.hang_timeout());
         if let Err(why) = &asked {
             eprintln!("{why}");
             self.session.take_if(|session| session.position().is_err());

@@ -20,10 +20,12 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{Generated, ServerMarks};
 use palisade_postgres::{Cluster, Running, State};
 use palisade_proto::HostId;
+use palisade_proto::copies::SyncSet;
 
 use super::settings::Wanted;
 use super::{guard, relied};
 use crate::files::{at, sync_folder};
+use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
 pub(crate) const ROLE: &str = palisade_postgres::COPY_ROLE;
@@ -150,16 +152,17 @@ impl Server {
     }
 
     /// Kills a server that hangs, and finds out whether its disk is the cause. While its main process is left, the agent sees it running.
-    pub(super) fn kill_hung(
-        &self,
-        sync_set: Option<palisade_proto::copies::SyncSet>,
-    ) -> Option<crate::hung_disk::HungDisk> {
+    pub(super) fn kill_hung(&self, sync_set: Option<SyncSet>) -> Option<HungDisk> {
         self.kill();
-        let folders = vec![self.data.clone(), self.data.join("pg_wal")];
-        let disk = crate::hung_disk::HungDisk::find(folders, sync_set?).filter(|_| self.pid().is_none());
+        let disk = self.hung_disk(sync_set?, hung_disk::PATIENCE).filter(|_| self.pid().is_none());
         // It may have started a process during the first round.
         self.kill();
         disk
+    }
+
+    /// `None`: the disks of the data and the WAL have taken a write within this time.
+    pub(super) fn hung_disk(&self, sync_set: SyncSet, patience: Duration) -> Option<HungDisk> {
+        HungDisk::find(vec![self.data.clone(), self.data.join("pg_wal")], sync_set, patience)
     }
 
     /// Ends one session of this server.

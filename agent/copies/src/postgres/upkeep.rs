@@ -113,6 +113,9 @@ trait Work {
     fn poll(&mut self, shared: &Shared) -> bool;
 
     fn findings(&self) -> Findings;
+
+    /// The keeper waits for the next round, which must not rely on an earlier one.
+    fn forget_readings(&mut self) {}
 }
 
 /// The thread of one role. It ends when this is dropped, and changes no file after that.
@@ -209,7 +212,10 @@ fn run(mut work: impl Work, shared: &Shared, requests: &Receiver<Sender<()>>) {
             let _ = waiting.send(());
         }
         match requests.recv_timeout(if waiting.is_some() { HAND_OVER_INTERVAL } else { POLL_INTERVAL }) {
-            Ok(request) => waiting = Some(request),
+            Ok(request) => {
+                waiting = Some(request);
+                work.forget_readings();
+            }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }

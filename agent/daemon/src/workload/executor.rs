@@ -103,7 +103,7 @@ pub(crate) async fn run(
             Some(checked) = executor.checks.next() => executor.checked(&checked).into_iter().collect(),
             Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
             Some(id) = executor.changed.1.recv() => {
-                if !(executor.has_unit(id) && executor.packages.are_being_changed()) {
+                if !(executor.has_unit(id) && executor.packages.may_have_stopped_unit()) {
                     executor.look_again(id);
                 }
                 Vec::new()

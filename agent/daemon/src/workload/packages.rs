@@ -16,7 +16,13 @@ pub(super) struct Packages {
 }
 
 impl Packages {
-    /// It says no at least once in [`PATIENCE`].
+    /// For a unit that has just ended. It gets all of [`PATIENCE`], however long the package manager has been at work.
+    pub(super) fn may_have_stopped_unit(&mut self) -> bool {
+        self.busy_since = None;
+        self.are_being_changed()
+    }
+
+    /// It says no at least once in [`PATIENCE`] after the last end of a unit.
     pub(super) fn are_being_changed(&mut self) -> bool {
         let is_locked =
             LOCKS.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use nix::unistd::syncfs;
+
 use crate::at;
 use crate::job::Stopped;
 
@@ -14,16 +16,20 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// Does `work`, and meanwhile syncs the file system of `folder` again and again. A failed `work` does not wait for the disk.
 pub(super) fn during<T>(folder: &Path, work: impl FnOnce() -> Result<T, Stopped>) -> Result<T, Stopped> {
     let (open, (working, ended)) = (File::open(folder).map_err(at(folder))?, channel::<()>());
+    // Only a descriptor that was open all the time is sure to learn of each failed write, so it also makes the last round.
     let thread = std::thread::spawn(move || {
-        while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            nix::unistd::syncfs(&open)?;
+        loop {
+            match ended.recv_timeout(INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => syncfs(&open)?,
+                Ok(()) => return syncfs(&open),
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
         }
-        Ok(())
     });
     let done = work()?;
-    drop(working);
-    // Linux reports a failed write only once, so the last sync would not learn of it.
-    let synced: std::io::Result<()> = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    synced.map_err(at(folder))?;
+    // The thread has ended if a write has failed.
+    let _ = working.send(());
+    let synced = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    synced.map_err(std::io::Error::from).map_err(at(folder))?;
     Ok(done)
 }

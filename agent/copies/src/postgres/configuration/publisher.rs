@@ -105,6 +105,10 @@ impl Publisher {
         }
     }
 
+    pub(in crate::postgres) fn forget_reading(&mut self) {
+        self.read = None;
+    }
+
     fn stamps(&self, site: &Instance, loaded: String) -> Stamps {
         let paths = self.offer.groups().flat_map(|group| group.files.keys().chain(&group.folders));
         let found = paths

@@ -49,6 +49,10 @@ impl Work for OnPrimary {
         done.unwrap_or(true)
     }
 
+    fn forget_readings(&mut self) {
+        self.publisher.forget_reading();
+    }
+
     fn findings(&self) -> Findings {
         let mut findings = self.publisher.findings();
         findings.notes.extend_from_slice(&self.lost_slots);
