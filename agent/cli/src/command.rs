@@ -32,6 +32,16 @@ macro_rules! commands {
     };
 }
 
+/// The end of a command's help, for `after_help`. A test parses each example.
+macro_rules! examples {
+    ($( $line:literal ),+ $(,)?) => {
+        concat!("Examples:" $(, "\n  palisade ", $line)+)
+    };
+}
+
+/// The audit log needs a reason, and an operator in a hurry need not give one.
+pub(crate) const NO_REASON: &str = "no reason given";
+
 /// The result of every command.
 pub(crate) type Ended = Result<ExitCode, Failure>;
 

@@ -14,7 +14,7 @@ use palisade_jobs::notes;
 use palisade_os::wait;
 use serde::de::DeserializeOwned;
 
-use crate::command::{Ended, Failure, print, table};
+use crate::command::{Ended, Failure, NO_REASON, print, table};
 use crate::files::{CONFIG, configuration};
 use crate::{orders, socket, terminal};
 
@@ -26,8 +26,8 @@ const SILENT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct DrillOptions {
     /// The reason for the drill, which is written to its report.
-    #[arg(long, value_name = "TEXT", required_unless_present = "dry_run")]
-    reason: Option<String>,
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
+    reason: String,
     /// Only show what would happen, and whether the drill would be refused. Exit status 1: it would.
     #[arg(long, conflicts_with_all = ["yes", "no_wait"])]
     dry_run: bool,
@@ -72,7 +72,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         wait::pause(POLL_INTERVAL * 10);
         outlook = look()?;
     }
-    orders::send(socket, kind.verb(), &OrderBody::new(about, options.reason.as_deref().unwrap_or_default()))?;
+    orders::send(socket, kind.verb(), &OrderBody::new(about, &options.reason))?;
     let Some(number) =
         socket::status(socket)?.newest_drill().and_then(NoteHead::drill).filter(|_| !options.no_wait)
     else {

@@ -24,7 +24,7 @@ const SILENT: Duration = Duration::from_secs(10);
 // Flattened into the options of orders, whose help a comment with three slashes would replace.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Waiting {
-    /// Return as soon as the order is accepted. By default, the command waits until the order has taken effect.
+    /// Return as soon as the command is accepted. By default, it waits for the result.
     #[arg(long)]
     no_wait: bool,
 }

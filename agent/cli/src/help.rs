@@ -22,7 +22,7 @@ pub(crate) fn by_task(line: Command) -> Command {
     }
     line.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
-         Add --help to a command to see its options. The manual is in /usr/share/doc/palisade/manual"
+         Add --help to a command to see its options and examples. The manual is in /usr/share/doc/palisade/manual"
     ))
 }
 
@@ -46,6 +46,17 @@ mod tests {
                 "{help}"
             );
         }
+    }
+
+    #[test]
+    fn the_first_screen_has_only_everyday_commands() {
+        let help = by_task(Line::command()).render_help().to_string();
+        let lines = help.lines().take(crate::terminal::ROWS);
+        let names: Vec<&str> = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+        assert_eq!(
+            names.join(" "),
+            "status why workload failover failback guest replica backup restore host maintenance push fence unfence confirm"
+        );
     }
 
     #[test]

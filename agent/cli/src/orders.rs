@@ -11,7 +11,7 @@ use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
 
-use super::command::{Ended, Failure, print};
+use super::command::{Ended, Failure, NO_REASON, print};
 use super::time::milliseconds;
 use super::{socket, terminal};
 
@@ -20,20 +20,20 @@ use super::{socket, terminal};
 pub(crate) struct TypedOrder {
     /// The host's name in the configuration.
     pub(crate) host: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     pub(crate) reason: String,
     /// Skip the confirmation, in which you type the host's name.
     #[arg(long)]
     pub(crate) yes: bool,
 }
 
-// An order that ends a drain or a maintenance needs no reason.
+// The options of an order that ends a drain or a maintenance.
 #[derive(Debug, Args)]
 pub(crate) struct EndOptions {
     /// The host's name in the configuration.
     pub(crate) host: String,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "it is done")]
     pub(crate) reason: String,
 }
@@ -166,7 +166,7 @@ pub(crate) fn known_site(status: &Status, site: &str) -> Result<(), Failure> {
 
 pub(crate) fn no_sites() -> Failure {
     Failure::usage(
-        "this cluster has no sites. /usr/share/doc/palisade/manual/10-two-sites.md shows how to spread a cluster over two sites",
+        "this cluster has no sites. /usr/share/doc/palisade/manual/how-to/two-sites.md shows how to spread a cluster over two sites",
     )
 }
 

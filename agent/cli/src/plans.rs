@@ -22,7 +22,7 @@ const ENDS: Duration = Duration::from_secs(60);
 // Flattened into the options of orders, whose help a comment with three slashes would replace.
 #[derive(Debug, Args)]
 pub(crate) struct Following {
-    /// Return as soon as the order is accepted. The plan does not depend on this command.
+    /// Return as soon as the command is accepted. The plan does not depend on this command.
     #[arg(long)]
     no_wait: bool,
 }

@@ -26,7 +26,7 @@ struct Row<'a> {
     announced_ms: Option<u64>,
 }
 
-/// Show the addresses of workloads.
+/// Show the virtual IPs of workloads.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -35,9 +35,9 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show for each address of a workload which host has it, since when, and when that host last announced it to the network.
+    /// Show for each virtual IP which host has it, since when, and when that host last announced it to the network.
     ///
-    /// Only the host that has an address knows the times, so this host asks it.
+    /// Only the host that has a virtual IP knows the times, so this host asks it.
     List {
         /// Print JSON.
         #[arg(long)]

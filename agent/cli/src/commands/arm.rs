@@ -3,14 +3,14 @@
 use clap::Args;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::orders;
 
 /// Resume automatic fencing now.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
 }
 

@@ -25,7 +25,7 @@ const CONTEXT_RECORDS: u64 = 500;
 /// The most records of a certificate; what is newer is named by its number alone.
 const RECORDS_MAX: usize = 20_000;
 
-/// Export an incident to a file that proves what happened (a fence certificate), or verify such files and journals.
+/// Verify the audit log, or export an incident from it as a fence certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -34,9 +34,9 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Export the journal records of an incident as a fence certificate, which can be verified on any machine.
+    /// Export the audit records of an incident as a fence certificate, which can be verified on any machine.
     Export(ExportOptions),
-    /// Verify certificates or whole journals, offline. Certificates of several hosts are compared with each other.
+    /// Verify certificates or whole audit logs, offline. Certificates of several hosts are compared with each other.
     ///
     /// Exit status 0: everything is valid. 1: something is not valid, and the first line that is not valid is named.
     Verify(VerifyOptions),
@@ -44,13 +44,13 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct ExportOptions {
-    /// A host, to export its last incident. Or the number of a journal record of another incident.
+    /// A host, to export its last incident. Or the number of an audit record of another incident.
     #[arg(value_name = "HOST|RECORD")]
     about: String,
     /// The file for the certificate. An existing file is never overwritten. By default the certificate is printed.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The journal's directory.
+    /// The audit log's directory.
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: PathBuf,
     /// The configuration, which lists the fence devices and the operators. Optional.
@@ -60,7 +60,7 @@ struct ExportOptions {
 
 #[derive(Debug, Args)]
 struct VerifyOptions {
-    /// The fence certificates or journal directories to verify.
+    /// The fence certificates or audit log directories to verify.
     #[arg(required = true, value_name = "FILE|DIR")]
     paths: Vec<PathBuf>,
     /// The configuration that lists the operators whose signatures are accepted. By default, the configuration of this host.
@@ -83,7 +83,7 @@ fn export(options: &ExportOptions) -> Ended {
     let (account, entries) = why::account(journal, config, about)?;
     let (first, last) = range(&account, &entries).ok_or_else(|| {
         Failure::failed(format!(
-            "the journal has no incident to export: {}. To list the incidents, run `palisade why`",
+            "the audit log has no incident to export: {}. To list the incidents, run `palisade why`",
             account.headline
         ))
     })?;
@@ -107,7 +107,7 @@ pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
     });
     scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
     let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
-        Failure::failed("this host's journal does not have the end of the drill. Run this command on a host that was a member then")
+        Failure::failed("this host's audit log does not have the end of the drill. Run this command on a host that was a member then")
     })?;
     certify(
         &Part { about: note, journal_of: &host, headline: &headline, first, last },
@@ -138,7 +138,7 @@ fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -
     if held_until < last {
         return Err(Failure::failed(format!(
             "the incident is too long for a fence certificate, which holds at most {RECORDS_MAX} records and {BYTES_MAX} bytes. Copy \
-             the journal directory {} instead",
+             the audit log directory {} instead",
             journal.display()
         )));
     }
@@ -148,7 +148,7 @@ fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -
     // A certificate that would not pass the verification is not handed out.
     if let Err(flaw) = certificate::check(&bytes, &operators_here(config)) {
         return Err(Failure::failed(format!(
-            "no fence certificate was made, because the journal was changed or damaged. Record {}: {flaw}. To check the whole journal, run \
+            "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
              `palisade audit verify {}`",
             first + flaw.line.saturating_sub(2),
             journal.display()
@@ -159,7 +159,7 @@ fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -
         Some(path) => {
             write_new(path, &bytes)?;
             print(&format!(
-                "{headline}\nWrote the journal records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
+                "{headline}\nWrote the audit log records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
                 path.display(),
                 path.display()
             ));
@@ -251,7 +251,7 @@ fn verify(options: &VerifyOptions) -> Ended {
         Ok(ExitCode::SUCCESS)
     } else {
         Err(Failure::failed(
-            "at least one fence certificate or journal is not valid. Look for NOT VALID or CONTRADICT in the output above",
+            "at least one fence certificate or audit log is not valid. Look for NOT VALID or CONTRADICT in the output above",
         ))
     }
 }
@@ -268,7 +268,7 @@ fn one(path: &Path, operators: &[Operator]) -> Result<Shown, Failure> {
     let bytes = certificate::as_written(&bytes);
     if !certificate::is_one(&bytes) && path.extension().is_some_and(|extension| extension == "jsonl") {
         return Err(Failure::usage(format!(
-            "{}: a journal can only be verified as a whole. Run the command with the journal's directory instead",
+            "{}: an audit log can only be verified as a whole. Run the command with the audit log's directory instead",
             path.display()
         )));
     }
@@ -291,7 +291,7 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
         count => format!("followed by {count} more"),
     };
     let mut text = format!(
-        "{}: valid\n  journal records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
+        "{}: valid\n  audit log records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
         path.display(),
         head.first,
         head.journal_of,
@@ -310,7 +310,7 @@ fn word_in_words(word: &Word) -> String {
             "The statement is signed with an unknown key. To check the signature, add the operator's public key with --operator"
                 .to_owned()
         }
-        (None, false) => "The statement is NOT signed, so root on the journal's host may have forged it".to_owned(),
+        (None, false) => "The statement is NOT signed, so root on the audit log's host may have forged it".to_owned(),
     };
     format!("  record {n}: an operator stated that host {host} is dead (checked: {checked}). {whose}\n")
 }
@@ -355,12 +355,12 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
     })?;
     if summary.files == 0 {
         return Err(Failure::usage(format!(
-            "{}: there is no journal in this directory. The Palisade agent keeps its journal in {JOURNAL}",
+            "{}: there is no audit log in this directory. The Palisade agent keeps its audit log in {JOURNAL}",
             dir.display()
         )));
     }
     let mut text = format!(
-        "{}: valid\n  journal records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
+        "{}: valid\n  audit log records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
         dir.display(),
         summary.first_n,
         summary.last_n,
@@ -368,10 +368,10 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
         summary.last_hash
     );
     if summary.first_n > 1 {
-        text.push_str("  older journal records were deleted by rotation\n");
+        text.push_str("  older audit log records were deleted by rotation\n");
     }
     if summary.unfinished_bytes > 0 {
-        text.push_str("  the last line of the journal is incomplete, because the agent was still writing it or a crash cut it off\n");
+        text.push_str("  the last line of the audit log is incomplete, because the agent was still writing it or a crash cut it off\n");
     }
     let mut stated: Vec<Line> = Vec::new();
     let scanned = journal::scan(dir, |line| {
@@ -513,7 +513,7 @@ mod tests {
         assert_eq!(verified(&[&cert]).unwrap_err().status, 1);
         assert_eq!(verified(&[&dir.path().join("nowhere")]).unwrap_err().status, 2);
         let file = std::fs::read_dir(dir.path().join("a")).unwrap().next().unwrap().unwrap().path();
-        assert!(verified(&[&file]).unwrap_err().message.contains("the journal's directory"));
+        assert!(verified(&[&file]).unwrap_err().message.contains("the audit log's directory"));
         let mut text = std::fs::read_to_string(&file).unwrap();
         text = text.replace("power_off", "power_ofF");
         std::fs::write(&file, text).unwrap();

@@ -7,14 +7,16 @@ use crate::command::Ended;
 commands! {
     List(list),
     Run(run),
-    Prove(prove),
+    Restore(restore),
+    Test(test),
     Verify(verify),
     Accept(accept),
     Adopt(adopt),
 }
 
-/// List the backups, make one now, test them, and say which of them may be deleted.
+/// Manage backups and restore tests.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("backup list", "backup run shop", "backup test shop"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

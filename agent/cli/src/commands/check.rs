@@ -13,6 +13,7 @@ commands! {
 
 /// Check the configuration, the fence devices, the hardware or its watchdog.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("check config", "check fences"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

@@ -9,7 +9,7 @@ use palisade_client::statement::{NAMESPACE, NO_LIFE, Statement};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::Verb;
 
-use crate::command::{Ended, Failure, print};
+use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::orders::{known_site, send, typed, warn};
 use crate::signature::sign;
 use crate::socket;
@@ -17,8 +17,9 @@ use crate::socket;
 /// A host that has said nothing for longer is not asked.
 const HEARD: Duration = Duration::from_secs(5);
 
-/// Confirm that a host or a whole site is dead, after you have checked it yourself. Its workloads then start elsewhere.
+/// Confirm that a host or site is off, after you have checked it. Its workloads then fail over.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("confirm b --checked 'both power cords are out'"))]
 pub(crate) struct Options {
     /// The host's name in the configuration.
     #[arg(required_unless_present = "site")]
@@ -26,13 +27,13 @@ pub(crate) struct Options {
     /// Confirm all hosts of this site, instead of one host.
     #[arg(long, value_name = "SITE", conflicts_with = "host")]
     site: Option<String>,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Skip the confirmation, in which you type the name of the host or site.
     #[arg(long)]
     yes: bool,
-    /// What you checked yourself, such as "both power cords are out". It becomes part of your statement that the host is dead.
+    /// What you checked yourself, such as "both power cords are out". It becomes part of your statement that the host is off.
     #[arg(long, value_name = "TEXT")]
     checked: String,
     /// Your private Ed25519 key, or the public key if ssh-agent or a token holds the private one. Required if the configuration has an

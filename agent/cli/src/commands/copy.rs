@@ -1,4 +1,4 @@
-//! `palisade copy`: the copies of workloads' data.
+//! `palisade replica`, or `palisade copy`: the replicas of workloads' data.
 
 mod servers;
 
@@ -20,8 +20,10 @@ commands! {
     RestartKeepers(restart_keepers),
 }
 
-/// Show the copies of workloads' data, restart or reload their servers, make one anew, or turn a single database into two copies.
+/// Manage replicated data (PostgreSQL, DRBD).
 #[derive(Debug, Args)]
+#[command(visible_alias = "copy")]
+#[command(after_help = examples!("replica list", "replica setup shop", "replica restart shop"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

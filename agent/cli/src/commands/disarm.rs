@@ -3,17 +3,17 @@
 use clap::Args;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::orders;
 
-/// Stop all automatic fencing for a while. A host lost meanwhile is fenced afterwards, and its workloads stay down until then.
+/// Stop all automatic fencing for a while. A host that fails meanwhile is fenced afterwards, and its workloads stay down until then.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// How long automatic fencing stays stopped, such as 30min. At most 24h. Automatic fencing then resumes.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
     length: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Do not ask for confirmation if the command takes protection away from workloads.
     #[arg(long)]

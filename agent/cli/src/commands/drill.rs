@@ -13,8 +13,9 @@ commands! {
     Report(report),
 }
 
-/// Cause a fault on purpose, measure the recovery, and report on it.
+/// Run failover drills: cause a fault on purpose, and measure the recovery.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("drill workload web", "drill list"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

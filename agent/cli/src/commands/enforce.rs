@@ -6,16 +6,16 @@ use clap::Args;
 use palisade_client::order::one_line;
 use palisade_core::config::Written;
 
-use crate::command::{Ended, Failure, print};
+use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::commands::push::{outdated, push};
 use crate::files::written;
 use crate::hosts::{Hosts, Purpose, of_cluster};
 
-/// End shadow mode, in which fences are only recorded, on all hosts. From then on, a lost host is powered off.
+/// End shadow mode, in which fences are only recorded, on all hosts. From then on, an unreachable host is powered off.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Do not ask for confirmation if the command takes protection away from workloads.
     #[arg(long)]

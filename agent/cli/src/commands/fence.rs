@@ -9,18 +9,19 @@ use clap::Args;
 use palisade_client::SOCKET;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::files::{CONFIG, JOURNAL};
 use crate::orders::{self, TypedOrder};
 
-/// Fence a host: power it off, check that it is off, and start its workloads elsewhere.
+/// Fence a host: power it off, and fail its workloads over. They start only after the host is confirmed off.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("fence b --dry-run", "fence b --reason 'it hangs'"))]
 pub(crate) struct Options {
     /// The host's name in the configuration.
     host: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT", required_unless_present = "dry_run")]
-    reason: Option<String>,
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
+    reason: String,
     /// Skip the confirmation, in which you type the host's name.
     #[arg(long)]
     yes: bool,
@@ -36,7 +37,7 @@ pub(crate) struct Options {
     /// Accept the risk of --direct: the other hosts may be a working cluster that needs the fenced host.
     #[arg(long, requires = "direct")]
     without_quorum: bool,
-    /// The journal in which --direct records each order before it is sent. While an agent runs on this host, the default is
+    /// The audit log in which --direct records each command before it is sent. While an agent runs on this host, the default is
     /// /var/lib/palisade/journal-by-hand.
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: PathBuf,
@@ -53,6 +54,6 @@ pub(crate) fn run(options: &Options) -> Ended {
     if options.direct {
         return direct::run(socket, options);
     }
-    let (host, reason) = (options.host.clone(), options.reason.clone().unwrap_or_default());
+    let (host, reason) = (options.host.clone(), options.reason.clone());
     orders::give_typed(Verb::Fence, &TypedOrder { host, reason, yes: options.yes })
 }

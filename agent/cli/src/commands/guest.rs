@@ -17,8 +17,9 @@ commands! {
     Define(define),
 }
 
-/// Protect running virtual machines, list them, change their copied disks, or hand one back to libvirt.
+/// Manage virtual machines (libvirt guests).
 #[derive(Debug, Args)]
+#[command(after_help = examples!("guest list", "guest add erp"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

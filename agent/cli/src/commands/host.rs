@@ -2,6 +2,7 @@
 
 mod add;
 mod change;
+mod list;
 pub(super) mod remove;
 mod replace;
 mod update;
@@ -9,14 +10,16 @@ mod update;
 use clap::{Args, Subcommand};
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
 use crate::orders::{self, EndOptions};
 
 pub(super) use change::edited;
 
-/// Update, add, replace or remove hosts, or drain one (move its workloads away and keep them away).
+/// Manage hosts: rolling updates, drains and membership.
 #[derive(Debug, Args)]
+#[command(visible_alias = "node")]
+#[command(after_help = examples!("host list", "host drain b", "host update"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,
@@ -24,16 +27,18 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    List(list::Options),
     Update(update::Options),
     Add(add::Options),
     Replace(replace::Options),
     Remove(remove::Options),
     /// Move the host's workloads to other hosts, and start no workload on this host. The host stays a member of the cluster.
+    #[command(after_help = examples!("host drain b --reason 'new disk'"))]
     Drain {
         /// The host's name in the configuration.
         host: String,
-        /// The reason for this command, which is written to Palisade's journal.
-        #[arg(long, value_name = "TEXT")]
+        /// The reason, for the audit log.
+        #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
         reason: String,
         /// Do not ask for confirmation if the command takes protection away from workloads.
         #[arg(long)]
@@ -41,12 +46,14 @@ enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Let the host run workloads again. `palisade workload home` moves its workloads back.
+    /// Let the host run workloads again. `palisade failback` moves its workloads back.
+    #[command(after_help = examples!("host undrain b"))]
     Undrain(EndOptions),
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
+        Command::List(options) => list::run(options),
         Command::Update(options) => update::run(options),
         Command::Add(options) => add::run(options),
         Command::Replace(options) => replace::run(options),

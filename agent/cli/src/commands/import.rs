@@ -32,6 +32,7 @@ use crate::command::{Ended, Failure, print, write_new};
 
 /// Convert the configuration of another cluster software.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("import pacemaker cib.xml --out cluster.toml"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

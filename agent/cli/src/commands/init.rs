@@ -37,6 +37,10 @@ const WITNESS_KEY: &str = "/etc/palisade/witness.key";
 /// Run this command as root on one of the hosts. The command logs in to the other hosts with ssh, which may ask for passwords. A host
 /// without the package gets it from this host's repository, or as a copy of this host's package.
 #[derive(Debug, Args)]
+#[command(after_help = examples!(
+    "init shop a b --witness w --workload web=nginx.service",
+    "init shop a b c --bmc a=admin@10.0.0.101 --bmc b=admin@10.0.0.102 --bmc c=admin@10.0.0.103",
+))]
 pub(crate) struct Options {
     /// The cluster's name: 1 to 32 lower-case letters, digits and hyphens.
     name: String,
@@ -46,9 +50,9 @@ pub(crate) struct Options {
     /// A workload's name and its systemd unit, such as db=db.service. The cluster runs the unit on one host at a time. May be repeated.
     #[arg(long, value_name = "NAME=UNIT", value_parser = named_unit)]
     workload: Vec<(String, String)>,
-    /// The machine of the witness, by the name that ssh uses. The witness decides which half continues if the hosts can no longer reach each
+    /// The witness host, by the name that ssh uses. The witness decides which half continues if the hosts can no longer reach each
     /// other. The machine needs the package palisade-witness and an MQTT broker.
-    #[arg(long, value_name = "BOARD")]
+    #[arg(long, value_name = "HOST")]
     witness: Option<String>,
     /// The user name with which the hosts log in to the witness's MQTT broker, if the broker requires a login. You are asked for the
     /// password.
@@ -224,14 +228,14 @@ fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> 
         let (_, folder) = hosts.iter().flat_map(|host| &host.own_data).find(|(other, _)| other == unit)?;
         if copy::is_database(unit) {
             return Some(format!(
-                "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade copy setup {name}` on the host \
-                 that has the data. Then another host keeps a copy of them",
+                "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade replica setup {name}` on the host \
+                 that has the data. Then another host keeps a replica of it",
                 folder.display()
             ));
         }
         Some(format!(
             "{unit} keeps its data in {} on the disks of each host. When workload `{name}` moves to another host, it has the data of that host. To \
-             let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/05-workloads.md, \"Data that move with a service\"",
+             let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives",
             folder.display()
         ))
     };
@@ -337,7 +341,7 @@ mod tests {
             told.len() == 2 && told[0].contains("/var/lib/mysql") && told[0].contains("shared storage"),
             "{told:?}"
         );
-        assert!(told[1].contains("`palisade copy setup pg`"), "{told:?}");
+        assert!(told[1].contains("`palisade replica setup pg`"), "{told:?}");
         assert_eq!(own_data(&workloads, &[has]), [""; 0]);
     }
 

@@ -54,9 +54,9 @@ impl Kind {
     }
 }
 
-/// Make a cluster key, or with `witness` a witness key and the file that the witness's machine needs.
+/// Make a cluster key or a witness key. With `witness`, also write the file that the witness host needs.
 ///
-/// The file for the witness's machine is written only if the configuration lists the key under `[witness]`. Each later call writes the
+/// The file for the witness host is written only if the configuration lists the key under `[witness]`. Each later call writes the
 /// file again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {

@@ -3,12 +3,13 @@
 use clap::{Args, Subcommand};
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
 use crate::orders::{self, EndOptions};
 
 /// Take a host out of the cluster while you work on it. Palisade does not fence the host or power it on meanwhile.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("maintenance on b --for 2h", "maintenance off b"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,
@@ -17,14 +18,15 @@ pub(crate) struct Options {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start the maintenance: the host's workloads move away, and it leaves the cluster. You may then switch it on and off as you like.
+    #[command(after_help = examples!("maintenance on b --for 2h --reason 'new mainboard'"))]
     On {
         /// The host's name in the configuration.
         host: String,
         /// The planned time, such as 90min or 2days. At most 31days. Afterwards, the maintenance goes on, and an alarm reminds you of it.
         #[arg(long = "for", value_name = "TIME", default_value = "4h")]
         length: String,
-        /// The reason for this command, which is written to Palisade's journal.
-        #[arg(long, value_name = "TEXT")]
+        /// The reason, for the audit log.
+        #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
         reason: String,
         /// Do not ask for confirmation if the command takes protection away from workloads.
         #[arg(long)]

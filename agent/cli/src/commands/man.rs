@@ -43,7 +43,7 @@ fn write(dir: &Path) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The reference of the configuration, as `agent/manual/24-settings.md` has it.
+/// The reference of the configuration, as `agent/manual/reference/settings.md` has it.
 fn settings() -> String {
     let mut page = Roff::new();
     page.control("TH", ["palisade.toml", "5", "", "Palisade", ""]);

@@ -12,8 +12,9 @@ commands! {
     Test(test),
 }
 
-/// List the notifications, acknowledge or mute them, and test a channel.
+/// Manage notifications and their channels.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("notify test", "notify mute --for 2h"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

@@ -20,7 +20,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
-use crate::command::{Ended, Failure, print, write_new};
+use crate::command::{Ended, Failure, NO_REASON, print, write_new};
 use crate::files::{CONFIG, configuration};
 use crate::plans::Choice;
 use crate::signature;
@@ -31,12 +31,13 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// An order that nobody answers is sent again so often: the broker keeps none for an agent that is just being restarted.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Give a host an order from another machine, such as to fence a host. The order is signed, and reaches the host through the MQTT broker
-/// of central monitoring.
-///
-/// palisade order make fence b --cluster edge-a --to a --reason "it hangs" --key ~/.ssh/id_ed25519 --out b.order;
-/// palisade order send b.order
+/// Send a signed command from another machine, such as to fence a host. This order reaches the host through the MQTT broker of central
+/// monitoring.
 #[derive(Debug, Args)]
+#[command(after_help = examples!(
+    "order make fence b --cluster shop --to a --key ~/.ssh/id_ed25519 --out b.order",
+    "order send b.order",
+))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,
@@ -93,8 +94,8 @@ struct MakeOptions {
     /// How long the order is valid. At most 10min.
     #[arg(long, value_name = "TIME", default_value = "5min")]
     counts: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Your private Ed25519 key, or the public key if ssh-agent holds the private one.
     #[arg(long, value_name = "FILE")]

@@ -13,8 +13,9 @@ commands! {
     Stop(stop),
 }
 
-/// Run a list of steps that goes on if a host is lost, such as a restore or a shutdown of the site.
+/// Manage runbooks (plans), such as a restore or a shutdown of the site. A plan goes on if a host fails.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("plan list", "plan run restore-shop"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

@@ -25,11 +25,12 @@ use crate::staged::Staged;
 use crate::tasks::{self, FileStep, on_files};
 use crate::{terminal, this_host};
 
-/// Copy this host's configuration and the files that it names to every host, and reload all agents.
+/// Apply this host's configuration on all hosts. The command copies it with the files that it names, and reloads all agents.
 ///
 /// Every host checks the files first. If a host rejects them, all hosts keep the previous ones. A host that is out of the cluster
 /// and does not answer gets the files when it is back, and cannot join before.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("check config", "push"))]
 pub(crate) struct Options {
     /// Do not ask for confirmation if the command takes protection away from workloads.
     #[arg(long)]

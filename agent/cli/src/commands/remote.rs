@@ -84,7 +84,7 @@ enum Step {
     Task { name: String },
     /// Print this host's files for `palisade report`.
     Report,
-    /// Print this cluster's file for the witness's machine. It contains the witness key.
+    /// Print this cluster's file for the witness host. It contains the witness key.
     Witness,
     /// Print the configuration that the running agent uses.
     InUse,

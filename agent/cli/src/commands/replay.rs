@@ -22,7 +22,7 @@ use find::Record;
 /// Exit status 0: all decisions are as recorded, or --set was given. 1: a decision differs, or something cannot be replayed.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// What to replay: a segment of a recording, a directory of segments, a journal's directory, or one journal file with its recording
+    /// What to replay: a segment of a recording, a directory of segments, an audit log's directory, or one audit log file with its recording
     /// beside it.
     #[arg(default_value = JOURNAL)]
     from: PathBuf,

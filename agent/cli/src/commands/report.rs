@@ -17,12 +17,13 @@ use crate::hosts::{Host, Hosts, of_cluster};
 use crate::report::{self, File};
 use crate::{socket, tasks, this_host};
 
-/// Write one archive from all hosts for a person who helps you.
+/// Write a support bundle with the logs and the state of all hosts.
 ///
-/// The archive has the versions, the harmless settings, the status, the logs, the journal and the recordings of each host. It has no file with
-/// a key or a password. It does have names, addresses, the reasons of orders, and what programs have printed. The other hosts are reached by ssh. Of a host that ssh does not reach, its agent gives the status and
+/// The archive has the versions, the harmless settings, the status, the logs, the audit log and the recordings of each host. It has no file with
+/// a key or a password. It does have names, addresses, the reasons of commands, and what programs have printed. The other hosts are reached by ssh. Of a host that ssh does not reach, its agent gives the status and
 /// the newest records.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("report --out support.tar.gz"))]
 pub(crate) struct Options {
     /// The file to write. By default, palisade-report-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]

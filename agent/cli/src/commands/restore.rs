@@ -29,6 +29,7 @@ use crate::terminal;
 /// it, and the workload is started with the restored data. If it does not start or answer, the previous data comes back. The
 /// previous content of a guest's block device is kept in a file.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
@@ -41,7 +42,7 @@ pub(crate) struct Options {
     /// Restore the backup with this id, as `palisade backup list NAME` shows it.
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
-    /// Restore only a backup that a proof has restored before.
+    /// Restore only a backup that has passed a restore test.
     #[arg(long)]
     proven: bool,
     /// Restore only from this repository: `first`, `second`, or its place as the configuration has it.
@@ -68,7 +69,7 @@ pub(crate) struct Options {
     /// Leave the workload stopped afterwards.
     #[arg(long, conflicts_with = "other")]
     no_start: bool,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Do not ask for confirmation.
@@ -198,7 +199,7 @@ fn restore(
             );
             backup
                 .record(&text)
-                .unwrap_or_else(|why| eprintln!("warning: this restore is not in the journal: {why}"));
+                .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
         };
         record(format!("has begun, {}", by_operator(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
@@ -275,9 +276,9 @@ fn agree(
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
     }
     print(if restore.snapshot.proven {
-        "This backup is proven.\n"
+        "This backup has passed a restore test.\n"
     } else {
-        "This backup is not proven. For the newest proven one, add --proven\n"
+        "This backup has not passed a restore test. For the newest one that has, add --proven\n"
     });
     restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
     live.iter().flat_map(|live| &live.lost).for_each(|lost| print(&lost.in_words()));

@@ -13,7 +13,7 @@ use palisade_os::destroy::{Content, Owner as _};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 
-use crate::command::{Ended, Failure, failed, print};
+use crate::command::{Ended, Failure, NO_REASON, failed, print};
 use crate::commands::init::quoted;
 use crate::commands::keygen;
 use crate::commands::push::{outdated, push};
@@ -23,13 +23,13 @@ use crate::tasks;
 
 /// Change the keys of the cluster and the witness while the cluster keeps running.
 ///
-/// The command reaches all hosts and the witness's machine by ssh. If it is interrupted, run it again.
+/// The command reaches all hosts and the witness host by ssh. If it is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
-    /// The witness's machine, as ssh reaches it. By default, the machine of the witness's broker.
+    /// The witness host, as ssh reaches it. By default, the machine of the witness's broker.
     #[arg(long, value_name = "MACHINE")]
     witness: Option<String>,
 }
@@ -97,7 +97,7 @@ pub(crate) fn reach(cluster: &Cluster, machine: Option<&str>) -> Result<(Hosts, 
     let board = Host { name: "the witness".to_owned(), at: Some(at.to_owned()) };
     let file = keygen::file_on_board(&cluster.name);
     hosts.connect(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
-        Failure::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE --reason TEXT`"))
+        Failure::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"))
     })?;
     Ok((hosts, Some(board)))
 }
@@ -106,7 +106,7 @@ fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {
     let file = |key: &KeyRef| match &key.secret {
         SecretRef::File(path) => Ok((key.id, path.clone())),
         SecretRef::Credential(name) => Err(Failure::usage(format!(
-            "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as /usr/share/doc/palisade/manual/12-daily-work.md describes",
+            "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes",
             key.id
         ))),
     };
@@ -141,7 +141,7 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
 fn with_keys(before: &Written, table: &str, keys: &Keys) -> Result<Written, Failure> {
     let by_hand = |why: String| {
         Failure::usage(format!(
-            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as /usr/share/doc/palisade/manual/12-daily-work.md describes"
+            "this command cannot change {CONFIG}: {why}\nChange the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes"
         ))
     };
     let entries: Vec<String> = keys

@@ -14,8 +14,9 @@ commands! {
     Remove(remove),
 }
 
-/// Show the two sites of a cluster, check what the loss of one would lead to, move all workloads away from one or back, and remove one.
+/// Manage the two sites of a cluster, with site failover and failback.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("site check north", "site away north", "site back north"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Command,

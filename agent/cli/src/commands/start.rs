@@ -31,11 +31,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const ENFORCES: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
     under [fencing], run `palisade push`, then run this command again";
 
-/// Start the cluster that `palisade init` has set up, and guard its workloads.
+/// Start the cluster that `palisade init` has set up, and protect its workloads.
 ///
 /// If workloads are running, you are asked before they are interrupted. If every fence device works from every host, shadow mode ends.
-/// From then on, a lost host is powered off.
+/// From then on, an unreachable host is powered off.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("start", "start --shadow"))]
 pub(crate) struct Options {
     /// Stay in shadow mode: fences are only recorded, and no host is switched off.
     #[arg(long)]
@@ -131,7 +132,7 @@ fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> R
     let in_shadow = written.cluster().fencing.mode == FencingMode::Shadow;
     if in_shadow && stay_in_shadow {
         print(
-            "the cluster is in shadow mode: fences are recorded, but no lost host is switched off. To end shadow mode, run `palisade enforce --reason TEXT`\n",
+            "the cluster is in shadow mode: fences are recorded, but no lost host is switched off. To end shadow mode, run `palisade enforce`\n",
         );
         return Ok(());
     }
@@ -153,10 +154,11 @@ fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> R
 
 /// The warning before the start: `running` has the host and the name of each workload that the start interrupts.
 fn interruption(running: &[(String, String)]) -> String {
-    let lines = running.iter().map(|(host, workload)| {
-        format!("  {workload} runs on {host}. It will be stopped, and the agents start it again after about {ABOUT}\n")
-    });
-    format!("The agents take over these workloads:\n{}", lines.collect::<String>())
+    let lines: String =
+        running.iter().map(|(host, workload)| format!("  {workload} runs on {host}\n")).collect();
+    format!(
+        "These workloads will be stopped. After about {ABOUT}, the cluster starts each on one host:\n{lines}"
+    )
 }
 
 /// Why the hosts form no cluster: what this host saw, and the ports of their links.
@@ -197,7 +199,7 @@ mod tests {
         let running =
             [("a", "db"), ("b", "web")].map(|(host, workload)| (host.to_owned(), workload.to_owned()));
         let told = interruption(&running);
-        assert!(told.contains("\n  db runs on a. ") && told.contains("\n  web runs on b. "), "{told}");
+        assert!(told.contains("\n  db runs on a\n") && told.contains("\n  web runs on b\n"), "{told}");
         let told = still_stopped(Failure::failed("no quorum"), &running).message;
         assert!(
             told.starts_with("no quorum\n") && told.ends_with(": db (ran on a), web (ran on b)"),

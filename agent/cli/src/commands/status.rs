@@ -13,11 +13,12 @@ use palisade_client::status::{
     CheckState, Departure, FencePathStatus, HostState, HostStatus, Prediction, Status, WorkloadStatus,
 };
 use palisade_client::verdict::{
-    Condition, Problem, Reboot, Verdict, ailing, could_start_on, outlook, unhealthy_probe_in_words,
+    Condition, Problem, Reboot, Topic, Verdict, ailing, could_start_on, outlook, unhealthy_probe_in_words,
     without_watchdog,
 };
 use palisade_client::{SOCKET, routes, versions};
 use palisade_core::health::Verdict as Grade;
+use palisade_core::record::AlarmCode;
 
 use super::copy;
 use crate::command::{Ended, Failure, ago, print, span, table};
@@ -35,8 +36,10 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
-/// The first line is the verdict: `All is well`, `Planned work`, the number of alarms, or `DOWN` and what is down. Exit status 0: the agent has answered.
+/// The first line is the verdict: `All is well`, `Planned work`, the number of alarms, or `DOWN` and what is down. Look up an alarm by the
+/// code in brackets at its end, in /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("status", "status --watch", "status --before-reboot b"))]
 pub(crate) struct Options {
     /// Print JSON.
     #[arg(long, conflicts_with = "watch")]
@@ -133,8 +136,8 @@ fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
 fn reboot_in_words(answer: &Reboot) -> String {
     let Reboot { host, against, notes } = answer;
     let first = match against.is_empty() {
-        true => format!("It is safe to take {host} away now\n"),
-        false => format!("Do NOT take {host} away now:\n"),
+        true => format!("It is safe to reboot host {host} now\n"),
+        false => format!("Do NOT reboot host {host} now:\n"),
     };
     let against = against.iter().map(|reason| format!("- {reason}\n"));
     let notes = notes.iter().map(|note| format!("Note: {note}\n"));
@@ -190,22 +193,33 @@ fn verdict(
 }
 
 fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, planned, topic: _, what, for_ms, why, now: does, remedy, follows } = problem;
-    let lasts = for_ms.map(|ms| lasting(ms, now));
+    let Problem { condition, planned, topic, what, for_ms, why, now: does, remedy, follows } = problem;
+    let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(topic));
     let more = [why, does, remedy].into_iter().flatten();
     let mut lines = match condition {
         Condition::Down => {
-            let first = format!("{what}{}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
+            let first = format!("{what}{}{code}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
             [first].into_iter().chain(more.map(|line| format!("  {line}"))).collect()
         }
         Condition::Alarm | Condition::Well => {
             let lasts = lasts.map(|lasts| format!(" ({lasts})")).unwrap_or_default();
             let more: String = more.map(|sentence| format!(". {sentence}")).collect();
-            vec![format!("{}: {what}{more}{lasts}", if *planned { "PLANNED" } else { "ALARM" })]
+            vec![format!("{}: {what}{more}{lasts}{code}", if *planned { "PLANNED" } else { "ALARM" })]
         }
     };
-    lines.extend(follows.iter().map(|one| format!("  As a result: {}", one.what)));
+    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.what, code_of(&one.topic))));
     lines
+}
+
+/// ` [host_drained]`, by which an alarm is found in the manual. It ends the line, because scripts look for `ALARM: ` and the first words.
+fn code_of(topic: &Topic) -> String {
+    if let Topic::Alarm(code, _) = topic
+        && *code != AlarmCode::Other
+        && let Ok(name) = serde_json::to_string(code)
+    {
+        return format!(" [{}]", name.trim_matches('"'));
+    }
+    String::new()
 }
 
 /// `for 6 min, since 13:57:01 UTC`.
@@ -216,7 +230,7 @@ fn lasting(ms: u64, now: SystemTime) -> String {
     format!("for {}, since {} UTC", span(ms), shown.unwrap_or_default())
 }
 
-fn hosts(status: &Status) -> String {
+pub(super) fn hosts(status: &Status) -> String {
     let mut rows = vec![["ID", "HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
     rows.extend(status.hosts.iter().map(|host| {
         vec![
@@ -251,7 +265,7 @@ pub(crate) fn workloads(status: &Status) -> String {
         return String::new();
     }
     let mut rows = vec![
-        ["ID", "WORKLOAD", "DESIRED", "RUNS ON", "CAN ALSO RUN ON", "THIS HOST"].map(str::to_owned).to_vec(),
+        ["ID", "WORKLOAD", "DESIRED", "RUNS ON", "FAILOVER TARGET", "THIS HOST"].map(str::to_owned).to_vec(),
     ];
     rows.extend(status.workloads.iter().map(|workload| {
         vec![
@@ -405,7 +419,7 @@ ALARM: this host takes over no workloads: watchdog: /dev/watchdog0 is missing
 ALARM: the witness does not answer: check the witness, its broker and the network
 ALARM: wiki did not answer its last check: the tcp check failed: no answer
 ALARM: c and d report problems: run `palisade status` on these hosts
-PLANNED: d is drained (for 2 days, since 2026-11-27 UTC)
+PLANNED: d is drained (for 2 days, since 2026-11-27 UTC) [host_drained]
 PLANNED: log is stopped. To start it, run `palisade workload start log --reason TEXT`
 
 cluster `edge-a`, seen by host `a` (0123456789abcdef)
@@ -418,7 +432,7 @@ ID  HOST  STATE                       LAST SEEN  HEALTH
 2   c     member                      90 ms ago  degraded
 3   d     member, drained for 2 days  90 ms ago  healthy
 
-ID  WORKLOAD  DESIRED  RUNS ON             CAN ALSO RUN ON  THIS HOST
+ID  WORKLOAD  DESIRED  RUNS ON             FAILOVER TARGET  THIS HOST
 1   db        running  perhaps still on b  a, c             stopped
 2   web       running  c (starting)        unknown          stopped
 3   log       stopped  c (not running)     none             stopped

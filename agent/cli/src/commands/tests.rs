@@ -12,6 +12,15 @@ fn the_command_line_is_sound() {
     for line in [
         "palisade agent --config /x",
         "palisade status --json",
+        "palisade fence b",
+        "palisade fence b --dry-run",
+        "palisade enforce",
+        "palisade drill host b",
+        "palisade switchover db --to b",
+        "palisade node list",
+        "palisade backup restore shop --replace",
+        "palisade drill list",
+        "palisade version",
         "palisade reload",
         "palisade reload --yes",
         "palisade status --watch --interval 500ms",
@@ -149,12 +158,10 @@ fn the_command_line_is_sound() {
         "palisade",
         "palisade fence b --reason x --without-quorum",
         "palisade fence",
-        "palisade fence b",
         "palisade keygen other",
         "palisade init edge-a",
         "palisade init edge-a a --workload db",
         "palisade init edge-a a --bmc a",
-        "palisade enforce",
         "palisade check",
         "palisade web --key /y",
         "palisade web token anna --role root",
@@ -166,6 +173,37 @@ fn the_command_line_is_sound() {
     }
     for line in ["palisade help", "palisade help fence", "palisade fence --help"] {
         assert_eq!(Line::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 0, "{line}");
+    }
+}
+
+/// A command and all commands below it.
+fn with_inner(command: &clap::Command) -> Vec<&clap::Command> {
+    [command].into_iter().chain(command.get_subcommands().flat_map(with_inner)).collect()
+}
+
+#[test]
+fn no_command_requires_a_reason() {
+    for command in with_inner(&Line::command()) {
+        let mut options = command.get_arguments();
+        assert!(!options.any(|option| option.get_id() == "reason" && option.is_required_set()), "{command}");
+    }
+}
+
+#[test]
+fn each_everyday_command_has_an_example_and_each_example_can_be_typed() {
+    let line = Line::command();
+    for command in line.get_subcommands().take_while(|command| command.get_name() != "address") {
+        assert!(command.get_after_help().is_some(), "{command} has no example");
+    }
+    for help in with_inner(&line).into_iter().filter_map(clap::Command::get_after_help) {
+        for example in help.to_string().strip_prefix("Examples:\n").unwrap().lines() {
+            let parts = example.split('\'').zip([false, true].into_iter().cycle());
+            let words = parts.flat_map(|(part, is_quoted)| match is_quoted {
+                true => vec![part],
+                false => part.split_whitespace().collect(),
+            });
+            Line::try_parse_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
+        }
     }
 }
 

@@ -6,8 +6,9 @@ use palisade_core::config::Verb;
 use crate::command::Ended;
 use crate::orders::{self, TypedOrder};
 
-/// Let a fenced host return: power it on, reconnect its storage and network, and let it join the cluster again.
+/// Let a fenced host rejoin the cluster. The command powers it on, and reconnects its storage and network.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("unfence b"))]
 pub(crate) struct Options {
     #[command(flatten)]
     order: TypedOrder,

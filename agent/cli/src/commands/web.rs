@@ -32,12 +32,13 @@ const BROKER_PASSWORD: &str = "/etc/palisade/web/broker.pass";
 /// The name of the first token.
 const FIRST: &str = "viewer";
 
-/// Set up the page and the HTTP API on this machine, and start them.
+/// Set up the web UI and the HTTP API on this machine, and start them.
 ///
-/// The first run makes a certificate and a token that can only read, and prints the address of the page. A later run changes only what its
-/// options name. On a host of a cluster, the page shows this cluster. With --broker, it shows all clusters that report to that broker.
+/// The first run makes a certificate and a token that can only read, and prints the address of the web UI. A later run changes only what its
+/// options name. On a host of a cluster, the web UI shows this cluster. With --broker, it shows all clusters that report to that broker.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = examples!("web", "web token anna --role operate"))]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Option<Command>,
@@ -129,7 +130,7 @@ fn is_free(listen: SocketAddr) -> Result<(), Failure> {
     };
     match TcpListener::bind(listen) {
         Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(Failure::usage(format!(
-            "the page cannot listen on {listen}: {error}. Choose another address with --listen"
+            "the web UI cannot listen on {listen}: {error}. Choose another address with --listen"
         ))),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -194,7 +195,7 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>,
     let earlier = match present.map(|pem| certificate::own_names(&pem)) {
         Some(None) if !options.new_certificate => {
             return Err(Failure::usage(
-                "the page has your own certificate. To replace it by a self-signed one, add --new-certificate",
+                "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
             ));
         }
         earlier => earlier.flatten().unwrap_or_default(),

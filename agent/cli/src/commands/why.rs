@@ -97,23 +97,24 @@ fn hosts(records: &Records, names: &Names) -> Vec<String> {
     hosts
 }
 
-/// Explain from the journal why something happened to a host, workload or site. No agent needs to run.
+/// Explain what happened to a host, workload or site, and why. The command reads the audit log, and needs no running agent.
 ///
 /// The first line names the cause. The next lines list the steps with their times, as many as fit on the screen. The last lines say what
 /// was not done, and why. Without an argument, the command lists all incidents, one per line.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("why", "why web", "why b --all"))]
 pub(crate) struct Options {
-    /// A host, workload or site, to explain its last incident. Or the number of a journal record, such as 17 (b:17 if several journals are given).
+    /// A host, workload or site, to explain its last incident. Or the number of an audit record, such as 17 (b:17 if several audit logs are given).
     #[arg(value_name = "HOST|WORKLOAD|SITE|RECORD")]
     about: Option<String>,
     /// Print every step, even if it does not fit on the screen.
     #[arg(long)]
     all: bool,
-    /// Print JSON, including the journal records.
+    /// Print JSON, including the audit records.
     #[arg(long)]
     json: bool,
-    /// The directory of a journal. May be repeated, for example with copies from other hosts. The records are then sorted by time. Without
-    /// this option, the other hosts are asked if the journal of this host does not say why.
+    /// The directory of an audit log. May be repeated, for example with copies from other hosts. The records are then sorted by time. Without
+    /// this option, the other hosts are asked if the audit log of this host does not say why.
     #[arg(long, value_name = "DIR", default_value = JOURNAL)]
     journal: Vec<PathBuf>,
     /// The configuration, which says which host each fence device fences. Optional.
@@ -165,7 +166,9 @@ fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, 
             }),
         About::Record(n, writer) => incident::of_record(&records.moments, *n, *writer, names)
             .ok_or_else(|| Failure::failed(page::unknown_record(*n))),
-        About::Everything => Err(Failure::usage("give the name of a host or the number of a journal record")),
+        About::Everything => {
+            Err(Failure::usage("give the name of a host or the number of an audit log record"))
+        }
     }
 }
 
@@ -487,12 +490,12 @@ mod tests {
     fn an_empty_or_missing_journal_and_an_unknown_host_or_record_are_said() {
         let dir = TempDir::new();
         let says = |about: Option<&str>, dir: &Path| run(&options(about, dir)).unwrap_err().message;
-        assert!(says(None, dir.path()).contains("the journal is empty"));
+        assert!(says(None, dir.path()).contains("the audit log is empty"));
         assert!(says(Some("b"), dir.path()).contains("there is no host and no workload `b`"));
         assert!(says(Some("12"), dir.path()).contains("there is no record with the number 12"));
         assert!(
             says(None, &dir.path().join("none"))
-                .contains("the agent on this host writes its journal into this directory")
+                .contains("the agent on this host writes its audit log into this directory")
         );
     }
 

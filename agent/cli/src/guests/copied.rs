@@ -177,7 +177,7 @@ impl<'a> Copied<'a> {
         let name = &self.status.name;
         if self.status.runs_on().is_none() || !is_complete(&self.status) {
             return Err(Failure::failed(format!(
-                "the guest must run, and both hosts must have all its data. See `palisade copy list {name}`"
+                "the guest must run, and both hosts must be in sync. See `palisade replica list {name}`"
             )));
         }
         hosts.ask(self.on, &tasks::guest_facts(self.layout.domain()))

@@ -143,14 +143,14 @@ impl<'a> Refill<'a> {
         loop {
             let status = socket::status_at(Path::new(SOCKET), &other.name)?;
             let Some(workload) = status.workload_named(guest).filter(|workload| workload.is_wanted()) else {
-                print(&format!("{guest} is stopped. Its copy on {name} is filled when it starts\n"));
+                print(&format!("{guest} is stopped. Its replica on {name} is filled when it starts\n"));
                 return Ok(());
             };
             let has_ended = copied::is_complete(workload);
             let behind =
                 workload.copies.as_ref().and_then(|copies| copies.of(name)?.behind_bytes).unwrap_or(total);
             copied::show_bar(
-                format!("filling the copy of {guest}"),
+                format!("filling the replica of {guest}"),
                 Progress { done: total.saturating_sub(behind), total, has_ended },
             );
             if has_ended {
@@ -161,7 +161,7 @@ impl<'a> Refill<'a> {
                 (least, since) = (behind, Instant::now());
             } else if since.elapsed() > STEP_TIMEOUT {
                 return Err(Failure::failed(format!(
-                    "the copy of {guest} on {name} makes no progress. To see the cause, run `palisade copy list {guest}`"
+                    "the replica of {guest} on {name} makes no progress. To see the cause, run `palisade replica list {guest}`"
                 )));
             }
             wait::pause(POLL_INTERVAL);

@@ -88,7 +88,8 @@ fn the_repository_alone_says_what_is_proven_and_what_has_shrunk() {
     old.palisade("backup run shop");
     let said = new.palisade("restore shop --as /run/copy --yes");
     assert!(
-        said.contains("This backup is proven") && said.contains("because it has much less data"),
+        said.contains("This backup has passed a restore test")
+            && said.contains("because it has much less data"),
         "{said}"
     );
     new.shell("test -s /run/copy/run/shop/orders");
@@ -174,7 +175,9 @@ fn a_damaged_cache_is_repaired_and_costs_no_proof() {
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     host.shell("for file in DIR/cache/*/index/*/*; do head -c $(stat -c %s $file) /dev/zero >/run/zeros; cat /run/zeros >$file; done");
-    for (succeeds, words) in [(false, "cache on this host was damaged"), (true, "This backup is proven")] {
+    for (succeeds, words) in
+        [(false, "cache on this host was damaged"), (true, "This backup has passed a restore test")]
+    {
         let (has_succeeded, said) = restore();
         assert!(has_succeeded == succeeds && said.contains(words), "{said}");
     }

@@ -101,11 +101,11 @@ fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
     );
     has(&host.refused("backup prove shop"), "the backup is not proven: the backup of 20");
     let said = host.palisade("restore shop --as /run/good --yes");
-    has(&said, "This backup is not proven");
+    has(&said, "This backup has not passed a restore test");
     has(&said, "because it has much less data");
     has(
         &host.palisade("restore shop --as /run/proven --proven --repository second --yes"),
-        "/second:\n  /run/proven/run/shop\nThis backup is proven",
+        "/second:\n  /run/proven/run/shop\nThis backup has passed a restore test",
     );
     assert_eq!(host.shell("ls /run/good/run/shop /run/proven/run/shop | grep -c picture"), "1\n");
 

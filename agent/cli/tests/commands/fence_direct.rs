@@ -91,7 +91,7 @@ fn a_directory_without_a_journal_does_not_hold() {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        output.status.code() == Some(2) && said.contains("there is no journal in this directory"),
+        output.status.code() == Some(2) && said.contains("there is no audit log in this directory"),
         "{said}"
     );
 }

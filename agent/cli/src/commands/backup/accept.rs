@@ -8,14 +8,14 @@ use crate::backups::{Backups, by_operator};
 use crate::command::{Ended, Failure, print};
 use crate::terminal;
 
-/// Accept that a backup has become much smaller, so that old backups are deleted again.
+/// Accept that a backup has become much smaller, so that retention deletes old backups again.
 ///
 /// After a backup has lost more than half of its size, or all content of a directory, nothing is deleted until this command has run.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Do not ask for confirmation.

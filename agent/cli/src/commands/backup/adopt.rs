@@ -24,7 +24,7 @@ pub(crate) struct Options {
     /// Adopt the backups of the cluster with this name, after this cluster was renamed.
     #[arg(long, value_name = "NAME", conflicts_with = "snapshot")]
     cluster: Option<String>,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Do not ask for confirmation.

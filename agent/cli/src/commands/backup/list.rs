@@ -14,10 +14,10 @@ use serde::Serialize;
 use crate::backups::{Backups, bar};
 use crate::command::{Ended, Failure, ago, failed, print, span, table};
 
-/// Show each backup with its last result, its last proof and its progress. With NAME, show the backups in the repository.
+/// Show each backup with its last result, its last restore test and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A backup. The command then lists what `palisade restore` can restore, and what the proofs have measured.
+    /// A backup. The command then lists what `palisade restore` can restore, and what the restore tests have measured.
     name: Option<String>,
     /// With NAME: list the backups that another cluster has made in the same repository.
     #[arg(long, value_name = "NAME", requires = "name")]
@@ -112,7 +112,7 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
         let rows = proofs
             .into_iter()
             .map(|one| vec![time(one.time_ms), one.snapshot, span(one.recovery_ms), span(one.loss_ms)]);
-        text += &with_heads(&["PROVEN", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
+        text += &with_heads(&["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
     }
     if snapshots.iter().any(|one| one.owner == Owner::Unclaimed) {
         text += &format!(
@@ -166,7 +166,7 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
 
 fn render(rows: &[Row]) -> String {
     let heads =
-        ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST PROOF", "STATE"].map(str::to_owned).to_vec();
+        ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"].map(str::to_owned).to_vec();
     let cells = |Row { workload, save, jobs, queued }: &Row| {
         let saves =
             workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));

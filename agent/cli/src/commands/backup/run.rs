@@ -8,6 +8,7 @@ use crate::command::{Ended, Failure, print};
 
 /// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("backup run shop --init"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,

@@ -96,7 +96,7 @@ fn tell(device: &Device, host: &str, Survey { answer, took, transcript }: Survey
     let findings = transcript.map(|transcript| transcript.findings);
     let model =
         findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
-    print(&format!("{}: works, and reads `{}`: {model}\n", device.name, power(proven.reads)));
+    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reads)));
     // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
     let slow = (took > Duration::from_millis(device.deadline.0)).then(|| {
         format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
@@ -140,7 +140,7 @@ fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
     );
     if all.is_empty() {
         print(
-            "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/07-fencing.md lists the drivers\n",
+            "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the drivers\n",
         );
     }
     let tell = |watchdog::Described { device, identity, obstacle }: watchdog::Described| {
@@ -156,7 +156,7 @@ fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
         };
         print(&format!("watchdog \"{identity}\": {words}\n"));
         format!(
-            "| watchdog | {}: by its options in the kernel, it {result} serve as a proof | the reset |\n",
+            "| watchdog | {}: its driver's options say that it {result} be used for fencing | the reset |\n",
             identity.replace('|', " ")
         )
     };

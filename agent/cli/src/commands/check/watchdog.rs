@@ -82,7 +82,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Why there is nothing to test.
-const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/07-fencing.md lists the \
+const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
     drivers, and says how to load them";
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::command::{Ended, Failure, print, span, table};
 use crate::socket;
 
-/// Show each copy: whether it has all data and can take over, how far it is behind, and what happens to it now. This host asks the other hosts.
+/// Show each replica: its role, whether it is in sync, its lag, and what it is doing. This host asks the other hosts.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Show only this workload.
@@ -47,7 +47,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         });
         serde_json::to_string(&copied.collect::<Vec<_>>()).map_err(Failure::unreadable)?
     } else if status.workloads.is_empty() {
-        "no workload's data is copied. `palisade copy setup` gives a PostgreSQL database a copy".to_owned()
+        "no workload's data is replicated. `palisade replica setup` gives a PostgreSQL database a replica"
+            .to_owned()
     } else {
         lines(&status).trim_end().to_owned()
     };
@@ -75,7 +76,7 @@ pub(crate) fn lines(status: &Status) -> String {
         return String::new();
     }
     let mut rows =
-        vec![["COPIES OF", "HOST", "ROLE", "HAS ALL DATA", "BEHIND", "NOW"].map(str::to_owned).to_vec()];
+        vec![["REPLICA OF", "HOST", "ROLE", "IN SYNC", "BEHIND", "NOW"].map(str::to_owned).to_vec()];
     let row = |workload: &WorkloadStatus, copy: &CopyStatus| {
         let does = copy.does.as_deref().unwrap_or("-");
         vec![
@@ -100,7 +101,7 @@ pub(crate) fn lines(status: &Status) -> String {
 
 fn notes(name: &str, copies: &CopiesStatus) -> String {
     let single =
-        copies.single_for_ms.map(|ms| format!("{name} has had no second complete copy for {}\n", span(ms)));
+        copies.single_for_ms.map(|ms| format!("{name} has had no standby in sync for {}\n", span(ms)));
     let waits = copies.waits.as_ref().map(|waits| format!("{waits}\n"));
     let remarks = copies.hosts.iter().flat_map(|copy| copy_words::remarks(name, copy));
     single.into_iter().chain(waits).chain(remarks.map(|remark| remark + "\n")).collect()

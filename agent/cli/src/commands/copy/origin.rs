@@ -13,7 +13,7 @@ use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
 use crate::socket;
 
-/// Declare the data on this host as the first copy of a workload's data. The other hosts then copy them, and lose what they had before.
+/// Bootstrap replication from the data on this host. The other hosts then replicate it, and lose what they had before.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
@@ -30,21 +30,21 @@ pub(crate) fn run(options: &Options) -> Ended {
     let me = identity::host_in(&cluster).filter(|me| workload.hosts.contains(&me.id));
     let me = me.ok_or_else(|| Failure::failed(format!("this host is not in `hosts` of workload {name}")))?;
     let part = workload.parts.iter().find(|part| part.kind.copies_data());
-    let part =
-        part.ok_or_else(|| Failure::failed(format!("the hosts do not copy the data of workload {name}")))?;
+    let part = part
+        .ok_or_else(|| Failure::failed(format!("the hosts do not replicate the data of workload {name}")))?;
     // Two first copies would be two different histories, and each of them could start.
     let copies =
         status.workloads.iter().find(|there| there.name == *name).and_then(|there| there.copies.as_ref());
     let copies = copies.ok_or_else(|| {
-        Failure::failed("the agent does not know these copies yet. Run `palisade reload` first")
+        Failure::failed("the agent does not know these replicas yet. Run `palisade reload` first")
     })?;
     for copy in &copies.hosts {
         let why = match copy.state {
             CopyRole::Primary | CopyRole::Standby => {
-                format!("{} already has a copy: see `palisade copy list {name}`", copy.host)
+                format!("{} already has a replica: see `palisade replica list {name}`", copy.host)
             }
             CopyRole::Unknown | CopyRole::Other(_) => {
-                format!("{} does not tell whether it already has a copy. Start its agent first", copy.host)
+                format!("{} does not tell whether it already has a replica. Start its agent first", copy.host)
             }
             CopyRole::Partial | CopyRole::Absent => continue,
         };

@@ -4,21 +4,22 @@ use clap::Args;
 use palisade_client::OrderBody;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::orders;
 
-/// Remove the copy of a workload's data on a host, and copy all data again from the primary.
+/// Rebuild a replica: remove a workload's data on a host, and copy it again from the primary.
 ///
-/// Palisade makes a copy anew by itself when it has to, but keeps the old copy until the new one is complete. This command is for hosts
+/// Palisade rebuilds a replica by itself when it has to, but keeps the old replica until the new one is complete. This command is for hosts
 /// without room for both.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("replica rebuild shop b"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
     workload: String,
-    /// The host whose copy is made anew. It must not run the workload.
+    /// The host whose replica is rebuilt. It must not run the workload.
     host: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Do not ask for confirmation.
     #[arg(long)]

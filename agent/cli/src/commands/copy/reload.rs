@@ -7,15 +7,15 @@ use clap::Args;
 use super::servers::Servers;
 use crate::command::{Ended, Failure, print};
 
-/// Have PostgreSQL read its configuration files on every host with a copy.
+/// Have PostgreSQL read its configuration files on every host with a replica.
 ///
-/// The command reports errors in the files, and the settings that need `palisade copy restart`. Exit status 0: every server has read its
+/// The command reports errors in the files, and the settings that need `palisade replica restart`. Exit status 0: every server has read its
 /// files, and they have no errors.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
     workload: String,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "palisade copy reload")]
     reason: String,
 }
@@ -39,7 +39,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     for copy in servers.read()?.copies().into_iter().filter(|copy| !copy.restart_pending.is_empty()) {
         let reasons = copy.restart_pending.join(", ");
-        print(&format!("restart pending on {}: {reasons}. Run `palisade copy restart {name}`\n", copy.host));
+        print(&format!(
+            "restart pending on {}: {reasons}. Run `palisade replica restart {name}`\n",
+            copy.host
+        ));
     }
     match faults.is_empty() {
         true => Ok(ExitCode::SUCCESS),

@@ -13,11 +13,12 @@ use super::servers::{Reading, Servers};
 use crate::command::{Ended, Failure, print};
 use crate::{socket, terminal};
 
-/// Restart PostgreSQL on every host with a copy, for a new program or a setting that needs a restart.
+/// Restart PostgreSQL on every host with a replica, for a new program or a setting that needs a restart.
 ///
-/// The standbys restart first. Then one of them takes over, and the previous primary restarts as a standby. Clients lose their connections
+/// The standbys restart first. Then one of them is promoted, and the previous primary restarts as a standby. Clients lose their connections
 /// once. The command says what it will do, and ends at the first step that fails.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("replica restart shop"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration.
     workload: String,
@@ -27,7 +28,7 @@ pub(crate) struct Options {
     /// Restart only the standby on this host, and only if a restart is pending there.
     #[arg(long, value_name = "HOST", conflicts_with = "in_place")]
     standby: Option<String>,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "palisade copy restart")]
     reason: String,
     /// Do not ask for confirmation.
@@ -110,7 +111,7 @@ fn obstacle(copy: &CopyStatus) -> Option<String> {
     let Some(server) = &copy.server else { return Servers::out_of_reach(copy) };
     if !copy.is_primary() && copy.state != CopyRole::Standby {
         return Some(format!(
-            "the copy on {host} is not usable yet. `palisade copy list` shows what it does"
+            "the replica on {host} is not usable yet. `palisade replica list` shows what it does"
         ));
     }
     if !server.file_errors.is_empty() {

@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Restart the keepers on this host that still run another version of Palisade. The package does this after an upgrade.
 ///
-/// A keeper is the process that looks after this host's copy of a workload's data. Databases and disks stay in use. A keeper is left alone
-/// while its copy is being made, or while its workload starts, stops or moves. Exit status 1: such a keeper remains.
+/// A keeper is the process that looks after this host's replica of a workload's data. Databases and disks stay in use. A keeper is left alone
+/// while its replica is being built, or while its workload starts, stops or moves. Exit status 1: such a keeper remains.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
@@ -57,7 +57,9 @@ pub(crate) fn run(_: &Options) -> Ended {
         }
         if Instant::now() > deadline {
             let remaining = remaining.join(". ");
-            return Err(Failure::failed(format!("{remaining}. Run `palisade copy restart-keepers` later")));
+            return Err(Failure::failed(format!(
+                "{remaining}. Run `palisade replica restart-keepers` later"
+            )));
         }
         wait::pause(POLL_INTERVAL);
     }

@@ -97,9 +97,11 @@ impl Servers<'_> {
     pub(super) fn out_of_reach(copy: &CopyStatus) -> Option<String> {
         let host = &copy.host;
         match (copy.answered, &copy.server) {
-            (false, _) => Some(format!("{host} does not report its copy. See `palisade status` on {host}")),
+            (false, _) => {
+                Some(format!("{host} does not report its replica. See `palisade status` on {host}"))
+            }
             (true, None) => Some(format!(
-                "the copy on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, run `palisade copy restart-keepers` on {host}"
+                "the replica on {host} is kept by an earlier release of Palisade. Upgrade Palisade there. If that is done, run `palisade replica restart-keepers` on {host}"
             )),
             (true, Some(_)) => None,
         }
@@ -136,11 +138,11 @@ impl Servers<'_> {
     fn task(&self, verb: Verb, host: &str, what: &str, limit: Duration) -> Result<ServerStatus, Failure> {
         let before = self.read()?.server(host).cloned();
         let before =
-            before.ok_or_else(|| Failure::failed(format!("{host} does not report its copy any more")))?;
+            before.ok_or_else(|| Failure::failed(format!("{host} does not report its replica any more")))?;
         self.order(verb, host)?;
         self.until(limit, |now| match now.server(host) {
             Some(server) if server.reading < before.reading => Poll::Failed(format!(
-                "the program that keeps the copy on {host} has started again during {what}"
+                "the program that keeps the replica on {host} has started again during {what}"
             )),
             Some(server) if server.tasks_ended > before.tasks_ended => Poll::Done(server.clone()),
             None if now.copy(host).is_none_or(|copy| copy.state == CopyRole::Unknown) => {

@@ -22,21 +22,22 @@ use crate::{socket, tasks, terminal};
 /// Sent to the other host to see how fast the network is.
 const SAMPLE: usize = 32 << 20;
 
-/// Turn a PostgreSQL database on this host into one with a copy on each host of its workload.
+/// Replicate a PostgreSQL database of this host to the other hosts of its workload.
 ///
 /// Run this command on the host that has the data. It checks all hosts first, then says what it will do and how long that takes, and asks.
 /// If PostgreSQL then does not start, the command puts everything back as it was.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("replica setup shop --with b --address 10.0.0.50/24"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration. If there is no such workload, the command adds it.
     workload: String,
     /// The PostgreSQL cluster, as `pg_lsclusters` lists it. Not needed if this host has only one.
     #[arg(long, value_name = "VERSION/NAME")]
     cluster: Option<String>,
-    /// The other host that gets a copy. Not needed if the cluster has two hosts, or if `hosts` of the workload names several.
+    /// The other host that gets a replica. Not needed if the cluster has two hosts, or if `hosts` of the workload names several.
     #[arg(long, value_name = "HOST")]
     with: Option<String>,
-    /// An address for the clients, which moves with the database, such as 10.0.0.50/24.
+    /// A virtual IP for the clients, which moves with the database, such as 10.0.0.50/24.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: Option<String>,
     /// Do not ask for confirmation.
@@ -98,11 +99,13 @@ pub(crate) fn run(options: &Options) -> Ended {
     switch::switch(&copies, &plan, &seen, &origin.needs_there)?;
     print(&match plan.is_live {
         true => format!(
-            "The other copies are being made. `palisade copy list {}` shows when they have all data\n",
+            "The other replicas are being built. `palisade replica list {}` shows when they are in sync\n",
             plan.workload
         ),
-        false => "PostgreSQL runs as before. To start the cluster and the copies, run `palisade start`\n"
-            .to_owned(),
+        false => {
+            "PostgreSQL runs as before. To start the cluster and the replication, run `palisade start`\n"
+                .to_owned()
+        }
     });
     Ok(ExitCode::SUCCESS)
 }

@@ -44,7 +44,7 @@ enum Step {
         /// The workload's name in the configuration.
         workload: String,
     },
-    /// Gather statistics, wait until the other copies have all data, and name the previous clusters.
+    /// Gather statistics, wait until the other replicas are in sync, and name the previous clusters.
     Finish {
         /// The workload's name in the configuration.
         workload: String,

@@ -17,6 +17,7 @@ use crate::{drills, socket};
 
 /// Show the report of a drill, or list the drills.
 #[derive(Debug, Args)]
+#[command(visible_alias = "list")]
 pub(crate) struct Options {
     /// The number of a drill. By default, all drills are listed.
     number: Option<u32>,
@@ -29,7 +30,7 @@ pub(crate) struct Options {
     /// Write the reports into this file, as a page to print.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write this host's journal records of the drill into this file, which `palisade audit verify` checks on any machine.
+    /// Write this host's audit records of the drill into this file, which `palisade audit verify` checks on any machine.
     #[arg(long, value_name = "FILE", requires = "number")]
     certificate: Option<PathBuf>,
 }

@@ -6,7 +6,7 @@ use palisade_client::drills::DrillKind;
 use crate::command::Ended;
 use crate::drills::{self, DrillOptions};
 
-/// Move the workloads of a site to the other site and back, or cut the site off. The takeover and the return are measured.
+/// Move the workloads of a site to the other site and back, or cut the site off. The failover and the failback are measured.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site that gives its workloads up.

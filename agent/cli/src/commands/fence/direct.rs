@@ -34,10 +34,12 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
         true => "this host's agent has no quorum",
         false => "no agent is running on this host, so it is unknown whether the other hosts have a quorum",
     };
-    let reason = reason.as_deref().map(str::trim).filter(|reason| !reason.is_empty());
-    let reason = reason.ok_or_else(|| {
-        Failure::usage("--reason must not be empty, because the reason is written to the journal")
-    })?;
+    let reason = reason.trim();
+    if reason.is_empty() {
+        return Err(Failure::usage(
+            "--reason must not be empty, because the reason is written to the audit log",
+        ));
+    }
     let cluster = configuration(config)?;
     let host = cluster.host_named(name).ok_or_else(|| {
         orders::unknown(name, &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>())
@@ -203,7 +205,7 @@ mod tests {
         let dir = TempDir::new();
         let options = Options {
             host: "b".to_owned(),
-            reason: Some("x".to_owned()),
+            reason: "x".to_owned(),
             yes: true,
             dry_run: false,
             direct: true,

@@ -37,6 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// With --copy, it first moves the disks of the running guest to volumes that DRBD keeps on two hosts. The old disks stay. The command can be
 /// interrupted at any moment, and goes on when it is run again.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("guest add --all", "guest add erp --copy --with b"))]
 pub(crate) struct Options {
     /// The names of the guests, as `virsh list` shows them on any host.
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "NAME")]
@@ -50,10 +51,10 @@ pub(crate) struct Options {
     /// Vouch that this path is the same disk on all hosts. A disk without a WWID or a UUID needs it. Also for a guest that is protected already.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["copy", "all"])]
     same_disk: Vec<PathBuf>,
-    /// The disks are local: keep a copy of them on a second host.
+    /// The disks are local: replicate them to a second host.
     #[arg(long, conflicts_with = "state")]
     copy: bool,
-    /// The host for the copy. A cluster with more than two hosts needs it.
+    /// The host for the replica. A cluster with more than two hosts needs it.
     #[arg(long, value_name = "HOST", requires = "copy")]
     with: Option<String>,
     /// The volume group of LVM for the disks, on both hosts. By default, each host takes the one with the most room.

@@ -37,12 +37,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         .is_none_or(|one| one.is_wanted() || !one.on.is_empty() || !one.waits_for.is_empty());
     if may_run || !status.quorate {
         return Err(Failure::failed(format!(
-            "workload {name} may be running. Run `palisade workload stop {name} --reason TEXT` first"
+            "workload {name} may be running. Run `palisade workload stop {name}` first"
         )));
     }
     palisade_guests::adoption::define(&status.host, &guest, options.trust).map_err(Failure::failed)?;
     print(&format!(
-        "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name} --reason TEXT`\n",
+        "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name}`\n",
         guest.domain, status.host
     ));
     Ok(ExitCode::SUCCESS)

@@ -14,6 +14,7 @@ use crate::orders::unknown_name;
 
 /// Enlarge a disk of a guest that was added with --copy, while the guest runs.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("guest grow erp vda 40G"))]
 pub(crate) struct Options {
     /// The name of the guest.
     name: String,

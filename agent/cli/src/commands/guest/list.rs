@@ -14,7 +14,7 @@ use crate::command::{Ended, Failure, ago, print, table};
 use crate::files::{CONFIG, configuration};
 use crate::socket;
 
-/// Show for each guest where it runs, where else it could run, and its last proven backup. This host asks the other hosts.
+/// Show for each guest where it runs, where else it could run, and its last tested backup. This host asks the other hosts.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Print JSON.
@@ -89,7 +89,7 @@ fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster
 
 fn in_words(guests: &[Listed<'_>]) -> String {
     let mut rows =
-        vec![["GUEST", "STATE", "ON", "CAN ALSO RUN ON", "LAST PROVEN BACKUP"].map(str::to_owned).to_vec()];
+        vec![["GUEST", "STATE", "ON", "FAILOVER TARGET", "LAST TESTED BACKUP"].map(str::to_owned).to_vec()];
     let mut notes = String::new();
     for guest in guests {
         let others = match guest.can_run_on {

@@ -109,7 +109,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     match removed.iter().find(|guest| !kept.contains(&guest.domain)) {
         None => Ok(ExitCode::SUCCESS),
         Some(guest) => Err(Failure::failed(format!(
-            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/06-virtual-machines.md, \"Where the state is\"",
+            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
             guest.domain
         ))),
     }

@@ -25,6 +25,7 @@ const WITNESS_SIZES: [usize; 2] = [4, 8];
 /// package palisade, it gets it from this host's repository, or as a copy of this host's package. You see all changes, and are asked once,
 /// before the cluster changes. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("host add c --bmc admin@10.0.0.103"))]
 pub(crate) struct Options {
     /// The new host, by the name that ssh uses.
     host: String,

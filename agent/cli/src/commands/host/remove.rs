@@ -131,7 +131,7 @@ fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), Failure> {
     let only: Vec<&str> = only.map(|workload| workload.name.as_str()).collect();
     if cluster.hosts.len() == 1 {
         return Err(Failure::usage(
-            "this is the only host of the cluster. /usr/share/doc/palisade/manual/12-daily-work.md, \"Take a cluster apart\", explains how to end a cluster",
+            "this is the only host of the cluster. /usr/share/doc/palisade/manual/how-to/remove-palisade.md explains how to end a cluster",
         ));
     }
     if only.is_empty() {

@@ -23,7 +23,7 @@ use crate::parcel::Made;
 /// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
 ///
 /// Run this command as root on another host of the cluster. The command writes the new identity of the machine and of its BMC into
-/// cluster.toml, copies the file and the keys to every host, and starts the agent. It makes the volumes of copied guests that the host has
+/// cluster.toml, copies the file and the keys to every host, and starts the agent. It makes the volumes of replicated guests that the host has
 /// lost, and waits until they are filled. You see all changes, and are asked once, before
 /// anything changes. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     /// first line of standard input.
     #[arg(long, value_name = "USER@ADDRESS")]
     bmc: Option<String>,
-    /// An empty disk of that host, such as /dev/sdb, for the lost copies of guests. By default, a volume group that the host has is used.
+    /// An empty disk of that host, such as /dev/sdb, for the lost replicas of guests. By default, a volume group that the host has is used.
     #[arg(long, value_name = "DEVICE")]
     disk: Option<String>,
     /// Do not ask for confirmation.

@@ -17,14 +17,15 @@ use crate::{orders, terminal};
 
 /// Install the updates of one host after the other, while the workloads run on the other hosts (a rolling update).
 ///
-/// Each host is drained, updated with apt, dnf or the `program` of `[update]`, and rebooted if that is needed. When its copies have all
-/// data, its workloads move home, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on
+/// Each host is drained, updated with apt, dnf or the `program` of `[update]`, and rebooted if that is needed. When its replicas are in
+/// sync, its workloads fail back, and the next host follows. The update stops at the first thing that is wrong. It is a plan, and goes on
 /// if this host reboots: `palisade plan show update-all` shows how far it is.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("host update --dry-run", "host update b"))]
 pub(crate) struct Options {
     /// The only host to update. By default, all hosts.
     host: Option<String>,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "updates")]
     reason: String,
     /// Only show what would happen, and what speaks against it.
@@ -78,7 +79,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let name = &plan.name;
     print(&format!(
         "In this order, each host is updated by {program}, {reboots}, and gets its workloads back.\n\
-         If this command ends with its host, `palisade plan show {name}` shows how far the update is\n"
+         Your ssh session ends if this host reboots. `palisade plan show {name}` shows how far the update is\n"
     ));
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);

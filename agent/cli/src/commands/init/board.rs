@@ -31,7 +31,7 @@ pub(super) fn find(hosts: &Hosts, at: &str, cluster: &str, user: Option<&str>) -
     hosts.connect(&host, &["true"]).map_err(failed)?;
     let config = hosts.run(&host, &["cat", CONFIG], b"").map_err(|why| {
         failed(format!(
-            "{why}. Install the package `palisade-witness` on the witness's machine, and set up the MQTT broker (/usr/share/doc/palisade/manual/04-witness.md)"
+            "{why}. Install the package `palisade-witness` on the witness's machine, and set up the MQTT broker (/usr/share/doc/palisade/manual/how-to/add-a-witness.md)"
         ))
     })?;
     let file = keygen::file_on_board(cluster);

@@ -84,8 +84,7 @@ pub(super) fn find(told: &WitnessMachine<'_>, user: Option<&str>) -> Result<Brok
         }
     }
     Err(format!(
-        "the certificate of the MQTT broker does not match the broker's address ({}). Make a new certificate with the commands in /usr/share/doc/palisade/manual/04-witness.md, under \
-         \"The broker\"",
+        "the certificate of the MQTT broker does not match the broker's address ({}). Make a new certificate with the commands in /usr/share/doc/palisade/manual/how-to/broker-with-tls.md",
         misnamed.join("; ")
     ))
 }
@@ -354,7 +353,8 @@ mod tests {
     #[test]
     fn hosts_reach_the_broker_that_the_witness_uses() {
         let package = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../cross/debian/witness.toml"));
-        let manual = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../manual/04-witness.md"));
+        let manual =
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../manual/how-to/broker-with-tls.md"));
         let strict =
             include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../agent/daemon/doc/mosquitto.conf"));
         let secure = "broker = \"mqtts://b.example.org:884\"\nca = '/ca.pem'\n[[cluster]]\nca = 1";

@@ -9,7 +9,7 @@ use crate::orders;
 /// Acknowledge all incidents that were sent so far. They are no longer repeated, unless another workload or host goes down.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "I am looking at it")]
     reason: String,
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::orders;
 
 /// Send no notification for a time, not even about an outage. Incidents that are still open at its end are sent then.
@@ -12,8 +12,8 @@ pub(crate) struct Options {
     /// For how long, such as 30min. At most 24h.
     #[arg(long = "for", value_name = "TIME", default_value = "1h")]
     length: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
 }
 

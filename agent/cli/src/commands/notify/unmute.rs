@@ -9,7 +9,7 @@ use crate::orders;
 /// End a mute early.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "the work is done")]
     reason: String,
 }

@@ -22,7 +22,7 @@ pub(crate) struct Options {
     question: Option<Question>,
     #[command(flatten)]
     choice: Choice,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]

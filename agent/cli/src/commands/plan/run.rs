@@ -10,7 +10,7 @@ use palisade_core::config::{Step, Verb};
 use palisade_jobs::plan::power_off::for_empty_ups;
 use palisade_jobs::plan::takes_time;
 
-use crate::command::{Ended, Failure, print};
+use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::plans::{self, Choice, Following};
 use crate::{socket, terminal};
 
@@ -19,15 +19,15 @@ use crate::{socket, terminal};
 pub(crate) struct Options {
     /// The plan's name.
     name: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     #[command(flatten)]
     choice: Choice,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// If the plan is running already, follow that run instead of failing. For `power-down`, this is the order of upsmon: it concerns only
+    /// If the plan is running already, follow that run instead of failing. For `power-down`, this is the command of upsmon: it concerns only
     /// the hosts on this host's UPS, has a deadline, and returns when this host shuts down.
     #[arg(long, conflicts_with_all = ["at", "snapshot"])]
     join: bool,

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::plans;
 
 /// End a plan where it is. The command waits until the program of its step has ended. Nothing is taken back.
@@ -10,8 +10,8 @@ use crate::plans;
 pub(crate) struct Options {
     /// The plan's name.
     name: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
 }
 

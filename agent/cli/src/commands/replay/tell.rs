@@ -36,7 +36,7 @@ pub(super) fn in_words(told: &SegmentResult, set: &[Override]) -> String {
     }
     if let Some((n, decision)) = &told.not_in_journal {
         text.push_str(&format!(
-            "the journal does not contain the decision that should follow record {n}. That decision was made at {}: {}\n",
+            "the audit log does not contain the decision that should follow record {n}. That decision was made at {}: {}\n",
             time(&told.head, decision.at),
             words(&decision.event)
         ));
@@ -182,8 +182,8 @@ fn describe(input: &Input) -> String {
         Input::Answer(answer) => format!("answer of the witness to request {}", answer.ask),
         Input::Left(who) => format!("word through the broker that host id {} has left", who.host.number()),
         Input::Durable(ticket) => format!("journal write {} is on the disk", ticket.0),
-        Input::Journal(None) => "the journal can be written again".to_owned(),
-        Input::Journal(Some(error)) => format!("the journal cannot be written: {error}"),
+        Input::Journal(None) => "the audit log can be written again".to_owned(),
+        Input::Journal(Some(error)) => format!("the audit log cannot be written: {error}"),
         Input::Device(order, answer) => format!("answer of a device to order {}: {answer:?}", order.0),
         Input::FencePath(device, result) => format!("check of device {}: {result:?}", device.0),
         Input::Workload(id, report) => format!("workload {}: {report:?}", id.0),

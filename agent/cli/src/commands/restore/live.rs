@@ -59,7 +59,7 @@ impl<'a> LiveWorkload<'a> {
         else {
             if backup.database_name().is_some() {
                 return Err(Failure::failed(format!(
-                    "the agent on this host does not know the copies of {name}. Start the cluster first, or restore to another place with --as DIR"
+                    "the agent on this host does not know the replicas of {name}. Start the cluster first, or restore to another place with --as DIR"
                 )));
             }
             eprintln!("warning: no agent runs here. Check that workload {name} is not running on any host");
@@ -121,7 +121,7 @@ impl<'a> LiveWorkload<'a> {
         // Hours may have passed.
         if check_host(self.backups, self.backup, &self.state()?)? != self.is_origin {
             return Err(Failure::failed(
-                "the copies of the data have changed during the restore. Run the command again",
+                "the replicas of the data have changed during the restore. Run the command again",
             ));
         }
         if self.goes_on(restore, starts) {

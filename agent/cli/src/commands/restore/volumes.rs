@@ -39,7 +39,7 @@ impl LostVolumes {
                 .ask(copied::host(&hosts, &side.host)?, &tasks::are_volumes_unused(&layout, &side.group))?
             {
                 return Err(Failure::failed(format!(
-                    "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade copy origin {resource}` there. To give them up, run `lvrename` there for each of {}",
+                    "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade replica origin {resource}` there. To give them up, run `lvrename` there for each of {}",
                     side.host,
                     layout.paths(side).join(" ")
                 )));
@@ -49,7 +49,10 @@ impl LostVolumes {
     }
 
     pub(super) fn in_words(&self) -> String {
-        format!("No host has a copy of {}, so its volumes are made anew.\n{}", self.layout.name, self.room)
+        format!(
+            "No host has a replica of {}, so its volumes are created again.\n{}",
+            self.layout.name, self.room
+        )
     }
 
     /// A backup may be from a time when the guest had other devices.
@@ -76,7 +79,7 @@ impl LostVolumes {
         // The programs that keep the copies attach the volumes, and would disturb a command that did so too.
         for Side { host, .. } in &layout.sides {
             let what =
-                format!("{host} does not use its new volumes. See `palisade copy list {workload}` there");
+                format!("{host} does not use its new volumes. See `palisade replica list {workload}` there");
             copied::until(&what, || {
                 // Other hosts cannot tell an empty copy from a missing one.
                 let status = socket::status_at(Path::new(SOCKET), host)?;

@@ -6,7 +6,7 @@ use clap::Args;
 use palisade_client::SOCKET;
 use palisade_core::config::Verb;
 
-use crate::command::Ended;
+use crate::command::{Ended, NO_REASON};
 use crate::effect::{Effect, Waiting};
 use crate::{orders, socket};
 
@@ -18,8 +18,8 @@ use crate::{orders, socket};
 pub(crate) struct Options {
     /// The site's name in the configuration.
     site: String,
-    /// The reason for this command, which is written to Palisade's journal.
-    #[arg(long, value_name = "TEXT")]
+    /// The reason, for the audit log.
+    #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     /// Do not ask for confirmation if a workload would stay at the site.
     #[arg(long)]

@@ -13,14 +13,14 @@ use crate::effect::{self, Effect, Waiting};
 use crate::files::{CONFIG, configuration};
 use crate::{backups, orders, socket};
 
-/// Let a site run workloads again, and move home those whose first host is there, the highest priority first.
+/// Let a site run workloads again, and fail back those whose first host is there, the highest priority first.
 ///
-/// A workload whose data is copied moves when the copy at its home has every write. If the command is interrupted, run it again.
+/// A workload whose data is replicated moves when its replica there is in sync. If the command is interrupted, run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The site's name in the configuration.
     site: String,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "the site is back")]
     reason: String,
 }

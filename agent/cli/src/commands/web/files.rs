@@ -26,7 +26,7 @@ pub(super) struct Folder {
 impl Folder {
     pub(super) fn open() -> Result<Self, Failure> {
         if !geteuid().is_root() {
-            return Err(Failure::failed("only root may set up the page and its tokens. Use sudo"));
+            return Err(Failure::failed("only root may set up the web UI and its tokens. Use sudo"));
         }
         let user = palisade_web::user().map_err(Failure::failed)?;
         let open = || -> io::Result<File> {
@@ -92,7 +92,7 @@ pub(super) fn check(needs_broker: bool) -> Result<(), Failure> {
         Some(code) if code == i32::from(palisade_web::NO_BROKER) && !needs_broker => {
             eprintln!("warning: {said}")
         }
-        Some(_) | None => return Err(Failure::failed(format!("the page would not work: {said}"))),
+        Some(_) | None => return Err(Failure::failed(format!("the web UI would not work: {said}"))),
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use super::files::systemctl;
 use crate::command::{Ended, Failure, print};
 
-/// Stop the page and the HTTP API, also after a reboot. The settings and the tokens stay.
+/// Stop the web UI and the HTTP API, also after a reboot. The settings and the tokens stay.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
@@ -17,6 +17,6 @@ pub(crate) fn run(_: &Options) -> Ended {
             "this machine has no systemd, so stop `palisade-web` by your service manager",
         ));
     }
-    print("the page is off. To start it again, run `palisade web`\n");
+    print("the web UI is off. To start it again, run `palisade web`\n");
     Ok(ExitCode::SUCCESS)
 }

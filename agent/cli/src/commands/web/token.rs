@@ -16,9 +16,9 @@ pub(super) const VALID: &str = "365days";
 /// Make a token for a person or a program, and print it once. An older token of this name is revoked.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The name of the person or the program. The journal names the operator of an order by it.
+    /// The name of the person or the program. The audit log names the operator of a command by it.
     name: String,
-    /// view: may read everything. drill: may also run drills. operate: may also give orders, such as a fence. admin: may also confirm that a host is off.
+    /// view: may read everything. drill: may also run drills. operate: may also give commands, such as a fence. admin: may also confirm that a host is off.
     #[arg(long, default_value = "view")]
     role: Role,
     /// How long the token is valid.

@@ -11,7 +11,7 @@ pub(super) const LATER: &str = "LATER";
 pub(super) const RECORD: &str = "RECORD";
 pub(super) const WHAT: &str = "WHAT";
 
-pub(super) const NOTHING_HELD_BACK: &str = "The journals show no action that was skipped.";
+pub(super) const NOTHING_HELD_BACK: &str = "No action was skipped, according to the audit log.";
 pub(super) const NOT_DONE: &str = "Actions that were not done, and why:";
 pub(super) const HINT: &str = "`palisade why NAME` shows the last incident of a host or workload, and `palisade why --all` shows every record";
 
@@ -20,7 +20,8 @@ pub(super) fn source(account: &Account, left_out: u64) -> String {
     let date = date(account).unwrap_or_default();
     let life = account.life.as_ref();
     let life = life.map_or_else(String::new, |life| format!("; life {life} of {}", account.host));
-    let journals = if account.told_by.len() > 1 { "journals (whose clocks may differ)" } else { "journal" };
+    let journals =
+        if account.told_by.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
     let older =
         if left_out > 0 { format!("; {left_out} older records were not read") } else { String::new() };
     format!("{date}, UTC; from the {journals} of {}{life}{older}", account.told_by.join(", "))
@@ -52,7 +53,7 @@ pub(super) fn nothing_happened(first: &str, last: &str) -> String {
 }
 
 pub(super) fn empty() -> String {
-    "the journal is empty: no agent has written to it yet".to_owned()
+    "the audit log is empty: no agent has written to it yet".to_owned()
 }
 
 pub(super) fn unknown_name(name: &str, hosts: &[String], workloads: &BTreeSet<String>) -> String {
@@ -69,14 +70,14 @@ pub(super) fn unknown_record(n: u64) -> String {
 }
 
 pub(super) fn not_asked(host: &str, about: &str, why: &str) -> String {
-    format!("{why}. To see what its journal says, run `palisade why {about}` on {host}")
+    format!("{why}. To see what its audit log says, run `palisade why {about}` on {host}")
 }
 
 pub(super) fn unreadable(dir: &Path, error: &std::io::Error) -> String {
     let way_out = if error.kind() == std::io::ErrorKind::PermissionDenied {
-        "only root may read the journal: try sudo"
+        "only root may read the audit log: try sudo"
     } else {
-        "the agent on this host writes its journal into this directory. To read a copy of another host's journal, use --journal DIR"
+        "the agent on this host writes its audit log into this directory. To read a copy of another host's audit log, use --journal DIR"
     };
     format!("{}: {error}; {way_out}", dir.display())
 }

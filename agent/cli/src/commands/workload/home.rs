@@ -18,17 +18,18 @@ use crate::{backups, orders, socket, terminal};
 /// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Move workloads back to the first of their `hosts` (failback), one after the other, the highest priority first.
+/// Move workloads back to their preferred host. That is the first of their `hosts`. They move one at a time, the highest priority first.
 ///
 /// The command shows each move, and asks once. It stops at a workload that does not answer after its move.
 #[derive(Debug, Args)]
+#[command(after_help = examples!("failback --dry-run", "workload home web"))]
 pub(crate) struct Options {
     /// The workload's name in the configuration. By default, all workloads.
     workload: Option<String>,
-    /// Move only the workloads that are at home on this host.
+    /// Move only the workloads that prefer this host.
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// The reason for this command, which is written to Palisade's journal.
+    /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT", default_value = "back to its first host")]
     reason: String,
     /// Only show the moves.
@@ -39,7 +40,7 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(super) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> Ended {
     let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(Path::new(SOCKET))?);
     known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
     known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;

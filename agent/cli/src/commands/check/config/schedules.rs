@@ -35,7 +35,10 @@ fn backup(backup: &Backup) -> String {
         BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } | BackupTool::Command(_) => {}
     }
     told.push(
-        backup.prove.as_ref().map_or("never proven".to_owned(), |prove| format!("proven {}", prove.schedule)),
+        backup
+            .prove
+            .as_ref()
+            .map_or("no restore test".to_owned(), |prove| format!("restore test {}", prove.schedule)),
     );
     told.extend(backup.scrub.as_ref().map(|scrub| format!("live data checked {}", scrub.schedule)));
     told.push(backup.keep.map_or("keeps all backups".to_owned(), |keep| {

@@ -60,7 +60,7 @@ pub(super) fn model(findings: &Findings) -> String {
 /// `host` is the one that the BMC fences. A drill needs a spare vote, which a small cluster does not have.
 pub(super) fn known(findings: &Findings, host: &str) -> impl Iterator<Item = String> {
     let untested = format!(
-        "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host} --reason TEXT`, and run `palisade fence {host} --reason TEXT` on another host"
+        "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host}`, and run `palisade fence {host}` on another host"
     );
     maker(findings).map(|maker| maker.known.to_owned()).into_iter().chain([untested])
 }

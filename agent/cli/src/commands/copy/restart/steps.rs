@@ -80,7 +80,7 @@ pub(super) fn only_standby(servers: &Servers<'_>, now: &Reading, host: &str) -> 
     let (Some(copy), Some(primary)) = (now.copy(host).filter(|copy| !copy.is_primary()), now.primary())
     else {
         return Err(Failure::failed(format!(
-            "{host} has no standby that follows a primary of {name}. See `palisade copy list`"
+            "{host} has no standby that follows a primary of {name}. See `palisade replica list`"
         )));
     };
     match obstacle(copy) {
@@ -127,7 +127,7 @@ fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(
         servers.order(Verb::ReleaseCopy, host)?;
         let released =
             servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.complete) {
-                true => Poll::Pending(format!("{primary} still waits for the copy on {host}")),
+                true => Poll::Pending(format!("{primary} still waits for the replica on {host}")),
                 false => Poll::Done(()),
             });
         // The restart is as safe without it.
@@ -143,7 +143,7 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
     let (host, mut down_since) = (before.host, None);
     servers.until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
-            return Poll::Pending(format!("{host} does not report its copy"));
+            return Poll::Pending(format!("{host} does not report its replica"));
         };
         down_since = server.ended_with.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
         if let Some(error) =
@@ -157,14 +157,14 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
         }
         let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
         let behind = |state: &str| {
-            Poll::Behind(format!("the copy on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
+            Poll::Behind(format!("the replica on {host} {state}"), copy.unapplied_bytes().unwrap_or(u64::MAX))
         };
         match copy.takeover() {
             _ if copy.is_primary() => Poll::Failed(format!("{host} has become the primary")),
             _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
             Takeover::Prompt => Poll::Done(format!("{runs}, and can take over\n")),
             Takeover::Incomplete if !before.counted => Poll::Done(format!("{runs}\n")),
-            Takeover::Incomplete | Takeover::Unknown => behind("does not have all data"),
+            Takeover::Incomplete | Takeover::Unknown => behind("is not in sync"),
             Takeover::Slow(_) => behind("has not applied all that it has received"),
             Takeover::Fails(why) => behind(&format!("cannot take over: {why}")),
         }

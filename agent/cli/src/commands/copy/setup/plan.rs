@@ -64,7 +64,7 @@ pub(super) fn plan(
         let has_copy = state.copies.as_ref().is_some_and(|copies| copies.hosts.iter().any(is_kept));
         if has_copy {
             return Err(Failure::failed(format!(
-                "the data of {name} is copied already: see `palisade copy list {name}`"
+                "the data of {name} is replicated already: see `palisade replica list {name}`"
             )));
         }
         if let Some(other) = state.on.iter().find(|host| *host != here) {
@@ -212,9 +212,10 @@ fn second(
     match others.as_slice() {
         [one] => Ok(Some((*one).to_owned())),
         [] => Err(Failure::usage("the cluster has no other host. Add one with `palisade host add`")),
-        several => {
-            Err(Failure::usage(format!("name the host that gets the copy: --with {}", several.join(" or "))))
-        }
+        several => Err(Failure::usage(format!(
+            "name the host that gets the replica: --with {}",
+            several.join(" or ")
+        ))),
     }
 }
 

@@ -146,7 +146,7 @@ fn keeps_newest_data(plan: &Plan, here: &Host) -> Result<(), Failure> {
     let mut copies = own.flat_map(|workload| &workload.copies).flat_map(|copies| &copies.hosts);
     match copies.find(|copy| copy.complete && copy.host != here.name) {
         Some(copy) => Err(Failure::failed(format!(
-            "{} already has a complete copy. Correct the cause, then run `palisade workload start {} --reason TEXT`",
+            "{} already has a complete replica. Correct the cause, then run `palisade workload start {}`",
             copy.host, plan.workload
         ))),
         None => Ok(()),

@@ -51,7 +51,7 @@ impl Database {
         let here = hosts.all().iter().find(|host| host.at.is_none()).cloned();
         let here = here.filter(|here| has_copy(&configuration, &workload, here)).ok_or_else(|| {
             Failure::failed(format!(
-                "this host has no copy of {name}. Run this command on a host in its `hosts`"
+                "this host has no replica of {name}. Run this command on a host in its `hosts`"
             ))
         })?;
         Ok(Self { configuration, workload, configured, hosts, here })
@@ -77,7 +77,7 @@ impl Database {
         upgrade.filter(|upgrade| [&upgrade.old, &upgrade.new].contains(&&self.configured)).ok_or_else(|| {
             let name = &self.workload.name;
             Failure::failed(format!(
-                "no upgrade of {name} is prepared. Run `palisade copy upgrade prepare {name}`"
+                "no upgrade of {name} is prepared. Run `palisade replica upgrade prepare {name}`"
             ))
         })
     }
@@ -89,7 +89,7 @@ impl Database {
             return Ok(upgrade);
         }
         Err(Failure::failed(format!(
-            "cluster.toml still names PostgreSQL {}. Run `palisade copy upgrade switch {name}` first",
+            "cluster.toml still names PostgreSQL {}. Run `palisade replica upgrade switch {name}` first",
             upgrade.old
         )))
     }
@@ -195,7 +195,7 @@ impl Database {
             quiet = if has_failed { quiet } else { Instant::now() };
             if begun.elapsed() > limit || quiet.elapsed() > ALARM_TIMEOUT {
                 return Err(Failure::failed(format!(
-                    "the copy of {name} on {0} is still `{1}`. To see why, run `palisade status` on {0}",
+                    "the replica of {name} on {0} is still `{1}`. To see why, run `palisade status` on {0}",
                     copy.host, copy.state
                 )));
             }

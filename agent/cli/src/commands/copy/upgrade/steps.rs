@@ -21,13 +21,13 @@ impl Database {
     pub(super) fn prepare(&self, to: Option<u32>) -> Result<String, Failure> {
         let (name, old) = (&self.workload.name, &self.configured);
         let way_on = format!(
-            "If its upgrade to {old} was broken off, run `palisade copy upgrade convert {name}` or `palisade copy upgrade back {name}`"
+            "If its upgrade to {old} was broken off, run `palisade replica upgrade convert {name}` or `palisade replica upgrade back {name}`"
         );
         let is_switched = self.switched().is_ok() && self.require_stopped().is_ok();
         let copies = self.require_running_here().map_err(|failure| failure.with(is_switched, &way_on))?;
         if let Some(copy) = copies.hosts.iter().find(|copy| !self.follows(copy)) {
             return Err(Failure::failed(format!(
-                "the copy on {} lacks data, so there would be only one copy to go back to. See `palisade copy list {name}`",
+                "the replica on {} lacks data, so there would be only one replica to go back to. See `palisade replica list {name}`",
                 copy.host
             )));
         }
@@ -82,8 +82,9 @@ impl Database {
         self.require_stopped_here()?;
         self.everywhere(&tasks::await_database_end(&upgrade.old))?;
         let notes = self.ask_here(&tasks::convert_data(&upgrade)).map_err(|failure| {
-            let way_back =
-                format!("The previous data is intact, and `palisade copy upgrade back {name}` returns to it");
+            let way_back = format!(
+                "The previous data is intact, and `palisade replica upgrade back {name}` returns to it"
+            );
             Failure::failed(format!("{way_back}. {}", failure.message))
         })?;
         self.await_copies(NOTICE_TIMEOUT, |copy| copy.host != self.here.name || is_usable(copy))?;
@@ -110,7 +111,7 @@ impl Database {
         self.ask_here(&tasks::analyze_data(&upgrade.new))?;
         self.await_copies(COPY_TIMEOUT, |copy| is_usable(copy) && self.follows(copy))?;
         Ok(format!(
-            "every copy has PostgreSQL {}. When you no longer need the way back, run {}",
+            "every replica has PostgreSQL {}. When you no longer need the way back, run {}",
             upgrade.new,
             self.how_to_drop(&upgrade.old)
         ))
@@ -126,7 +127,7 @@ impl Database {
         let has_writes = self.everywhere(&tasks::may_have_writes(&upgrade))?.contains(&true);
         if has_writes && !accepts_loss {
             return Err(Failure::failed(format!(
-                "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade copy upgrade back {name} --accept-loss`"
+                "PostgreSQL {new} has been started, and may have writes that {old} lacks. To keep them, start {name} again. To lose them, run `palisade replica upgrade back {name} --accept-loss`"
             )));
         }
         if has_writes && is_switched {
@@ -153,7 +154,7 @@ impl Database {
             notes.push(format!("The lost writes stay in {new}, until you run {}", self.how_to_drop(new)));
             notes.extend(self.backup().map(|backup| {
                 format!(
-                    "After the start, run `palisade copy upgrade stanza {name}` and `palisade backup run {}`",
+                    "After the start, run `palisade replica upgrade stanza {name}` and `palisade backup run {}`",
                     backup.name
                 )
             }));

@@ -65,7 +65,7 @@ impl<'a> Direct<'a> {
         let (journal, durable) =
             Journal::open(Options::new(journal.to_owned(), teller, life)).map_err(|error| {
                 Failure::failed(format!(
-                    "the host was not fenced, because the journal cannot be opened: {error}. Choose another directory with --journal"
+                    "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
                 ))
             })?;
         let by = Me { life: Incarnation::new(me.unwrap_or(host.id), life), first_of_boot: false };
@@ -126,7 +126,7 @@ impl<'a> Direct<'a> {
         });
         Err(Failure::failed(format!(
             "host `{name}` is NOT proven to be off: {why}. The host may still be running, so do not start its workloads on other hosts. Make sure \
-             yourself that the host has no power, then run `palisade confirm {name} --reason TEXT --checked TEXT`"
+             yourself that the host has no power, then run `palisade confirm {name} --checked TEXT`"
         )))
     }
 
@@ -279,7 +279,7 @@ impl<'a> Direct<'a> {
             self.record(record::Dead { victim, proof: kind.clone(), evidence: evidence.clone(), basis });
             print(&format!(
                 "\nPROVEN {kind}: {evidence}\nHost `{name}` is off, and stays off until you power it on. The cluster does not know this yet.\n\
-                 To tell the cluster, run `palisade confirm {name} --reason TEXT --checked TEXT` on a host with a quorum.\n"
+                 To tell the cluster, run `palisade confirm {name} --checked TEXT` on a host with a quorum.\n"
             ));
         } else {
             self.record(record::Isolated {
@@ -334,7 +334,7 @@ impl<'a> Direct<'a> {
     /// Writes a record that nothing waits for. It reaches the disk when the journal is closed, at the latest.
     fn record(&mut self, event: impl Into<Event>) {
         if let Err(error) = self.journal.try_append(&event.into(), None) {
-            self.say(&format!("cannot write this step of the fence to the journal: {error}"));
+            self.say(&format!("cannot write this step of the fence to the audit log: {error}"));
         }
     }
 
@@ -343,7 +343,7 @@ impl<'a> Direct<'a> {
         self.token += 1;
         let lost = |what: String| {
             Failure::failed(format!(
-                "nothing more was sent to a fence device, because the journal cannot be written: {what}. Choose another directory with --journal"
+                "nothing more was sent to a fence device, because the audit log cannot be written: {what}. Choose another directory with --journal"
             ))
         };
         self.journal.try_append(&event.into(), Some(self.token)).map_err(|error| lost(error.to_string()))?;
@@ -361,7 +361,7 @@ impl<'a> Direct<'a> {
             Ok(false) | Err(_) => Err(lost(match self.journal.health() {
                 JournalHealth::Failing { error } => error,
                 JournalHealth::Stalled { .. } | JournalHealth::Ok => {
-                    "the journal's disk does not respond".to_owned()
+                    "the audit log's disk does not respond".to_owned()
                 }
             })),
         }
@@ -370,7 +370,7 @@ impl<'a> Direct<'a> {
     pub(super) async fn end(self) {
         drop(self.handles);
         if tokio::time::timeout(DURABLE_WAIT, self.journal.close()).await.is_err() {
-            print("the journal's disk does not respond. The last records may be lost\n");
+            print("the audit log's disk does not respond. The last records may be lost\n");
         }
     }
 }

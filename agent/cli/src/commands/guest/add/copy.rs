@@ -91,7 +91,7 @@ fn examine<'a>(
         (None, []) if let [(dead, _)] = hosts.absent() => copied::host(hosts, dead)?,
         (Some(_) | None, _) => {
             return Err(Failure::usage(format!(
-                "it runs on {}. Name another host for its copy with --with HOST",
+                "it runs on {}. Name another host for its replica with --with HOST",
                 on.name
             )));
         }
@@ -202,7 +202,7 @@ impl<'a> Copy<'a> {
             push(hosts, &self.with_disks(&written()?)?)?;
         }
         let what = format!(
-            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade copy list {name}`, and move the workload to {0} if it runs elsewhere",
+            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade replica list {name}`, and move the workload to {0} if it runs elsewhere",
             on.name
         );
         let mut rejected = None;

@@ -1,4 +1,4 @@
-//! `palisade backup prove`.
+//! `palisade backup test`.
 
 use clap::Args;
 use palisade_core::config::BackupTask;
@@ -6,10 +6,12 @@ use palisade_core::config::BackupTask;
 use crate::backups::Backups;
 use crate::command::Ended;
 
-/// Restore the newest backup into a scratch folder, start it, ask it, and remove it again.
+/// Run a restore test: restore the newest backup into a scratch directory, start it, check it, and remove it again.
 ///
 /// The command says how long that took, and how old the data was. Run it on the host that runs the workload.
 #[derive(Debug, Args)]
+#[command(visible_alias = "prove")]
+#[command(after_help = examples!("backup test shop"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,

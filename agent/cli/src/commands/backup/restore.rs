@@ -1,0 +1,3 @@
+//! `palisade backup restore`, which is `palisade restore`.
+
+pub(crate) use crate::commands::restore::{Options, run};

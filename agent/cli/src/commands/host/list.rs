@@ -1,0 +1,29 @@
+//! `palisade host list`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use palisade_client::SOCKET;
+
+use crate::command::{Ended, Failure, print};
+use crate::commands::status;
+use crate::socket;
+
+/// Show each host with its state and its health.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(options: &Options) -> Ended {
+    let status = socket::status(Path::new(SOCKET))?;
+    let text = match options.json {
+        true => serde_json::to_string(&status.hosts).map_err(Failure::unreadable)?,
+        false => status::hosts(&status),
+    };
+    print(&format!("{}\n", text.trim_end()));
+    Ok(ExitCode::SUCCESS)
+}

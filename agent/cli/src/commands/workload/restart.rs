@@ -1,0 +1,92 @@
+//! `palisade workload restart`: a stop and a start. The start follows also if the stop takes too long, or a signal ends the command.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use palisade_client::effect::EFFECT_TIMEOUT;
+use palisade_client::{OrderBody, SOCKET};
+use palisade_core::config::Verb;
+use palisade_os::wait;
+
+use super::Order;
+use crate::command::{Ended, Failure, print};
+use crate::effect::{Effect, Waiting};
+use crate::files::{CONFIG, configuration};
+use crate::{orders, socket, terminal};
+
+/// The workload is down for up to this time longer than it has to be.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Stop a running workload, start it again, and wait until it passes its health check.
+///
+/// The cluster chooses the host as at every start, and the command names it. If you interrupt the command, the workload is still started
+/// again. For a replicated PostgreSQL database, use `palisade replica restart`, which also restarts the standbys.
+#[derive(Debug, Args)]
+#[command(after_help = examples!("workload restart web"))]
+pub(crate) struct Options {
+    #[command(flatten)]
+    on: Order,
+    /// Do not ask for confirmation if other workloads depend on this one.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Options) -> Ended {
+    let socket = Path::new(SOCKET);
+    let (cluster, status) = (configuration(Path::new(CONFIG))?, socket::status(socket)?);
+    let Some(workload) = status.workload_named(name) else {
+        let names: Vec<String> = status.workloads.iter().map(|one| one.name.clone()).collect();
+        return Err(orders::unknown_name("workload", name, &names));
+    };
+    let start = format!("run `palisade workload start {name}`");
+    if !workload.is_wanted() {
+        return Err(Failure::failed(format!("workload {name} is stopped. To start it, {start}")));
+    }
+    let host = workload.runs_on().ok_or_else(|| {
+        Failure::failed(format!("workload {name} is not known to run. To see why, run `palisade status`"))
+    })?;
+    let body = OrderBody::new(name, reason);
+    terminal::accept(&orders::losses(socket, Verb::Stop, &body), *yes)?;
+    let give =
+        |verb| socket::give(socket, verb, &body, |_, known| orders::unknown_name("workload", name, known));
+
+    print(&format!(
+        "stopping {name} on {host}. If this command is killed and {name} stays stopped, {start}\n"
+    ));
+    let ends = SigSet::from_iter([
+        Signal::SIGINT,
+        Signal::SIGHUP,
+        Signal::SIGTERM,
+        Signal::SIGQUIT,
+        Signal::SIGTSTP,
+    ]);
+    let signals = ends
+        .thread_block()
+        .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
+        .map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
+    give(Verb::Stop)?;
+    // Nothing is printed before the start, because the terminal may be gone or blocked.
+    let mut has_stopped = false;
+    wait::within(EFFECT_TIMEOUT, POLL_INTERVAL, || {
+        has_stopped = socket::status(socket).is_ok_and(|now| Effect::Stopped(name).progress(&now).is_done());
+        has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
+    });
+    give(Verb::Start)
+        .map_err(|failure| failure.with(true, &format!("Workload {name} stays stopped until you {start}")))?;
+    let _ = ends.thread_unblock();
+    if !has_stopped {
+        return Err(Failure::failed(format!(
+            "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"
+        )));
+    }
+
+    Waiting::default().until(Effect::Runs(name))?;
+    match cluster.workload_named(name).is_some_and(|workload| workload.checks().next().is_some()) {
+        true => Waiting::default().until(Effect::Answers(name)),
+        false => Ok(ExitCode::SUCCESS),
+    }
+}
