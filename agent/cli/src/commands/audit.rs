@@ -159,7 +159,7 @@ fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Option<&Path>) -
         Some(path) => {
             write_new(path, &bytes)?;
             print(&format!(
-                "{headline}\nWrote the audit log records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
+                "{headline}\nWrote the audit records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
                 path.display(),
                 path.display()
             ));
@@ -291,7 +291,7 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
         count => format!("followed by {count} more"),
     };
     let mut text = format!(
-        "{}: valid\n  audit log records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
+        "{}: valid\n  audit records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
         path.display(),
         head.first,
         head.journal_of,
@@ -360,7 +360,7 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
         )));
     }
     let mut text = format!(
-        "{}: valid\n  audit log records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
+        "{}: valid\n  audit records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
         dir.display(),
         summary.first_n,
         summary.last_n,
@@ -368,7 +368,7 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
         summary.last_hash
     );
     if summary.first_n > 1 {
-        text.push_str("  older audit log records were deleted by rotation\n");
+        text.push_str("  older audit records were deleted by rotation\n");
     }
     if summary.unfinished_bytes > 0 {
         text.push_str("  the last line of the audit log is incomplete, because the agent was still writing it or a crash cut it off\n");

@@ -166,9 +166,7 @@ fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, 
             }),
         About::Record(n, writer) => incident::of_record(&records.moments, *n, *writer, names)
             .ok_or_else(|| Failure::failed(page::unknown_record(*n))),
-        About::Everything => {
-            Err(Failure::usage("give the name of a host or the number of an audit log record"))
-        }
+        About::Everything => Err(Failure::usage("give the name of a host or the number of an audit record")),
     }
 }
 
