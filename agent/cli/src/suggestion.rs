@@ -127,7 +127,7 @@ mod tests {
         }
         assert!(answer("node standby b").contains("`palisade host drain HOST`"));
         assert!(answer("start db").contains("`palisade workload start db`"));
-        assert!(!answer("remot").contains("tip:"));
+        assert!(!answer("remot").contains("'remote'"));
     }
 
     #[test]
