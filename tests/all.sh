@@ -43,7 +43,7 @@ long_scenarios="copy-rolled-back copy-repairs web-page cold-start-staggered back
 # An emulated guest takes a whole processor.
 guest_scenarios="backup-guest-damage guest-state guest-care guest-second-host guest-devices guest-other-disks"
 deep_scenarios="web-month web-many web-large web-fleet-large major-upgrade mixed-versions-older backup-upgrade-older"
-deep_machines="guests services postgres-17 from-nothing two-sites drill-limits mail-postfix from-repository update ansible"
+deep_machines="guide guests services postgres-17 from-nothing two-sites drill-limits mail-postfix from-repository update ansible"
 
 # others FOLDER NAME...: the scenarios in tests/FOLDER, except these.
 others() {
