@@ -52,7 +52,7 @@ if [ "$1" -eq 1 ]; then
     [ -e /etc/palisade/cluster.toml ] || install -D -m 644 /usr/share/palisade/cluster.toml /etc/palisade/cluster.toml
     # Rocky and Alma have a preset that disables every service that they do not name.
     systemctl --quiet --no-reload preset palisade.service || :
-    echo "palisade: once the package is installed on all hosts, run 'palisade init' on one of them. 'palisade init --help' explains it"
+    echo "palisade: to set up a cluster, run 'palisade init' on one host. 'palisade init --help' explains it"
 fi
 
 %preun

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Checks the links of all pages, that the manual links only to what the packages install, and the chapters that programs name."""
+"""Checks the links in all pages and messages, that the manual links only to what the packages install, and its length."""
+import os
 import re
 import subprocess
 import sys
@@ -7,8 +8,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 MANUAL = ROOT / "agent/manual"
+CONTENTS = MANUAL / "README.md"
 # As in cross/stage.sh.
-INSTALLED = [ROOT / "agent" / name for name in ("manual", "monitoring", "daemon/doc", "web/openapi.yaml")]
+INSTALLED = ("manual", "monitoring", "daemon/doc", "web/openapi.yaml")
+GUIDE_WORDS, HOW_TO_WORDS = 12_000, 900
+
+
+def is_installed(page, link):
+    """The packages have no folder `agent`, so a link must not lead through it."""
+    target = Path(os.path.normpath(page.parent.relative_to(ROOT / "agent") / link))
+    return any(target.is_relative_to(place) for place in INSTALLED)
 
 
 def prose(page):
@@ -23,21 +32,35 @@ def anchors(page):
     return found
 
 
+def is_dead(target, anchor):
+    return not target.exists() or (target.is_file() and not target.stat().st_size) or (anchor and anchor not in anchors(target))
+
+
+def words(page):
+    return len(page.read_text().split())
+
+
 def faults(file):
-    if file.suffix != ".md":
-        for chapter in re.findall(r"manual/([\w-]+\.md)", file.read_text(errors="replace")):
-            if not (MANUAL / chapter).exists():
-                yield f"there is no chapter {chapter}"
-        return
-    for link in re.findall(r'(?:\]\(|<img src=")(?![a-z]+:)([^)"\s]+)', prose(file)):
-        name, _, anchor = link.partition("#")
-        target = (file.parent / name).resolve() if name else file
-        if not target.exists() or (target.is_file() and not target.stat().st_size) or (anchor and anchor not in anchors(target)):
-            yield f"the link {link} is dead"
-        elif file.parent == MANUAL and not any(target.is_relative_to(place) for place in INSTALLED):
-            yield f"the link {link} is dead in the packages"
-    if file.parent == MANUAL and file.name != "README.md" and f"]({file.name})" not in (MANUAL / "README.md").read_text():
-        yield "the table of contents lacks this chapter"
+    # Messages, comments and units name a page by its path.
+    mention = r"manual/((?:[\w-]+/)*[\w-]+\.md|examples/[\w-]+)(?:#([\w-]+))?"
+    for name, anchor in re.findall(mention, file.read_text(errors="replace")):
+        if is_dead(MANUAL / name, anchor):
+            yield f"the manual has no {name}#{anchor}".rstrip("#")
+    if file.suffix == ".md":
+        for link in re.findall(r'(?:\]\(|<img src=")(?![a-z]+:)([^)"\s]+)', prose(file)):
+            name, _, anchor = link.partition("#")
+            target = (file.parent / name).resolve() if name else file
+            if is_dead(target, anchor):
+                yield f"the link {link} is dead"
+            elif file.is_relative_to(MANUAL) and not is_installed(file, name):
+                yield f"the link {link} is dead in the packages"
+    if file.is_relative_to(MANUAL) and file != CONTENTS and file.parent.name != "pictures":
+        if f"]({file.relative_to(MANUAL)})" not in CONTENTS.read_text():
+            yield "the table of contents lacks this file"
+    if file.parent == MANUAL / "how-to" and words(file) > HOW_TO_WORDS:
+        yield f"{words(file)} words are more than the {HOW_TO_WORDS} of a how-to page"
+    if file == CONTENTS and (total := sum(map(words, MANUAL.glob("guide/*.md")))) > GUIDE_WORDS:
+        yield f"{total} words are more than the {GUIDE_WORDS} of the guide"
 
 
 names = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")

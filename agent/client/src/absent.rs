@@ -6,7 +6,7 @@ use palisade_os::config_file::{CONFIG, NO_CLUSTER, is_example};
 
 /// The way to the agent's unit, for a host that has only the programs.
 pub const NO_UNIT: &str = "palisade.service is missing, because `cargo install` installs only the programs. Install the package of Palisade, as \
-     agent/manual/02-install.md of the sources describes";
+     agent/manual/reference/packages.md of the sources describes";
 
 /// Where systemd finds units.
 const UNITS: [&str; 5] = [

@@ -47,7 +47,7 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::new("workload", "workload", "needed without `cluster`", "\"shop\"")
             .means("the backup runs on the host that runs this workload, also after the workload has moved"),
         Setting::new("cluster", "true or false", "false", "true").means(
-            "with `true`, each host saves its own configuration, keys and journal with `restic`: `/etc/palisade`, `/var/lib/palisade/journal`, all key files outside of these directories, and the configuration of PostgreSQL, DRBD and virtual machines that workloads use",
+            "with `true`, each host saves its own configuration, keys and audit log with `restic`: `/etc/palisade`, `/var/lib/palisade/journal`, all key files outside of these directories, and the configuration of PostgreSQL, DRBD and virtual machines that workloads use",
         ),
         Setting::new(
             "restic",
@@ -70,14 +70,14 @@ pub(crate) const TABLE: Table = Table::new(
             "needed without another tool",
             "{ repository = \"tape0\", paths = [\"/srv/shop\"], save = [\"/opt/tape\", \"save\"], list = [\"/opt/tape\", \"list\"], restore = [\"/opt/tape\", \"restore\"] }",
         )
-        .means("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. /usr/share/doc/palisade/manual/11-backups.md describes them"),
+        .means("saves `paths` with your own programs `save`, `list` and `restore`. Optional: `delete` and `verify`. /usr/share/doc/palisade/manual/reference/backups.md describes them"),
         Setting::new("second", "table", "only one repository", "{ repository = \"/mnt/other/shop\" }").means(
             "a second `repository` for the same tool, with its own `password`, `environment` and `append_only`. Without a `password`, that of the first repository counts. A restore tries both in turn",
         ),
         Setting::new("exclude", "list of patterns", "everything is saved", "[\"/srv/shop/cache\", \"*.tmp\"]")
             .means("with `restic`: the files and directories that are not saved, as its option `--exclude` takes them"),
         Setting::new("bandwidth", "size", "no limit", "\"10MiB\"")
-            .means("with `restic`: the most bytes a second that a backup, a proof or a check transfers. A restore has no limit"),
+            .means("with `restic`: the most bytes a second that a backup, a restore test or a check transfers. A restore has no limit"),
         Setting::new("processes", "1 to 999", "as the tool chooses", "4")
             .means("with `pgbackrest`: the number of parallel processes (`process-max`). With `restic`: the most processor cores that it uses"),
         Setting::new("before", "command", "no program", "[\"/usr/local/bin/shop-dump\"]")
@@ -90,11 +90,11 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::new("days", "list of mon, tue, wed, thu, fri, sat and sun", "every day", "[\"mon\", \"thu\"]")
             .means("the days on which `at` counts"),
         Setting::new("timeout", "time", "24h", "\"6h\"")
-            .means("a backup, proof or check that takes longer than this time is ended, and counts as failed"),
+            .means("a backup, restore test or check that takes longer than this time is ended, and counts as failed"),
         Setting::new("keep", "table", "all backups are kept", "{ last = 3, hourly = 24, daily = 30, weekly = 12, monthly = 12, yearly = 7 }")
             .means("how many backups are kept: the `last` ones, and the last one of so many hours, days, weeks, months and years. All others are deleted"),
         Setting::new("prove", "table", "every 7 days, with up to 20GiB", "{ every = \"7d\", check = [\"/usr/local/bin/shop-check\"], space = \"20GiB\" }")
-            .means("the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy. Without a `check`, a virtual machine has to show a sign of life within `boot_timeout` (default `5min`)"),
+            .means("the restore test: the newest backup is restored so often (`every`, or `\"never\"`) into `folder` (default `/var/lib/palisade-scratch`), where it may take so much `space`. The program `check` then asks the restored copy. Without a `check`, a virtual machine has to show a sign of life within `boot_timeout` (default `5min`)"),
         Setting::new("verify", "true or false", "true", "false")
             .means("whether a part of the repository is read each day, so that all of it is read within four weeks"),
         Setting::new("scrub", "table", "the live data is not checked", "{ every = \"7d\" }")

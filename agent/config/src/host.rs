@@ -35,7 +35,7 @@ pub(crate) const TABLE: Table = Table::new(
             Setting::new("memory", "size", "not counted", "\"64GiB\"")
                 .means("the memory that the host has for workloads"),
             Setting::new("site", "name", "none", "\"north\"").means(
-                "where the host stands, in a cluster with two sites. Write it for all hosts or for none. Change it only while all agents are stopped",
+                "where the host stands, in a cluster with two sites. Write it for all hosts or for none. `palisade push` changes it while the workloads run",
             ),
         ],
     );

@@ -18,7 +18,7 @@ pub(crate) const TABLE: Table = Table::new(
     "[[operator]]",
     "A person who can sign orders and confirmations.",
     &[
-        Setting::needed("name", "name", "\"anna\"").means("the operator's name in Palisade's journal"),
+        Setting::needed("name", "name", "\"anna\"").means("the operator's name in the audit log"),
         Setting::needed("key", "line of a .pub file", "\"ssh-ed25519 AAAA... anna@desk\"")
             .means("the operator's Ed25519 public key"),
     ],

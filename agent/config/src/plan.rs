@@ -37,7 +37,7 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::needed("name", "name", "\"new-index\"").means("the plan's name. A plan with the name of a shipped plan replaces that one"),
         Setting::new("about", "text", "none", "\"Rebuilds the search index of the shop\"").means("what the plan is for"),
         Setting::needed("steps", "list of tables", "[ { stop = \"shop\" }, { run = [\"/usr/local/bin/reindex\"] }, { start = \"shop\" } ]").means(
-            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. /usr/share/doc/palisade/manual/21-plans.md describes them",
+            "each step has one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`. /usr/share/doc/palisade/manual/reference/plans.md describes them",
         ),
     ],
 );

@@ -370,7 +370,7 @@ parts = [
     #[test]
     fn the_example_of_the_manual_is_valid() {
         let blocks: Vec<&str> =
-            include_str!("../../manual/10-two-sites.md").split("```toml").skip(1).collect();
+            include_str!("../../manual/how-to/two-sites.md").split("```toml").skip(1).collect();
         let [whole, names] = [0, 1].map(|at| blocks[at].split("```").next().unwrap());
         let text = format!("{}{names}]", whole.trim_end().strip_suffix(']').unwrap());
         let cluster = Cluster::parse(&text, "the manual").unwrap_or_else(|error| panic!("{error}"));

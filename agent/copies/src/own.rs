@@ -1,4 +1,4 @@
-//! Data that an administrator's own programs copy. `agent/manual/08-replication.md` says what the programs do, and what their environment tells them.
+//! Data that an administrator's own programs copy. `agent/manual/reference/replication.md` says what the programs do, and what their environment tells them.
 //!
 //! The data never waits for its copies, so no standby counts as complete. One takes over only if its loss is accepted.
 

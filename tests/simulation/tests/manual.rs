@@ -1,20 +1,23 @@
-//! The operations manual explains every alarm: those that agents give in simulated histories, and the alerts of monitoring.
+//! The manual explains every alarm, by its code and by its words in simulated histories, and every alert and metric.
 
 use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
 use std::fs;
 use std::path::Path;
 
+use palisade_core::record::AlarmCode;
 use palisade_simulation::sim;
+use serde::Serialize;
 
-const MANUAL: &str = include_str!("../../../agent/manual/14-alarms.md");
+const MANUAL: &str = include_str!("../../../agent/manual/reference/alarms.md");
 const RULES: &str = include_str!("../../../agent/monitoring/palisade.rules.yml");
-const COPIES: &str = include_str!("../../../agent/manual/08-replication.md");
+const ALERTS: &str = include_str!("../../../agent/manual/reference/alerts.md");
 /// As many histories as bring up every alarm that a simulated world knows.
 const SEEDS: u64 = 300;
 
-/// The alarms' words as the manual quotes them: the first cell of a row, in backticks, with `...` for what differs.
+/// The alarms' words as the manual quotes them: a quoted line, in backticks, with `...` for what differs.
 fn explained() -> Vec<Vec<&'static str>> {
-    let quoted = |line: &'static str| line.strip_prefix("| `")?.split_once("` |").map(|(words, _)| words);
+    let quoted = |line: &'static str| line.strip_prefix("> `")?.strip_suffix('`');
     MANUAL.lines().filter_map(quoted).map(|words| words.split("...").map(str::trim).collect()).collect()
 }
 
@@ -43,7 +46,10 @@ fn every_alarm_of_an_agent_is_explained() {
             }
         }
     }
-    assert!(unexplained.is_empty(), "agent/manual/14-alarms.md lacks (with a seed):\n{unexplained:#?}");
+    assert!(
+        unexplained.is_empty(),
+        "agent/manual/reference/alarms.md lacks (with a seed):\n{unexplained:#?}"
+    );
 }
 
 /// The text of every source file below a folder, with texts that go on in the next line as one.
@@ -63,7 +69,10 @@ fn what_is_explained_is_what_agents_say() {
     let source = folders.map(|folder| source(&agent.join(folder))).concat();
     let unsaid: Vec<&str> =
         explained().into_iter().flatten().filter(|words| !source.contains(words)).collect();
-    assert!(unsaid.is_empty(), "agent/manual/14-alarms.md explains alarms that no agent gives: {unsaid:#?}");
+    assert!(
+        unsaid.is_empty(),
+        "agent/manual/reference/alarms.md explains alarms that no agent gives: {unsaid:#?}"
+    );
 }
 
 #[test]
@@ -72,11 +81,11 @@ fn every_alert_has_its_section() {
     assert!(alerts.len() > 10);
     for alert in alerts {
         assert!(
-            MANUAL.contains(&format!("\n### {alert}\n")),
-            "agent/manual/14-alarms.md has no section about {alert}"
+            ALERTS.contains(&format!("\n## {alert}\n")),
+            "agent/manual/reference/alerts.md has no section about {alert}"
         );
     }
-    for section in MANUAL.lines().filter_map(|line| line.strip_prefix("### Palisade")) {
+    for section in ALERTS.lines().filter_map(|line| line.strip_prefix("## Palisade")) {
         assert!(
             RULES.contains(&format!("- alert: Palisade{section}\n")),
             "there is no alert Palisade{section}"
@@ -85,13 +94,43 @@ fn every_alert_has_its_section() {
 }
 
 #[test]
-fn the_program_for_redis_is_the_one_that_is_tested() {
-    let program = include_str!("../../scenarios/redis-copied/redis-copy");
-    // It is part of a list, whose lines are indented.
-    let lines = COPIES.lines().map(|line| line.strip_prefix("   ").unwrap_or(line));
-    let manual: String = lines.flat_map(|line| [line, "\n"]).collect();
-    assert!(
-        manual.contains(program),
-        "agent/manual/08-replication.md has another program than tests/scenarios/redis-copied"
-    );
+fn the_sections_are_the_codes_in_alphabetical_order() {
+    let name = |index| {
+        let code: AlarmCode = postcard::from_bytes(&[index]).unwrap();
+        fmt::from_fn(move |f| code.serialize(f)).to_string()
+    };
+    let mut codes: Vec<String> = (0..AlarmCode::Other as u8).map(name).collect();
+    codes.sort();
+    let sections: Vec<&str> = MANUAL.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    assert_eq!(sections, codes);
+}
+
+/// The table is made from the sources, because an agent leaves out each metric that has no value.
+#[test]
+fn every_metric_is_listed() {
+    const HEAD: &str = "| metric | meaning |\n|---|---|\n";
+    let gauges = include_str!("../../../agent/daemon/src/api/metrics.rs").split("text.gauge(").skip(1);
+    let (counters, _) =
+        include_str!("../../../agent/daemon/src/counters.rs").split_once("mod tests").unwrap();
+    // Each piece begins with the name of a metric. Its description is the next text of several words.
+    let pieces =
+        gauges.map(|call| call.split_once('"').unwrap().1).chain(counters.split("\"palisade_").skip(1));
+    let mut metrics = BTreeMap::new();
+    for piece in pieces {
+        let mut texts = piece.split('"').step_by(2);
+        if let Some(name) = texts.next().filter(|name| !name.contains('{')) {
+            metrics.insert(name, texts.find(|text| text.contains(' ')).unwrap().trim_end_matches('.'));
+        }
+    }
+    assert!(metrics.len() > 70, "{metrics:?}");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../agent/manual/reference/metrics.md");
+    let written = fs::read_to_string(&path).unwrap();
+    let mut page = format!("{}{HEAD}", written.split_once(HEAD).unwrap().0);
+    for (name, meaning) in metrics {
+        writeln!(page, "| `palisade_{name}` | {meaning} |").unwrap();
+    }
+    if page != written {
+        fs::write(&path, page).unwrap();
+        panic!("{} was outdated, and is written anew: commit it", path.display());
+    }
 }

@@ -172,7 +172,7 @@ enum Command {
         #[arg(long, value_delimiter = ',', default_value = "1,2,3,4,5,6,7,8,9,10", value_parser = clap::value_parser!(u8).range(1..=10))]
         steps: Vec<u8>,
     },
-    /// Plays the disasters of manual/27-measured.md, and prints their table.
+    /// Plays the disasters of manual/reference/measured.md, and prints their table.
     Disasters {
         /// Only those whose name contains one of these texts.
         only: Vec<String>,

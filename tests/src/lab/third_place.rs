@@ -17,7 +17,7 @@ const DNS_KEY: &str = "SAMfZGxcX5wXuuQH5Q1gCHBP+MHZmVwwLwZqXaA3uBE=";
 /// The first content of that zone.
 pub(super) const ZONE: &str = "@ 60 SOA ns admin 1 3600 600 86400 1\n@ 60 NS ns\nns 60 A 10.77.1.250\n";
 
-/// Makes the broker's certificate and password file in its folder, as manual/04-witness.md does. Returns the files that each host needs.
+/// Makes the broker's certificate and password file in its folder, as manual/how-to/broker-with-tls.md does. Returns the files that each host needs.
 pub(super) fn secrets(broker: &Path) -> Result<Vec<(&'static str, String)>> {
     shell::make_dir(broker)?;
     let make = format!(

@@ -61,7 +61,7 @@ pub fn run(records: bool) -> Result<()> {
     if !records {
         println!("    sh tests/demo.sh --records          the same, with each step of the failover");
     }
-    println!("    agent/manual/03-first-cluster.md    set up a cluster on your own hosts");
+    println!("    agent/manual/guide/03-first-cluster.md    set up a cluster on your own hosts");
     println!("    sh tests/all.sh                     run the tests");
     Ok(())
 }

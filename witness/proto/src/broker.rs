@@ -12,7 +12,7 @@ const UNSIGNED: &str = "the broker's certificate is not signed by any certificat
 const WAYS_OUT: [(&str, &str); 9] = [
     (
         "UnsupportedCertVersion",
-        "the broker's certificate is X.509 version 1, which is not supported. Make a new certificate as manual/19-telemetry.md shows",
+        "the broker's certificate is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
     ),
     ("UnknownIssuer", UNSIGNED),
     // By a CA of the same name.
@@ -52,7 +52,7 @@ impl fmt::Display for BrokerError<'_> {
 pub fn client_trouble(error: &str) -> Option<&'static str> {
     if error.contains("UnsupportedCertVersion") {
         return Some(
-            "`certificate` is X.509 version 1, which is not supported. Make a new certificate as manual/19-telemetry.md shows",
+            "`certificate` is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
         );
     }
     error.contains("KeyMismatch").then_some("`key` does not belong to `certificate`")

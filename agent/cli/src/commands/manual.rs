@@ -16,9 +16,10 @@ fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 fn page() -> String {
-    let mut page = "# Commands, orders, kinds and limits\n\n## Commands\n\n`palisade help COMMAND` and `man palisade-COMMAND` explain each option.\n\n\
-                    | command | its own commands | what it does |\n|---|---|---|\n"
-        .to_owned();
+    let mut page =
+        "# Commands\n\n`palisade help COMMAND` and `man palisade-COMMAND` explain each option.\n\n\
+                    | command | subcommands | what it does |\n|---|---|---|\n"
+            .to_owned();
     for command in Line::command().get_subcommands().filter(|command| !command.is_hide_set()) {
         if let Some((_, task)) = TASKS.iter().find(|(first, _)| *first == command.get_name()) {
             writeln!(page, "| **{task}** | | |").unwrap();
@@ -26,15 +27,15 @@ fn page() -> String {
         let own =
             listed(command.get_subcommands().filter(|own| !own.is_hide_set()).map(clap::Command::get_name));
         let about = command.get_about().unwrap().to_string();
-        writeln!(page, "| `{}` | {own} | {} |", command.get_name(), about.split(". ").next().unwrap())
-            .unwrap();
+        let names = listed(command.get_name_and_visible_aliases());
+        writeln!(page, "| {names} | {own} | {} |", about.split(". ").next().unwrap()).unwrap();
     }
     let signed = Verb::within(Reach::Broker);
     let on_page = Verb::within(Reach::Page).into_iter().filter(|order| !signed.contains(order));
     write!(
         page,
-        "\n## Orders\n\nThese orders can be [signed](13-incidents.md#signed-orders), and given on [the page and by the API](18-page-and-api.md#orders): {}.\n\n\
-         The page and the API of a host also take {}. `two_operators` can name each of these orders.\n\n## Kinds\n\n",
+        "\n## Remote actions\n\nThese actions are available as [signed commands](operations.md#signed-commands), and in [the web UI and the API](web-ui-and-api.md#actions): {}.\n\n\
+         The web UI and the API of a host also take {}. `two_operators` can name each of these actions.\n\n## Kinds\n\n",
         listed(signed.iter().map(|(name, _)| *name)),
         listed(on_page.map(|(name, _)| name)),
     )
@@ -42,7 +43,14 @@ fn page() -> String {
     for (what, names) in reference::kinds() {
         writeln!(page, "- Of {what}: {}.", listed(names)).unwrap();
     }
-    page.push_str("\n## Limits\n\n| what | at most |\n|---|---|\n");
+    page
+}
+
+/// Only the last section of this page is generated.
+fn limits() -> String {
+    let written = std::fs::read_to_string(Path::new(FOLDER).join("reference/limits.md")).unwrap();
+    let (prose, _) = written.split_once("## Sizes").unwrap();
+    let mut page = format!("{prose}## Sizes\n\n| what | at most |\n|---|---|\n");
     for (what, most) in reference::LIMITS {
         writeln!(page, "| {what} | {most} |").unwrap();
     }
@@ -51,17 +59,20 @@ fn page() -> String {
 
 #[test]
 fn the_reference_has_the_present_lists() {
-    let path = Path::new(FOLDER).join("23-reference.md");
-    if std::fs::read_to_string(&path).ok() != Some(page()) {
-        std::fs::write(&path, page()).unwrap();
-        panic!("{} was outdated, and is written anew: commit it", path.display());
+    for (name, text) in [("commands.md", page()), ("limits.md", limits())] {
+        let path = Path::new(FOLDER).join("reference").join(name);
+        if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
+            std::fs::write(&path, text).unwrap();
+            panic!("{} was outdated, and is written anew: commit it", path.display());
+        }
     }
 }
 
 #[test]
 fn each_command_in_a_block_of_the_manual_is_valid() {
     let mut found = 0;
-    for file in std::fs::read_dir(FOLDER).unwrap().flatten().filter(|file| file.path().is_file()) {
+    let pages = |folder| std::fs::read_dir(Path::new(FOLDER).join(folder)).unwrap().flatten();
+    for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages) {
         let text = std::fs::read_to_string(file.path()).unwrap();
         let blocks = text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());
         for line in blocks.flat_map(str::lines).map(str::trim).filter(|line| line.starts_with("palisade ")) {

@@ -83,8 +83,7 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
 #[test]
 #[ignore = "needs root and restic"]
 fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
-    let manual = include_str!("../../../manual/11-backups.md");
-    let example = manual.split("```sh\n#!/bin/sh\n").nth(1).unwrap().split("```").next().unwrap();
+    let example = include_str!("../../../manual/examples/tar-backup");
     let programs = ["save", "list", "restore", "delete", "verify"]
         .map(|verb| format!("{verb} = [\"/bin/sh\", \"/run/tar\", \"{verb}\"]"));
     let host = Host::start(&format!(

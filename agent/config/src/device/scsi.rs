@@ -32,7 +32,7 @@ impl Facts for Scsi {
         Advice {
             silent: "Check that each path from this host to the logical units works",
             identity: "correct `luns` of the [[storage]] that the device blocks",
-            right: "run this command as root. For NVMe, the agent's unit needs CAP_SYS_ADMIN (see /usr/share/doc/palisade/manual/07-fencing.md)",
+            right: "run this command as root. For NVMe, the agent's unit needs CAP_SYS_ADMIN (see /usr/share/doc/palisade/manual/reference/isolation.md#nvme)",
             proves: "the reservation is correct. Disks:",
         }
     }

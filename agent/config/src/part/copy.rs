@@ -39,7 +39,7 @@ pub(crate) struct Raw {
 impl Kind for OwnCopy {
     const NAME: &'static str = "copy";
     const EXAMPLE: &'static str = "{ folder = \"/srv/x\", promote = [\"/srv/x.sh\", \"promote\"], follow = [\"/srv/x.sh\", \"follow\"], stop = [\"/srv/x.sh\", \"stop\"], state = [\"/srv/x.sh\", \"state\"] }";
-    const MEANING: &'static str = "your own programs, which copy the workload's data between its hosts: see /usr/share/doc/palisade/manual/08-replication.md. With `every`, `follow` runs regularly";
+    const MEANING: &'static str = "your own programs, which replicate the workload's data between its hosts: see /usr/share/doc/palisade/manual/reference/replication.md. With `every`, `follow` runs regularly";
     /// A program that recovers after a crash needs minutes.
     const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 

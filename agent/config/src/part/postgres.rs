@@ -43,7 +43,7 @@ impl Kind for Postgres {
     const NAME: &'static str = "postgres";
     const SHORT: Option<&'static str> = Some("cluster");
     const EXAMPLE: &'static str = "{ cluster = \"15/main\", synchronous_strict = true }";
-    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a copy of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever there is no second copy. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again";
+    const MEANING: &'static str = "a PostgreSQL cluster, as `pg_lsclusters` lists it. Each host in `hosts` keeps a replica of the data. The database accepts writes on the host that runs the workload. With `synchronous_strict = true`, writes wait whenever no standby is in sync. A primary that can write nothing for `hang_timeout` (by default 10s, at least 5s) is killed, and starts again";
     /// A database that recovers after a crash needs minutes.
     const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), Some(Duration::secs(60))];
 

@@ -1,4 +1,4 @@
-//! The JSON of each topic for central monitoring, with its schema version. `manual/19-telemetry.md` documents it, and the examples
+//! The JSON of each topic for central monitoring, with its schema version. `manual/reference/metrics.md` documents it, and the examples
 //! beside it are checked against what is written here.
 //!
 //! **The id of an event** is `HOST/LIFE/MICROSECONDS`: the configured name, the life's name of sixteen hexadecimal digits, and the

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::report::Report;
 use crate::{App, locked, random_id};
 
-/// How often a host reports its state (manual/19-telemetry.md).
+/// How often a host reports its state (manual/reference/metrics.md).
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A retained report from further in the future was written by a wrong clock, so its age is unknown.
 const AHEAD_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! The examples of `doc/examples` are what the code writes, and `manual/19-telemetry.md` names every field of theirs.
+//! The examples of `doc/examples` are what the code writes, and `manual/reference/metrics.md` names every field of theirs.
 
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
@@ -28,7 +28,7 @@ fn is_example(name: &str, written: &[u8]) {
         "{name}: run this test with PALISADE_WRITE_EXAMPLES=1, and look at the change"
     );
     assert_eq!(example["schema"], messages::SCHEMA);
-    let text = std::fs::read_to_string(doc("../manual/19-telemetry.md")).unwrap();
+    let text = std::fs::read_to_string(doc("../manual/reference/metrics.md")).unwrap();
     assert!(text.contains(&format!("doc/examples/{name}")), "{name} is not told of");
 }
 
@@ -88,7 +88,7 @@ fn the_examples_are_what_is_written() {
 
 #[test]
 fn every_field_of_a_message_is_documented() {
-    let text = std::fs::read_to_string(doc("../manual/19-telemetry.md")).unwrap();
+    let text = std::fs::read_to_string(doc("../manual/reference/metrics.md")).unwrap();
     let own = serde_json::to_value(crate::testing::agent::status()).unwrap();
     for name in ["event.json", "gap.json", "gone.json", "order.json", "state.json"] {
         let example = std::fs::read(doc("doc/examples").join(name)).unwrap();
@@ -101,6 +101,6 @@ fn every_field_of_a_message_is_documented() {
     let readiness = palisade_client::readiness::Readiness::of(&crate::testing::agent::status());
     for part in readiness.parts {
         let line = format!("| `{}` | {} |", part.part, part.weight);
-        assert!(text.contains(&line), "no {line} in manual/19-telemetry.md");
+        assert!(text.contains(&line), "no {line} in manual/reference/metrics.md");
     }
 }

@@ -133,7 +133,7 @@ impl Keeping {
                         Ok(()) => {
                             tracing::warn!(
                                 "another program removed the address {ip} of a workload from the interface {name}, and the agent added it again. \
-                                 Configure that program to keep the address: see \"Addresses\" in /usr/share/doc/palisade/manual/05-workloads.md",
+                                 Configure that program to keep the address: see /usr/share/doc/palisade/manual/reference/workloads.md#rare-cases",
                                 name = at.name
                             );
                             return true;

@@ -1,4 +1,4 @@
-//! Backups by the administrator's own programs. `agent/manual/11-backups.md` says what each of them has to do.
+//! Backups by the administrator's own programs. `agent/manual/reference/backups.md` says what each of them has to do.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -108,7 +108,7 @@ impl Tool for OwnPrograms<'_> {
         });
         if new.iter().filter(|one| one.maker.is_none()).count() > 1 {
             return Err(format!(
-                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as /usr/share/doc/palisade/manual/11-backups.md describes",
+                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as /usr/share/doc/palisade/manual/reference/backups.md describes",
                 self.programs.list.join(" ")
             ).into());
         }
