@@ -27,6 +27,8 @@ STEP = re.compile(
 )
 # A reader repeats these until the cluster has got there.
 ONLY_READS = re.compile(r"curl |palisade (status|why|\w+ list)")
+# A standby that is still being built raises no alarm at first.
+IS_WELL = 'palisade status --check && ! palisade replica list | grep ^shop | grep -vE " (primary|standby) +yes "'
 # What differs between two runs. Plain numbers, such as counts and addresses, must be equal.
 VARYING = [
     r"\d{4}-\d\d-\d\d(?:(?:T|\s+)\d\d:\d\d(?::\d\d(?:\.\d+)?)?Z?)?",
@@ -128,7 +130,7 @@ def main(verb, number=None, until=None):
             take(page, at)
             PROGRESS.write_text(json.dumps(done | {page.name: at + 1}))
     elif verb == "well":
-        status, screen, _ = run("a", "palisade status --check && ssh b palisade status --check", pattern("...\n"), repeats=True)
+        status, screen, _ = run("a", f"{IS_WELL} && ssh b '{IS_WELL}'", pattern("...\n"), repeats=True)
         if status != 0:
             note(FAULTS, f"{max(done)}: the cluster is not well:\n{screen}\n")
     elif verb == "end":
