@@ -187,7 +187,7 @@ fn schedules_are_said_back_in_words() {
     assert_eq!(
         schedules,
         [
-            "  backup `shop`: saved every Monday at 02:00; proven every 14 days; keeps the last 3 and 30 daily",
+            "  backup `shop`: saved every Monday at 02:00; restore test every 14 days; keeps the last 3 and 30 daily",
             "  channel `chat`: sends an incident every 15 minutes until it is acknowledged or over",
             "  drills: a host fails every 90 days, from 02:00 to 04:00 on tue; announced 1 day before",
             "  reminders: of keys that are older than 365 days",
