@@ -113,7 +113,7 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
         }
         let view = View::of("edge", &cluster, now);
         assert_eq!(
-            (&*view.title(), &*view.report.unwrap().status.host),
+            (&*view.title(), &*view.report.unwrap().status().host),
             (title, seen_by),
             "{case}: {:?}",
             view.findings
