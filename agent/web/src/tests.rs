@@ -162,7 +162,9 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
 #[test]
 fn copies_and_backups_are_shown() {
     palisade_testing::run(async {
-        let server = Server::with(palisade_testing::status()).await;
+        let mut status = palisade_testing::status();
+        status.jobs[0].workload = Some("db".into());
+        let server = Server::with(status).await;
         let page = server.ask("GET /workloads/db", &[&server.log_in("viewer").await], "").await.text;
         let words = |table: &str| {
             let rows =
