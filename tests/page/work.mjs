@@ -48,6 +48,8 @@ export const work = {
     await page.goto(address);
     await shows(page, ".verdict.well", "All is well");
     await shows(page, "table[aria-label=Protection] tr", /^shop.*replica on .*no backup/);
+    // While the drill cut it off, c has recorded the loss of the other two.
+    assert.doesNotMatch(await page.locator("main").innerText(), /\b[ab] confirmed off/);
     await inspect(page, "cluster");
     await tour(page, "a", "shop", "workloads/files", "incidents", "backups", "drills", "plans", "plans/power-down", "orders");
   },

@@ -13,7 +13,7 @@ use super::parts::{class, label, length, prose, some_of, text, value};
 use super::time::{lasting, moment};
 use super::{Page, Tab, Visit, failover, incident, ms_since, order, protection};
 use crate::actions::{self, Action};
-use crate::incidents::Incident;
+use crate::incidents::{Incident, Phase};
 use crate::protection::is_unreachable;
 use crate::refusal::{Reason, Refusal};
 use crate::view::{Finding, Part, State, View};
@@ -115,6 +115,11 @@ fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Inci
     };
     let recent = status.hosts.iter().filter_map(|host| Some((host, newest(host).filter(is_recent)?)));
     recent
+        // A host may have come back by itself, or only the host that reports the loss was cut off.
+        .filter(|(host, one)| {
+            host.state == HostState::Dead
+                || one.reached(Phase::Off).or(one.reached(Phase::Isolated)).is_some()
+        })
         .max_by_key(|(host, incident)| {
             (
                 view.down

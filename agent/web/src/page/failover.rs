@@ -50,6 +50,9 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         _ if host.state == HostState::Isolated => {
             (format!("{name} is isolated"), true, after(time_of(Phase::Isolated)))
         }
+        _ if is_off && time_of(Phase::Isolated).is_some() => {
+            (format!("{name} was isolated"), true, after(time_of(Phase::Isolated)))
+        }
         _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
         (Some(ms), _) => (format!("Power off {name}"), false, format!("by its watchdog in {}", length(ms))),
         (None, Some(ms)) => (format!("Power off {name}"), false, format!("next attempt in {}", length(ms))),
