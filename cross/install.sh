@@ -139,5 +139,5 @@ if [ -n "$first" ] && [ "$name" = palisade ]; then
     echo "palisade: once Palisade is installed on all hosts, run 'palisade init' on one of them. 'palisade init --help' explains it"
 elif [ -n "$first" ]; then
     echo "palisade-witness: set the broker in /etc/palisade-witness/witness.toml, then run 'systemctl enable palisade-witness'"
-    echo "To add a cluster, run 'palisade keygen witness' on one of its hosts. The witness starts with the first cluster."
+    echo "To add a cluster, run 'palisade init' with --witness on one of its hosts, or 'palisade keygen witness' if it exists already. The witness starts with the first cluster."
 fi

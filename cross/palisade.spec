@@ -73,7 +73,7 @@ if [ "$1" -eq 1 ]; then
         install -D -m 644 /usr/share/palisade-witness/witness.toml /etc/palisade-witness/witness.toml
     systemctl --quiet --no-reload preset palisade-witness.service || :
     echo "palisade-witness: set the broker in /etc/palisade-witness/witness.toml, then run 'systemctl enable palisade-witness'"
-    echo "To add a cluster, run 'palisade keygen witness' on one of its hosts. The witness starts with the first cluster."
+    echo "To add a cluster, run 'palisade init' with --witness on one of its hosts, or 'palisade keygen witness' if it exists already. The witness starts with the first cluster."
 fi
 
 %preun -n palisade-witness

@@ -29,7 +29,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The copy of {{ $labels.workload }} on {{ $labels.host }} lacks data. Run `palisade copy list` to see why."
+          summary: "The replica of {{ $labels.workload }} on {{ $labels.host }} lacks data. Run `palisade replica list` to see why."
       - alert: PalisadeAlarm
         expr: palisade_problems{kind="alarm"} > 0
         for: 5m
@@ -77,7 +77,7 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot write its journal, so it fences no host. Check the disk of /var/lib/palisade."
+          summary: "{{ $labels.instance }} cannot write its audit log, so it fences no host. Check the disk of /var/lib/palisade."
       - alert: PalisadeProbeFailed
         expr: palisade_probe_verdict{verdict="failed"} == 1
         for: 10s
@@ -89,7 +89,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The last proven restore of {{ $labels.name }} on {{ $labels.instance }} is too old, or there is none. Run `palisade backup list` there."
+          summary: "The last successful restore test of {{ $labels.name }} on {{ $labels.instance }} is too old, or there is none. Run `palisade backup list` there."
       - alert: PalisadeBackupTrouble
         expr: palisade_job_trouble == 1
         for: 1m
@@ -122,7 +122,7 @@ groups:
         expr: sum by (job, instance, reason) (increase(palisade_orders_refused_total[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} rejected a signed order ({{ $labels.reason }}). Its journal shows the order, if an operator signed it."
+          summary: "{{ $labels.instance }} rejected a signed command ({{ $labels.reason }}). Its audit log shows the command, if an operator signed it."
       - alert: PalisadeRunningOut
         expr: palisade_running_out > 0
         for: 10m
@@ -150,4 +150,4 @@ groups:
         expr: increase(palisade_spool_lost_total[15m]) > 0 or palisade_spool_failing == 1
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} dropped telemetry events, because its disk is full or failing. Its journal still has them."
+          summary: "{{ $labels.instance }} dropped telemetry events, because its disk is full or failing. Its audit log still has them."

@@ -135,7 +135,7 @@ tests:
         alertname: PalisadeJournalFailing
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
-            exp_annotations: { summary: "a cannot write its journal, so it fences no host. Check the disk of /var/lib/palisade." }
+            exp_annotations: { summary: "a cannot write its audit log, so it fences no host. Check the disk of /var/lib/palisade." }
       - eval_time: 1m
         alertname: PalisadeProbeFailed
         exp_alerts:
@@ -166,7 +166,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, reason: replayed }
             exp_annotations:
-              summary: "a rejected a signed order (replayed). Its journal shows the order, if an operator signed it."
+              summary: "a rejected a signed command (replayed). Its audit log shows the command, if an operator signed it."
       - eval_time: 1m
         alertname: PalisadeMaintenanceOverdue
         exp_alerts:
@@ -201,7 +201,7 @@ tests:
         alertname: PalisadeTelemetryLost
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
-            exp_annotations: { summary: "a dropped telemetry events, because its disk is full or failing. Its journal still has them." }
+            exp_annotations: { summary: "a dropped telemetry events, because its disk is full or failing. Its audit log still has them." }
   - name: clusters of one Prometheus are told apart
     interval: 10s
     input_series:
@@ -229,7 +229,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: info, job: palisade-kiel, host: b }
             exp_annotations: { summary: "b is drained and runs no workload. To end this, run `palisade host undrain b`." }
-  - name: a backup is only as good as its last proven restore
+  - name: a backup is only as good as its last successful restore test
     interval: 1m
     input_series:
       - { series: 'palisade_job_interval_seconds{instance="a",name="prove-shop"}', values: '604800x70' }
@@ -246,10 +246,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, name: prove-shop }
             exp_annotations:
-              summary: "The last proven restore of prove-shop on a is too old, or there is none. Run `palisade backup list` there."
+              summary: "The last successful restore test of prove-shop on a is too old, or there is none. Run `palisade backup list` there."
           - exp_labels: { severity: warning, instance: a, name: prove-never }
             exp_annotations:
-              summary: "The last proven restore of prove-never on a is too old, or there is none. Run `palisade backup list` there."
+              summary: "The last successful restore test of prove-never on a is too old, or there is none. Run `palisade backup list` there."
       - eval_time: 2m
         alertname: PalisadeBackupTrouble
         exp_alerts:
@@ -284,7 +284,7 @@ tests:
         alertname: PalisadeCopyMissing
         exp_alerts:
           - exp_labels: { severity: warning, job: p, workload: db, host: b }
-            exp_annotations: { summary: "The copy of db on b lacks data. Run `palisade copy list` to see why." }
+            exp_annotations: { summary: "The replica of db on b lacks data. Run `palisade replica list` to see why." }
       - eval_time: 15m
         alertname: PalisadeAlarm
         exp_alerts:

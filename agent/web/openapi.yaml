@@ -251,12 +251,12 @@ paths:
   /v1/orders:
     get:
       operationId: listOrders
-      summary: The orders that were given to this server since its machine booted, and those that wait on any host, the newest first
+      summary: The commands that were given to this server since its machine booted, and those that wait on any host, the newest first
       parameters:
-        - { name: cluster, in: query, description: Only the orders for this cluster, schema: { type: string } }
+        - { name: cluster, in: query, description: Only the commands for this cluster, schema: { type: string } }
       responses:
         "200":
-          description: At most 200 orders, without their steps
+          description: At most 200 commands, without their steps
           content:
             application/json:
               schema:
@@ -269,15 +269,15 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
     post:
       operationId: giveOrder
-      summary: Give an order
+      summary: Give a command
       description: >-
-        Needs the role `operate`, for drills the role `drill`, and for `confirm` the role `admin`. A server on a host takes the order by its parts.
+        Needs the role `operate`, for drills the role `drill`, and for `confirm` the role `admin`. A server on a host takes the command by its parts.
         A server for many clusters takes only
         `signed`.
       parameters:
         - name: Idempotency-Key
           in: header
-          description: A second order of this token with the same key is refused, unless the first one was rejected
+          description: A second command of this token with the same key is refused, unless the first one was rejected
           schema: { type: string, maxLength: 128 }
       requestBody:
         required: true
@@ -299,11 +299,11 @@ paths:
   /v1/orders/{id}:
     get:
       operationId: getOrder
-      summary: One order, with the journal records about its host or workload since then
+      summary: One command, with the audit log records about its host or workload since then
       parameters: [$ref: "#/components/parameters/Id"]
       responses:
         "200":
-          description: The order
+          description: The command
           content:
             application/json:
               schema: { $ref: "#/components/schemas/Order" }
@@ -313,11 +313,11 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
     delete:
       operationId: withdrawOrder
-      summary: Withdraw an order that waits for a second operator
+      summary: Withdraw a command that waits for a second operator
       parameters: [$ref: "#/components/parameters/Id"]
       responses:
         "200":
-          description: The order
+          description: The command
           content:
             application/json:
               schema: { $ref: "#/components/schemas/Order" }
@@ -331,7 +331,7 @@ paths:
   /v1/previews:
     post:
       operationId: previewOrder
-      summary: What an order would do. It is not given, and needs no reason
+      summary: What a command would do. It is not given, and needs no reason
       parameters: [$ref: "#/components/parameters/Cluster"]
       requestBody:
         required: true
@@ -348,10 +348,10 @@ paths:
                 type: object
                 required: [warnings, losses, consequences]
                 properties:
-                  warnings: { type: array, items: { type: string }, description: What the order stops or destroys }
+                  warnings: { type: array, items: { type: string }, description: What the command stops or destroys }
                   losses: { type: array, items: { type: string }, description: The protection that it takes away }
                   consequences: { type: array, items: { type: string }, description: What happens }
-                  obstacle: { type: [string, "null"], description: Why the order cannot work }
+                  obstacle: { type: [string, "null"], description: Why the command cannot work }
                   evidence: { type: [string, "null"], description: "For `confirm`: what the fence devices of the host have answered" }
         "400": { $ref: "#/components/responses/NotValid" }
         "401": { $ref: "#/components/responses/NoToken" }
@@ -364,8 +364,8 @@ paths:
   /v1/orders/{id}/approvals:
     post:
       operationId: approveOrder
-      summary: Approve an order that waits for a second operator
-      description: Needs the role `operate`, and another token than the one that gave the order.
+      summary: Approve a command that waits for a second operator
+      description: Needs the role `operate`, and another token than the one that gave the command.
       parameters: [$ref: "#/components/parameters/Id"]
       responses:
         "202": { $ref: "#/components/responses/Taken" }
@@ -396,9 +396,9 @@ components:
     Id: { name: id, in: path, required: true, schema: { type: string, minLength: 1 } }
   responses:
     Taken:
-      description: The order was taken. Its `state` says how far it is
+      description: The command was taken. Its `state` says how far it is
       headers:
-        Location: { description: The address of the order, required: true, schema: { type: string } }
+        Location: { description: The address of the command, required: true, schema: { type: string } }
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Order" }
@@ -412,19 +412,19 @@ components:
       description: The token lacks the role
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     NotFound:
-      description: There is no such cluster, incident, drill, plan or order
+      description: There is no such cluster, incident, drill, plan or command
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooSlow:
       description: The body did not arrive within 5 s
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     Rejected:
-      description: The order was rejected, or was sent before
+      description: The command was rejected, or was sent before
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooLarge:
       description: The body has more than 16 KiB
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     TooMany:
-      description: Too many wrong tokens came from this address, or too many orders were given
+      description: Too many wrong tokens came from this address, or too many commands were given
       content: { application/problem+json: { schema: { $ref: "#/components/schemas/Problem" } } }
     Unavailable:
       description: No host has reported yet, or the broker is unreachable
@@ -538,7 +538,7 @@ components:
               verdict: { $ref: "#/components/schemas/DrillVerdict" }
               recovery_ms: { type: [integer, "null"], description: For how long its client got no answer }
               recovery_target_ms: { type: [integer, "null"] }
-              loss_ms: { type: [integer, "null"], description: Only known for data that the hosts copy }
+              loss_ms: { type: [integer, "null"], description: Only known for data that the hosts replicate }
               loss_target_ms: { type: [integer, "null"] }
               asked: { type: string, description: "What its client has asked, and from which host" }
     Plan:
@@ -630,7 +630,7 @@ components:
             site-away, site-back, drill-host, drill-link, drill-workload, drill-site, drill-site-cut, drill-stop,
             plan-run, plan-next, plan-again, plan-undo, plan-stop, notify-mute, notify-unmute,
             workload-move, workload-move-or-restart, backup-run, backup-prove, confirm]
-        about: { type: string, maxLength: 64, description: "The host, site, workload, backup or plan, if the order is about one" }
+        about: { type: string, maxLength: 64, description: "The host, site, workload, backup or plan, if the command is about one" }
         to: { type: string, maxLength: 64, description: "The host to which a workload moves, or which makes a backup. By default, the cluster chooses" }
         length_ms: { type: integer, minimum: 0, description: "Only for `maintenance-on`, `disarm` and `notify-mute`" }
         at:
@@ -643,9 +643,9 @@ components:
           type: string
           pattern: "^[0-9]+[.][0-9]+[.][0-9]+$"
           description: >-
-            Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the order answers. If the plan no
-            longer waits there, the order is rejected
-        reason: { type: string, maxLength: 500, description: One line for the journal }
+            Only for `plan-next`, `plan-again`, `plan-undo` and `plan-stop`. The `question` of the plan that the command answers. If the plan no
+            longer waits there, the command is rejected
+        reason: { type: string, maxLength: 500, description: One line for the audit log }
         checked: { type: string, maxLength: 500, description: "Only for `confirm`: how you know that the host is off" }
         signed: { type: string, description: The output of `palisade order make` }
     Order:
@@ -659,16 +659,16 @@ components:
         to: { type: string }
         length_ms: { type: integer }
         at: { type: [string, "null"], description: "The data that the plan restores: a time in UTC, `snapshot ID` or `newest`" }
-        question: { type: [string, "null"], description: The question of a plan that the order answers }
+        question: { type: [string, "null"], description: The question of a plan that the command answers }
         reason: { type: string }
         by: { type: array, items: { type: string }, description: The names of the tokens }
         time: { type: string, format: date-time }
         state:
           type: string
           enum: [waiting, sent, accepted, rejected, expired, withdrawn, unknown]
-          description: "`waiting`: for a second operator. `unknown`: no answer came, so the order may have been carried out"
+          description: "`waiting`: for a second operator. `unknown`: no answer came, so the command may have been carried out"
         message: { type: string, description: The answer of the agent }
-        result: { enum: [open, done, failed], description: "Whether a reading has shown the effect of the order. `open` always ends" }
+        result: { enum: [open, done, failed], description: "Whether a reading has shown the effect of the command. `open` always ends" }
         reading: { type: string, description: The last reading in words }
         progress: { type: [object, "null"], required: [done_bytes, total_bytes], description: Of a migration or a backup }
         steps:

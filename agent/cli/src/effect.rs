@@ -63,17 +63,17 @@ impl Waiting {
                     Progress::Pending(state) => last = state,
                 }
                 if let Some(alarm) = effect.alarm(&status).filter(|_| late) {
-                    return Err(Failure::failed(format!("the order was accepted, but {alarm}")));
+                    return Err(Failure::failed(format!("the command was accepted, but {alarm}")));
                 }
             }
             if late && !std::mem::replace(&mut told, true) {
-                eprintln!("{last}. The command waits. Ctrl-C ends the command, and not the order");
+                eprintln!("{last}. The command waits. Ctrl-C ends the command, and not the action");
             }
             wait::pause(if has_bar { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(Failure::failed(format!(
-            "the order was accepted, but after {minutes} min it has not taken effect: {last}. The order remains valid. To see the cause, run `palisade status`"
+            "the command was accepted, but after {minutes} min it has not taken effect: {last}. The command remains valid. To see the cause, run `palisade status`"
         )))
     }
 }

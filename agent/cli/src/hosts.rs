@@ -364,7 +364,7 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
     Err(match output.status.code() {
         Some(SSH_FAILED) if said.contains("HOST IDENTIFICATION HAS CHANGED") => {
             format!(
-                "the ssh host key of {host} has changed. If {host} is a new machine, or was installed anew, run `ssh-keygen -R {host}`, then `ssh {at}` once"
+                "the ssh host key of {host} has changed. If {host} is a new machine, or was reinstalled, run `ssh-keygen -R {host}`, then `ssh {at}` once"
             )
         }
         Some(SSH_FAILED) => {

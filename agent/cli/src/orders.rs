@@ -83,7 +83,7 @@ pub(crate) fn losses(socket: &Path, verb: Verb, body: &OrderBody) -> Vec<String>
 fn unknown_losses(error: &AgentError) -> Vec<String> {
     error
         .may_have_effect()
-        .then(|| format!("what this order takes away is unknown: {error}"))
+        .then(|| format!("what this command takes away is unknown: {error}"))
         .into_iter()
         .collect()
 }
@@ -291,7 +291,7 @@ mod tests {
     fn a_host_that_cannot_be_asked_does_not_mean_that_nothing_is_lost() {
         let losses =
             |status| unknown_losses(&AgentError::Refused { status, why: "b cannot be asked".to_owned() });
-        assert_eq!(losses(502), ["what this order takes away is unknown: b cannot be asked"]);
+        assert_eq!(losses(502), ["what this command takes away is unknown: b cannot be asked"]);
         assert_eq!(losses(404), [""; 0]);
     }
 

@@ -38,19 +38,19 @@ pub fn remarks(workload: &str, copy: &CopyStatus) -> Vec<String> {
     let cannot = copy.cannot_take_over.iter().map(|why| format!("{host} cannot take over {workload}: {why}"));
     let silent = (copy.takeover() == Takeover::Unknown).then(|| {
         format!(
-            "{host} has not reported the state of its copy of {workload}. See `palisade status` on {host}"
+            "{host} has not reported the state of its replica of {workload}. See `palisade status` on {host}"
         )
     });
     let restart = (!copy.restart_pending.is_empty()).then(|| {
         let reasons = copy.restart_pending.join(", ");
-        format!("restart pending on {host}: {reasons}. Run `palisade copy restart {workload}`")
+        format!("restart pending on {host}: {reasons}. Run `palisade replica restart {workload}`")
     });
     let errors = copy.server.iter().flat_map(|server| &server.file_errors);
     let errors =
         errors.map(|error| format!("the configuration of {workload} on {host} has an error: {error}"));
     let notes = copy.notes.iter().map(|note| format!("{workload} on {host}: {note}"));
     let aside = copy.kept_aside.iter().map(|folder| {
-        format!("writes that only the old copy on {host} had are in {folder} there. Remove this folder when you do not need them")
+        format!("writes that only the old replica on {host} had are in {folder} there. Remove this folder when you do not need them")
     });
     cannot.chain(silent).chain(restart).chain(errors).chain(notes).chain(aside).collect()
 }

@@ -50,7 +50,7 @@ impl fmt::Display for Fault {
             DrillKind::Host => write!(f, "the loss of host {about}"),
             DrillKind::Link => write!(f, "the loss of each link of {about}"),
             DrillKind::Workload => write!(f, "the crash of workload {about}"),
-            DrillKind::Site => write!(f, "a planned takeover from site {about}"),
+            DrillKind::Site => write!(f, "a switchover from site {about}"),
             DrillKind::SiteCut => write!(f, "the loss of the link to site {about}"),
         }
     }

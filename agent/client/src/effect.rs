@@ -297,9 +297,9 @@ impl<'a> Effect<'a> {
                     Some(one) if can_run(one, is_there) => {
                         Progress::Done(format!("workload {name} can run at site {site}"))
                     }
-                    Some(one) if is_copied_to(status, one, is_there) => Progress::Pending(format!(
-                        "the copy of {name} at site {site} does not have every write yet"
-                    )),
+                    Some(one) if is_copied_to(status, one, is_there) => {
+                        Progress::Pending(format!("the replica of {name} at site {site} is not in sync yet"))
+                    }
                     Some(_) | None => Progress::Stuck(format!(
                         "no host of site {site} can run workload {name}. To see the cause, run `palisade status`"
                     )),
@@ -337,7 +337,7 @@ fn fenced(status: &Status, name: &str, life: Option<&String>) -> Progress {
         .find(|alarm| alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name));
     match (status.host_named(name), failed) {
         (_, Some(alarm)) => Progress::Failed(alarm.what.to_owned()),
-        (Some(host), _) if host.is_out() => Progress::Done(format!("{name} is proven to run nothing")),
+        (Some(host), _) if host.is_out() => Progress::Done(format!("{name} is confirmed off")),
         (Some(host), _) if life.is_some() && host.incarnation.as_ref() != life => {
             Progress::Done(format!("{name} was off, and has started again"))
         }
@@ -411,7 +411,7 @@ fn away(status: &Status, site: &str) -> Progress {
             names(stuck)
         )),
         ([], stuck) => Progress::Stuck(format!(
-            "the order was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
+            "the command was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
             names(stuck)
         )),
         (moving, _) => Progress::Pending(format!("the other site does not run {} yet", names(moving))),

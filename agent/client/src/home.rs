@@ -44,7 +44,7 @@ impl Away<'_> {
             None => format!("{home} is not a member"),
             Some(host) if host.drained => format!("{home} is drained"),
             Some(_) if is_able => return None,
-            Some(_) if lacks_data => format!("the copy on {home} does not have all data yet"),
+            Some(_) if lacks_data => format!("the replica on {home} is not in sync yet"),
             Some(_) => format!("{home} cannot run it now. `palisade status` on {home} shows why"),
         })
     }

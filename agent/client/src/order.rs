@@ -64,7 +64,7 @@ impl Wanted {
         let named = is_name(&self.name);
         match self.verb.names() {
             Names::Nothing if !self.name.is_empty() => {
-                return Err("this order applies to all hosts: leave out the name".to_owned());
+                return Err("this command applies to all hosts: leave out the name".to_owned());
             }
             Names::Host | Names::Workload | Names::Plan | Names::Site | Names::Backup if !named => {
                 return Err(format!(
@@ -78,7 +78,7 @@ impl Wanted {
             || self.verb.task().is_some();
         if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
             return Err(
-                "`to` must be the name of a host, and is allowed only when a workload is moved, or in an order about a copy or a backup".to_owned()
+                "`to` must be the name of a host, and is allowed only when a workload is moved, or in a command about a replica or a backup".to_owned()
             );
         }
         if self.at.is_some() && ![Verb::PlanRun, Verb::PlanNext, Verb::PlanAgain].contains(&self.verb) {
@@ -92,10 +92,10 @@ impl Wanted {
         }
         match (self.verb.lasts, self.length_ms > 0) {
             (true, false) => {
-                return Err("this order needs a length of time (--for, or `length_ms` above 0)".to_owned());
+                return Err("this command needs a length of time (--for, or `length_ms` above 0)".to_owned());
             }
             (false, true) => {
-                return Err("this order does not accept a length of time (--for or `length_ms`)".to_owned());
+                return Err("this command does not accept a length of time (--for or `length_ms`)".to_owned());
             }
             (true, true) | (false, false) => {}
         }
@@ -150,7 +150,7 @@ impl Wanted {
                 return Err(Outcome::UnknownHost { name, known });
             }
             About::All(request) => request(given),
-            About::Jobs(_) => return Err(Outcome::refused("palisade-jobs has to carry out this order")),
+            About::Jobs(_) => return Err(Outcome::refused("palisade-jobs has to carry out this command")),
         })
     }
 }

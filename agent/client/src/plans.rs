@@ -71,7 +71,7 @@ fn warning(step: &Step) -> Option<String> {
     let kept = "The present data is renamed, and stays on the disk.";
     Some(match step {
         Step::PowerOff => {
-            "This stops all workloads, and shuts down all hosts. The page goes down with them.".to_owned()
+            "This stops all workloads, and shuts down all hosts. The web UI goes down with them.".to_owned()
         }
         Step::Restore(name) => {
             format!(

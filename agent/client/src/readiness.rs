@@ -68,7 +68,7 @@ impl Readiness {
             witness(status),
             armed(status),
             whole("journal", 10, status.journal.ok, || {
-                status.journal.error.clone().unwrap_or_else(|| "the journal cannot be written".to_owned())
+                status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
             }),
             whole("alarms", 5, status.alarms.is_empty(), || {
                 format!("active alarms: {}", status.alarms.len())

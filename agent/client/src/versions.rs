@@ -36,7 +36,7 @@ pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
     let keepers = hosts.iter().flat_map(|status| {
         outdated_keepers(status).into_iter().map(|outdated| {
             format!(
-                "The keeper of {} on {host} runs {}. Run `palisade copy restart-keepers` on {host}",
+                "The keeper of {} on {host} runs {}. Run `palisade replica restart-keepers` on {host}",
                 all_of(&outdated.workloads),
                 in_words(outdated.keeper.version.as_deref()),
                 host = status.host
@@ -88,8 +88,10 @@ fn obstacle(status: &Status, workload: &WorkloadStatus, role: &CopyRole) -> Opti
     match role {
         CopyRole::Primary | CopyRole::Standby => None,
         // A full copy takes hours, and would begin again.
-        CopyRole::Partial | CopyRole::Absent => Some(format!("the copy of {name} is not complete yet")),
-        CopyRole::Unknown | CopyRole::Other(_) => Some(format!("the state of the copy of {name} is unknown")),
+        CopyRole::Partial | CopyRole::Absent => Some(format!("the replica of {name} is not complete yet")),
+        CopyRole::Unknown | CopyRole::Other(_) => {
+            Some(format!("the state of the replica of {name} is unknown"))
+        }
     }
 }
 
@@ -127,7 +129,7 @@ mod tests {
             [
                 "The agents on c and d run a version before 0.4.0, and version 0.5.0 is installed on this host",
                 "The agent on b runs version 0.4.0, and version 0.5.0 is installed on this host",
-                "The keeper of mail and wiki on a runs a version before 0.4.0. Run `palisade copy restart-keepers` on a",
+                "The keeper of mail and wiki on a runs a version before 0.4.0. Run `palisade replica restart-keepers` on a",
             ]
         );
         assert_eq!(notes("0.4.0", &[&b]), [""; 0]);
@@ -142,8 +144,8 @@ mod tests {
         let cases: [(fn(&mut Status), _); 8] = [
             (|_| (), None),
             (|status| role(status, CopyRole::Primary), None),
-            (|status| role(status, CopyRole::Partial), Some("the copy of wiki is not complete yet")),
-            (|status| role(status, CopyRole::Unknown), Some("the state of the copy of wiki is unknown")),
+            (|status| role(status, CopyRole::Partial), Some("the replica of wiki is not complete yet")),
+            (|status| role(status, CopyRole::Unknown), Some("the state of the replica of wiki is unknown")),
             (|status| status.quorate = false, Some("this host has no quorum")),
             (|status| status.workloads[1].not_yet_on.push("b".into()), moves),
             (|status| status.workloads[1].waits_for.push("b".into()), moves),

@@ -41,7 +41,7 @@ pub const READY_FOR_BACKUPS: &str = "ready-for-backups";
 
 pub(crate) const TABLE: Table = Table::new(
     "[[backup]]",
-    "A backup, which `palisade-jobs` makes regularly, and proves by restoring it. Each backup needs either `workload` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
+    "A backup, which `palisade-jobs` makes regularly, and checks with a restore test. Each backup needs either `workload` or `cluster = true`, and one of the tools `restic`, `pgbackrest`, `virtnbdbackup` and `command`.",
     &[
         Setting::needed("name", "name", "\"shop\"").means("the backup's name in messages and commands"),
         Setting::new("workload", "workload", "needed without `cluster`", "\"shop\"")
@@ -405,8 +405,10 @@ impl Source<'_> {
         if let Some(written) = &raw.folder
             && let Some(path) = tool.paths().iter().find(|path| folder.starts_with(path))
         {
-            let what =
-                format!("the folder for proofs is inside of `{}`, which the backup saves", path.display());
+            let what = format!(
+                "the folder for restore tests is inside of `{}`, which the backup saves",
+                path.display()
+            );
             return Err(self.error(written.span(), what, "write a folder apart from the live data"));
         }
         Ok(Some(Prove {

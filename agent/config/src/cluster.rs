@@ -55,7 +55,7 @@ pub(crate) const TABLE: Table = Table::new(
                 "write `true` if two hosts are connected by a cable without a switch. `palisade confirm` then also works while the link is down",
             ),
             Setting::new("preferred_site", "site", "none", "\"north\"")
-                .means("the site that goes on if only the link between the two sites breaks, unless only the other site has all data of a workload"),
+                .means("the site that goes on if only the link between the two sites breaks, unless only the other site has an in-sync replica of a workload"),
             Setting::new("power_down_within", "time", "2min", "\"5min\"").means(
                 "how long the workloads may take to stop when a UPS runs out. The rest is then killed, and the host shuts down. Make it shorter than the battery lasts from `upsmon`'s order on",
             ),

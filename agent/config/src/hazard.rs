@@ -138,7 +138,7 @@ impl Source<'_> {
             let read = parts.iter().filter_map(|part| part.read(self).ok());
             let (_, second) = read.filter(|(kind, _)| kind.copies_data()).nth(1)?;
             let what =
-                format!("workload `{}` has more than one part that copies data", workload.name.get_ref());
+                format!("workload `{}` has more than one part that replicates data", workload.name.get_ref());
             let help = "make a workload of each of these parts. For several disks, write one DRBD resource with a `volume` for each disk";
             Some(Hazard {
                 error: self.error(second.span, what, help),

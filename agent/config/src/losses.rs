@@ -14,7 +14,7 @@ impl Cluster {
         let mut losses = Vec::new();
         if (self.fencing.mode, new.fencing.mode) == (FencingMode::Enforce, FencingMode::Shadow) {
             losses.push(
-                "shadow mode begins: lost hosts are not fenced, and their workloads stay stopped. To end shadow mode, run `palisade enforce --reason TEXT`"
+                "shadow mode begins: lost hosts are not fenced, and their workloads stay stopped. To end shadow mode, run `palisade enforce`"
                     .to_owned(),
             );
         }

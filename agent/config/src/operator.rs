@@ -16,7 +16,7 @@ const PREFIX: &[u8] = b"\0\0\0\x0bssh-ed25519\0\0\0\x20";
 
 pub(crate) const TABLE: Table = Table::new(
     "[[operator]]",
-    "A person who can sign orders and confirmations.",
+    "A person who can sign commands and confirmations.",
     &[
         Setting::needed("name", "name", "\"anna\"").means("the operator's name in the audit log"),
         Setting::needed("key", "line of a .pub file", "\"ssh-ed25519 AAAA... anna@desk\"")
@@ -56,7 +56,7 @@ impl Source<'_> {
             return Err(self.error(
                 one.span(),
                 what,
-                "remove some operators: an operator is a person who can sign orders and confirmations",
+                "remove some operators: an operator is a person who can sign commands and confirmations",
             ));
         }
         let (mut names, mut keys) = (Occurrences::new(), Occurrences::new());

@@ -159,10 +159,10 @@ orders! {
     Confirm {
         name: "confirm",
         path: "/v1/confirm",
-        words: "confirm that {} is dead",
+        words: "confirm that {} is off",
         reach: Reach::Root,
         warning: Some(
-            "You state that host `{}` is dead: you have seen that it has no power, and it cannot get any.\n\
+            "You state that host `{}` is off: you have seen that it has no power, and it cannot get any.\n\
              Its workloads then start elsewhere, without any other check. If the host still runs, this destroys data.",
         ),
         ..plain(About::Host(|host, Given { reason, by, .. }| {
@@ -247,7 +247,7 @@ orders! {
     AcceptLoss {
         name: "workload-accept-loss",
         path: "/v1/workload/accept-loss",
-        words: "start {} with a copy that may lack acknowledged writes",
+        words: "start {} with a replica that may lack acknowledged writes",
         reach: Reach::Root,
         ..plain(About::Workload(|workload, Given { reason, by, .. }| {
             Request::AcceptLoss { workload, loss: 0, reason, by }
@@ -257,7 +257,7 @@ orders! {
     RebuildCopy {
         name: "copy-rebuild",
         path: "/v1/copy/rebuild",
-        words: "copy all data of {} again",
+        words: "rebuild a replica of {}",
         reach: Reach::Root,
         ..plain(About::Workload(|workload, Given { to, reason, by, .. }| {
             Request::RebuildCopy { workload, on: to, reason, by }
@@ -402,7 +402,7 @@ orders! {
     ReleaseCopy {
         name: "copy-release",
         path: "/v1/copy/release",
-        words: "do not wait for the copy of {}",
+        words: "do not wait for the replica of {}",
         reach: Reach::Root,
         ..plain(About::Workload(|workload, given| CopyTask::Release.request(workload, given)))
     }
@@ -435,7 +435,7 @@ orders! {
     DrillSite {
         name: "drill-site",
         path: "/v1/drill/site",
-        words: "drill a planned takeover from site {}",
+        words: "drill a switchover from site {}",
         warning: Some("This drill moves the workloads of site `{}` to the other site, and back."),
         ..plain(About::Jobs(Names::Site))
     }
@@ -475,7 +475,7 @@ orders! {
     Prove {
         name: "backup-prove",
         path: "/v1/backup/prove",
-        words: "prove the backup {}",
+        words: "test the restore of the backup {}",
         reach: Reach::Page,
         ..plain(About::Jobs(Names::Backup))
     }

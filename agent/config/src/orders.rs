@@ -11,9 +11,9 @@ use crate::source::{Source, Text};
 
 pub(crate) const TABLE: Table = Table::new(
     "[orders]",
-    "With this table, the agents accept signed orders from the broker of [telemetry].",
-    &[Setting::new("two_operators", "list of orders", "none", "[\"fence\"]")
-        .means("orders that two operators must sign")],
+    "With this table, the agents accept signed commands from the broker of [telemetry].",
+    &[Setting::new("two_operators", "list of commands", "none", "[\"fence\"]")
+        .means("commands that two operators must sign")],
 );
 
 /// That signed orders are accepted, and how.
@@ -53,7 +53,7 @@ impl Source<'_> {
             return Err(self.error(raw.span(), what, "add an [[operator]], or remove [orders]"));
         }
         let (two, known) = (raw.get_ref().two_operators.iter(), Verb::within(crate::order::Reach::Page));
-        let two_operators = two.map(|name| self.choice(name, "order", &known)).collect::<Result<_, _>>()?;
+        let two_operators = two.map(|name| self.choice(name, "command", &known)).collect::<Result<_, _>>()?;
         if let (Some(first), [only]) = (raw.get_ref().two_operators.first(), operators) {
             let what = format!("`two_operators` needs two operators, but `{}` is the only one", only.name);
             return Err(self.error(

@@ -189,7 +189,7 @@ impl Cluster {
             workload.hosts.iter().any(|one| workload.hosts.iter().any(|other| self.are_apart(*one, *other)));
         (lags && is_spread && (1..=bound).contains(&workload.max_loss.0)).then(|| {
             format!(
-                "`max_loss` counts until the hosts of a lost site are proven dead, which takes their watchdogs {} s. Make it longer than that",
+                "`max_loss` counts until the hosts of a lost site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
                 bound.div_ceil(1000)
             )
         })
@@ -388,7 +388,7 @@ parts = [
             (witness, "", "needs a witness"),
             ("preferred_site = \"north\"", "preferred_site = \"nroth\"", "`nroth`"),
             ("24\", site = \"south\"", "24\", site = \"west\"", "`west`"),
-            ("\"15/main\" }", "\"15/main\", site = \"north\" }", "must be copied to each of its hosts"),
+            ("\"15/main\" }", "\"15/main\", site = \"north\" }", "must be replicated to each of its hosts"),
             ("  { postgres = \"15/main\" },\n", "", "no part `postgres`"),
             ("replication =", "other_site = \"auto\"\nreplication =", "set `max_loss`"),
             ("\"async\"", "\"lazy\"", "sync"),

@@ -23,7 +23,7 @@ pub(crate) const TABLE: Table = Table::new(
         Setting::new("reboot", "if_needed, always or never", "if_needed", "\"always\"")
             .means("whether an updated host reboots"),
         Setting::new("timeout", "time", "1h", "\"3h\"")
-            .means("how long the updates, the `check`, and the copies of data may take, each"),
+            .means("how long the updates, the `check`, and the replication may take, each"),
         Setting::new("boot_timeout", "time", "30min", "\"1h\"")
             .means("how long a host may take to be a member again"),
     ],

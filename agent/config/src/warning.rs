@@ -192,7 +192,7 @@ fn copied_too_seldom(workload: &Workload) -> Option<String> {
         .filter_map(|part| if let PartKind::OwnCopy(copy) = &part.kind { copy.every } else { None });
     let every = intervals.max().filter(|every| (1..=every.0).contains(&max_loss.0))?;
     Some(format!(
-        "the data of workload `{name}` is copied only every {}, but `max_loss` is {max_loss}. No host takes over with a copy that is older than `max_loss`. Make `max_loss` longer than `every` and the time of one copy together",
+        "the data of workload `{name}` is replicated only every {}, but `max_loss` is {max_loss}. No host takes over with a replica that is older than `max_loss`. Make `max_loss` longer than `every` and the time of one transfer together",
         interval(every)
     ))
 }

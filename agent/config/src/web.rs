@@ -21,7 +21,7 @@ pub struct Web {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "the settings of the page")]
+#[serde(deny_unknown_fields, expecting = "the settings of the web UI")]
 struct RawWeb {
     listen: Text,
     telemetry: Option<RawTelemetry>,

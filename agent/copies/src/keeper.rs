@@ -99,7 +99,9 @@ fn obey(
 /// Stops the data program for good. A primary goes on, because only the agent may stop a workload.
 fn end(store: &mut dyn Store) -> Result<(), String> {
     if store.accepts_writes()? {
-        return Err("the configuration no longer has this copy, but its data still accepts writes".to_owned());
+        return Err(
+            "the configuration no longer has this replica, but its data still accepts writes".to_owned()
+        );
     }
     store.demote()
 }

@@ -126,7 +126,7 @@ fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
                 .map(|()| ExitCode::SUCCESS)
                 .map_err(|error| error.to_string());
         }
-        eprintln!("the program that keeps the copy has ended and starts again: {ended}");
+        eprintln!("the keeper of the replica has ended and starts again: {ended}");
         pause(RESTART);
     }
 }
@@ -164,7 +164,7 @@ fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, String> {
         "postgres" => Ok(Box::new(postgres::Postgres::find(name)?)),
         "copy" => Ok(Box::new(own::ScriptedCopy::find(name)?)),
         "drbd" => Ok(Box::new(drbd::Drbd::new(name))),
-        _ => Err(format!("{kind} is not a kind of data that Palisade copies")),
+        _ => Err(format!("{kind} is not a kind of data that Palisade replicates")),
     }
 }
 

@@ -63,7 +63,7 @@ impl Agent {
 /// Makes a socket that only root can open.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
-        return Err(format!("{}: another program already keeps this copy", path.display()));
+        return Err(format!("{}: another program already keeps this replica", path.display()));
     }
     drop(NoData.remove(path));
     let bind = || -> std::io::Result<UnixListener> {

@@ -149,7 +149,7 @@ impl ScriptedCopy {
             return Ok(());
         }
         let settings = self.settings()?;
-        let there = settings.hosts.get(&primary).ok_or_else(|| format!("host {primary} has no copy"))?;
+        let there = settings.hosts.get(&primary).ok_or_else(|| format!("host {primary} has no replica"))?;
         let mut environment = self.environment();
         environment.insert("PALISADE_PRIMARY", there.name.clone());
         environment.insert("PALISADE_PRIMARY_ADDRESS", there.address.to_string());
@@ -322,7 +322,7 @@ impl Store for ScriptedCopy {
             CopyOrder::WaitFor { hosts, order } if hosts.is_empty() => agent.report(CopyReport::Waits(order)),
             CopyOrder::WaitFor { .. } => {
                 return Err(format!(
-                    "the data in {} does not wait for its copies. To accept the loss, use `palisade workload start` with --accept-loss",
+                    "the data in {} does not wait for its replicas. To accept the loss, use `palisade workload start` with --accept-loss",
                     self.programs.folder
                 ));
             }

@@ -178,8 +178,8 @@ impl Postgres {
         });
         (self.remaking, self.source) = (Some(done), None);
         self.session = None;
-        self.details.does = format!("is made anew from {}", self.name(host));
-        self.details.cannot_take_over = Some("the copy is being made anew".to_owned());
+        self.details.does = format!("is being rebuilt from {}", self.name(host));
+        self.details.cannot_take_over = Some("the replica is being rebuilt".to_owned());
         (self.details.takeover_ms, self.details.replay_behind_bytes) = (None, None);
         Ok(())
     }
@@ -205,7 +205,7 @@ impl Postgres {
             }
             Err(why) => {
                 self.standby.retry_later();
-                let why = format!("the copy could not be made anew: {why}");
+                let why = format!("the replica could not be rebuilt: {why}");
                 self.problems.set(Problem::NewCopy, Some(why.clone()));
                 Err(why)
             }
@@ -423,7 +423,7 @@ impl Store for Postgres {
             CopyOrder::Open => {}
             CopyOrder::Rebuild => {
                 self.removes_old = true;
-                "stops, so that the copy can be made anew".clone_into(&mut self.details.does);
+                "stops, so that the replica can be rebuilt".clone_into(&mut self.details.does);
                 self.server.stop()?;
                 self.cannot_follow(agent);
             }
@@ -436,9 +436,9 @@ impl Store for Postgres {
         self.removes_old = false;
         let settings = self.settings()?.clone();
         let waits_for =
-            self.waits_for.clone().ok_or("the agent has not said which copies must have each write")?;
+            self.waits_for.clone().ok_or("the agent has not said which replicas must have each write")?;
         if self.remaking.is_some() {
-            return Err("the copy is being made anew".to_owned());
+            return Err("the replica is being rebuilt".to_owned());
         }
         let mut primary = self.make_primary(&settings, &waits_for, agent)?;
         self.accepts_loss = false;

@@ -140,7 +140,7 @@ impl Upgrade {
         let (Self { workload, new, .. }, Some(record)) = (self, self.known()?) else { return Ok(()) };
         if record.is_reserved {
             return Err(format!(
-                "PostgreSQL {new} may be in use, so it stays. To return to the previous version, run `palisade copy upgrade back {workload}`"
+                "PostgreSQL {new} may be in use, so it stays. To return to the previous version, run `palisade replica upgrade back {workload}`"
             ));
         }
         let own = record.new_cluster()?;

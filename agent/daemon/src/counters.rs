@@ -307,14 +307,14 @@ impl Counters {
             &mut text,
             "palisade_orders_refused_total",
             "counter",
-            "Signed orders that were rejected, by reason",
+            "Signed commands that were rejected, by reason",
         );
         for (why, name) in OrderRefused::ALL {
             let count = self.refused_orders(why);
             let _ = writeln!(text, "palisade_orders_refused_total{{reason=\"{name}\"}} {count}");
         }
         let rising: [(&str, &str, &Counter); 16] = [
-            ("palisade_orders_taken_total", "Signed orders that were accepted", &self.orders_taken),
+            ("palisade_orders_taken_total", "Signed commands that were accepted", &self.orders_taken),
             (
                 "palisade_host_requests_total",
                 "Requests of other hosts over TCP that were answered",

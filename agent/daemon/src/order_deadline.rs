@@ -16,7 +16,7 @@ pub(crate) fn in_time(given: Time, now: Time) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the order waited for {waited}, and its sender has stopped waiting for the answer, so nothing was done. Give the order again"
+        "the command waited for {waited}, and its sender has stopped waiting for the answer, so nothing was done. Give the command again"
     ))
 }
 
@@ -28,6 +28,6 @@ mod tests {
     fn an_order_that_nobody_waits_for_any_more_is_too_late() {
         assert_eq!(in_time(Time(1_000), Time(5_999)), Ok(()));
         let late = in_time(Time(1_000), Time(6_000)).unwrap_err();
-        assert!(late.starts_with("the order waited for 5 s, and its sender"), "{late}");
+        assert!(late.starts_with("the command waited for 5 s, and its sender"), "{late}");
     }
 }

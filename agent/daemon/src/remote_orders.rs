@@ -73,7 +73,7 @@ impl Orders {
                     // SAFE-7: nothing goes on the record that nobody signed, not even as what was asked.
                     let words = written.filter(|_| by.is_some()).map(|written| written.words());
                     let order =
-                        words.unwrap_or_else(|| "an order without an operator's signature".to_owned());
+                        words.unwrap_or_else(|| "a command without an operator's signature".to_owned());
                     let by = by.unwrap_or_else(|| "unknown".to_owned());
                     (OrderReport { wanted: Err(String::new()), by, order, text }, nonce, Some(refusal))
                 }
@@ -82,7 +82,7 @@ impl Orders {
                 self.counters.order_refused(refusal.kind());
                 let Some(untold) = refusals.next(Instant::now()) else { continue };
                 let more = if untold > 0 {
-                    format!(" ({untold} earlier orders were rejected too)")
+                    format!(" ({untold} earlier commands were rejected too)")
                 } else {
                     String::new()
                 };
@@ -108,13 +108,13 @@ impl Orders {
             if sound {
                 self.counters.order_refused(OrderRefused::Busy);
             }
-            return Err("the agent is busy or stopping. Make a new order and send it".to_owned());
+            return Err("the agent is busy or stopping. Make a new command and send it".to_owned());
         }
         let outcome = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) | Err(_) => {
                 return Err(
-                    "the agent did not answer in time. Its journal shows whether the order was carried out"
+                    "the agent did not answer in time. Its audit log shows whether the command was carried out"
                         .to_owned(),
                 );
             }

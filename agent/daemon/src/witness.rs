@@ -63,7 +63,7 @@ impl Transport {
             return Some((AlarmCode::WitnessBrokerFailed, what));
         }
         if self.drops_left.load(Relaxed) {
-            let what = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a takeover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
+            let what = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a failover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
             return Some((AlarmCode::WitnessBrokerFailed, what.to_owned()));
         }
         let measured_ms = self.round_trip().map_or(0, |trip| trip.as_millis());

@@ -115,7 +115,7 @@ impl Custody {
     fn distrust(&self, folder: &Path) -> String {
         let (path, name) = (folder.join(crate::state::FILE), &self.guest.workload);
         format!(
-            "{} has no valid seal, so somebody outside of the cluster may have changed it. Read its definition with `jq -r .definition`. If that is right, run `palisade workload stop {name} --reason TEXT` and `palisade guest define {name} --trust`",
+            "{} has no valid seal, so somebody outside of the cluster may have changed it. Read its definition with `jq -r .definition`. If that is right, run `palisade workload stop {name}` and `palisade guest define {name} --trust`",
             path.display()
         )
     }
@@ -159,7 +159,7 @@ impl Custody {
             let device = self.host.replaced_device(guest, &state.identities).filter(|_| self.travels())?;
             let (device, name) = (device.display(), &self.guest.workload);
             return Some(format!(
-                "{device} is another disk than when the guest last ran. If you have replaced it, run `palisade workload stop {name} --reason TEXT` and `palisade guest define {name}`"
+                "{device} is another disk than when the guest last ran. If you have replaced it, run `palisade workload stop {name}` and `palisade guest define {name}`"
             ));
         }
         if restored.is_some_and(|on| on.has_devices) {

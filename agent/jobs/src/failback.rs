@@ -54,7 +54,7 @@ impl Job for Failback {
             }
             if let Some(name) = watch.due(&cluster, &status, ms(begun.elapsed()), time::local(time::now_ms()))
             {
-                run.step(&format!("{name} moves home"));
+                run.step(&format!("{name} fails back"));
                 let mut command = crate::palisade()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
                 let moved = run.within(ON_DEMAND, &mut command, b"")?.0.succeeded();

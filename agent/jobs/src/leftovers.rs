@@ -86,7 +86,7 @@ impl Leftover {
             }
             Self::Stopped(name) => {
                 return Ok(Some(format!(
-                    "a restore was interrupted after it had stopped workload {name}. If the workload is still stopped, run `palisade restore` again, or `palisade workload start {name} --reason TEXT`"
+                    "a restore was interrupted after it had stopped workload {name}. If the workload is still stopped, run `palisade restore` again, or `palisade workload start {name}`"
                 )));
             }
         }

@@ -39,11 +39,7 @@ impl Job for OldSecrets {
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
         let cluster = crate::configuration()?;
         let kinds = [
-            (
-                true,
-                cluster.reminders.keys,
-                "To change the keys, run `palisade plan run rotate-keys --reason TEXT`",
-            ),
+            (true, cluster.reminders.keys, "To change the keys, run `palisade plan run rotate-keys`"),
             (
                 false,
                 cluster.reminders.passwords,

@@ -104,7 +104,7 @@ fn fault(order: &JobsOrder) -> Option<Fault> {
 
 #[expect(
     clippy::wildcard_enum_match_arm,
-    reason = "the agent passes on only the orders that are for this program"
+    reason = "the agent passes on only the commands that are for this program"
 )]
 fn carry_out(
     order: &JobsOrder,
@@ -132,7 +132,7 @@ fn carry_out(
         Verb::PlanAgain => answer(Answer::Again),
         Verb::PlanUndo => answer(Answer::Undo),
         Verb::PlanStop => answer(Answer::Stop),
-        _ => Err(format!("palisade-jobs does not know the order `{}`", verb.name)),
+        _ => Err(format!("palisade-jobs does not know the command `{}`", verb.name)),
     }
 }
 

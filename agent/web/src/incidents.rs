@@ -52,7 +52,7 @@ pub(crate) struct Milestone {
 pub(crate) enum Phase {
     Lost,
     Noticed,
-    #[serde(rename = "Proven dead")]
+    #[serde(rename = "Confirmed off")]
     Off,
     Isolated,
     #[serde(rename = "Workloads back")]

@@ -57,7 +57,7 @@ pub const USER: &str = "palisade-web";
 pub const CHECK: &str = "--check";
 /// Its exit status if only the login to the broker has failed.
 pub const NO_BROKER: u8 = 3;
-const NOT_SET_UP: &str = "the page is not set up. Run `palisade web`";
+const NOT_SET_UP: &str = "the web UI is not set up. Run `palisade web`";
 
 /// The data that all requests share. No lock is held while another one is taken, or while a task waits.
 struct App {
@@ -107,7 +107,7 @@ fn time_of_digits(digits: &str) -> Option<std::time::SystemTime> {
 pub fn main() -> ExitCode {
     let options: Vec<_> = std::env::args_os().skip(1).collect();
     if !options.is_empty() && options != [CHECK] {
-        eprintln!("palisade-web: the only option is {CHECK}. To set the page up, run `palisade web`");
+        eprintln!("palisade-web: the only option is {CHECK}. To set the web UI up, run `palisade web`");
         return ExitCode::from(2);
     }
     tracing_subscriber::fmt().without_time().with_target(false).with_writer(std::io::stderr).init();

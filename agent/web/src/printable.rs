@@ -20,7 +20,7 @@ pub fn drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
 /// A plan with its commands.
 #[must_use]
 pub fn plan(cluster: &str, text: &PlanText, made: &str) -> String {
-    let now = html! { p { "While the cluster works, this command does all steps: " code { "palisade plan run " (text.name) " --reason TEXT" } } };
+    let now = html! { p { "While the cluster works, this command does all steps: " code { "palisade plan run " (text.name) } } };
     document(&format!("Plan {} of {cluster}", text.name), made, &plan::steps(text, cluster, None, &now))
 }
 

@@ -312,21 +312,21 @@ fn word_in_words(word: &Word) -> String {
         }
         (None, false) => "The statement is NOT signed, so root on the audit log's host may have forged it".to_owned(),
     };
-    format!("  record {n}: an operator stated that host {host} is dead (checked: {checked}). {whose}\n")
+    format!("  record {n}: an operator stated that host {host} is off (checked: {checked}). {whose}\n")
 }
 
 fn in_words(finding: &cross::Finding) -> String {
     match finding {
         cross::Finding::Agree { teller, prover, victim, proof } => format!(
-            "hosts {teller} and {prover} agree that host {victim} is dead. The certificate of {prover} has the proof ({proof}), and {teller} recorded \
+            "hosts {teller} and {prover} agree that host {victim} is off. The certificate of {prover} has the proof ({proof}), and {teller} recorded \
              that {prover} had a proof\n"
         ),
         cross::Finding::Contradict { teller, prover, victim } => format!(
-            "hosts {teller} and {prover} CONTRADICT each other. {teller} recorded that {prover} had proof that host {victim} is dead, but the \
-             certificate of {prover} has no such proof from that time. One of the two journals was changed\n"
+            "hosts {teller} and {prover} CONTRADICT each other. {teller} recorded that {prover} had proof that host {victim} is off, but the \
+             certificate of {prover} has no such proof from that time. One of the two audit logs was changed\n"
         ),
         cross::Finding::Unheard { teller, prover, victim } => format!(
-            "host {teller} recorded that host {prover} has proof that host {victim} is dead. To see the proof, run `palisade audit export {victim}` \
+            "host {teller} recorded that host {prover} has proof that host {victim} is off. To see the proof, run `palisade audit export {victim}` \
              on {prover}\n"
         ),
     }
@@ -386,7 +386,7 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
     scanned.map_err(|error| Failure::usage(format!("{}: {error}", dir.display())))?;
     let words = certificate::words(&stated, operators).map_err(|(at, why)| {
         let n = stated.get(at).map_or(0, |entry| entry.n);
-        Failure::failed(format!("journal record {n}: the operator's signature is not valid: {why}"))
+        Failure::failed(format!("audit log record {n}: the operator's signature is not valid: {why}"))
     })?;
     words.iter().for_each(|word| text.push_str(&word_in_words(word)));
     Ok(text)

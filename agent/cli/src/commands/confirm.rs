@@ -65,7 +65,7 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
     let (checked, reason) = (words(checked), words(reason));
     if checked.is_empty() || reason.is_empty() {
         return Err(Failure::usage(
-            "--checked and --reason must not be empty, because they become part of your statement that the host is dead",
+            "--checked and --reason must not be empty, because they become part of your statement that the host is off",
         ));
     }
     let status = socket::status(socket)?;

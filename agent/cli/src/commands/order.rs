@@ -73,7 +73,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct MakeOptions {
-    #[arg(help = format!("The order: {}", known()))]
+    #[arg(help = format!("The command: {}", known()))]
     order: String,
     /// The host or workload to apply it to. Leave it out for disarm and arm.
     about: Option<String>,
@@ -121,7 +121,7 @@ fn make(options: &MakeOptions) -> Ended {
     let counts = Duration::from_secs(milliseconds(counts)?.div_ceil(1000));
     if counts > COUNTS_MAX {
         let most = COUNTS_MAX.as_secs() / 60;
-        return Err(Failure::usage(format!("an order cannot be valid for longer than {most} min")));
+        return Err(Failure::usage(format!("a command cannot be valid for longer than {most} min")));
     }
     let about = about.clone().unwrap_or_default();
     let wanted = Wanted {
@@ -181,7 +181,7 @@ fn sign(file: &Path, key: &Path) -> Ended {
     let signature = signature::sign(key, PURPOSE, text)?;
     if signatures.iter().any(|other| other.trim() == signature.trim()) {
         return Err(Failure::failed(
-            "this key has already signed the order. Use the key of another operator",
+            "this key has already signed the command. Use the key of another operator",
         ));
     }
     let failed = |error| Failure::failed(format!("{}: {error}", file.display()));
@@ -196,13 +196,13 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     if cluster.name != written.cluster {
         let (says, here) = (&written.cluster, &cluster.name);
         return Err(Failure::usage(format!(
-            "the order is for cluster `{says}`, but {} is the configuration of cluster `{here}`. Use the right configuration with --config",
+            "the command is for cluster `{says}`, but {} is the configuration of cluster `{here}`. Use the right configuration with --config",
             config.display()
         )));
     }
     let Some(telemetry) = &cluster.telemetry else {
         return Err(Failure::usage(format!(
-            "{} has no [telemetry] broker, but signed orders are sent through that broker. Add `broker` to [telemetry]",
+            "{} has no [telemetry] broker, but signed commands are sent through that broker. Add `broker` to [telemetry]",
             config.display()
         )));
     };
@@ -251,11 +251,11 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         }
         Some(OrderAnswer { message, .. }) => {
             let twice = if sent.get() > 1 {
-                ". The order was sent more than once, and an earlier copy may have been accepted. Check this with `palisade why` on that host"
+                ". The command was sent more than once, and an earlier copy may have been accepted. Check this with `palisade why` on that host"
             } else {
                 ""
             };
-            Err(Failure::failed(format!("{} rejected the order: {message}{twice}", written.to)))
+            Err(Failure::failed(format!("{} rejected the command: {message}{twice}", written.to)))
         }
         None => Err(Failure::failed(silence(&written, sent.get() > 0, session.trouble(), wait))),
     }
@@ -267,17 +267,17 @@ fn silence(written: &Written, sent: bool, trouble: Option<String>, wait: Duratio
     match (sent, trouble) {
         (true, None) => format!(
             "{to} has not answered within {} s. It may be down or not connected to the broker, or its cluster.toml may have no [orders]. \
-             Before you make a new order, check with `palisade why` on {to} that this one was not carried out",
+             Before you make a new command, check with `palisade why` on {to} that this one was not carried out",
             wait.as_secs()
         ),
         (true, Some(trouble)) => {
             format!(
-                "the order was sent, then the connection to the MQTT broker failed: {trouble}. {to} may have received the order. Check this with `palisade why` on {to}"
+                "the command was sent, then the connection to the MQTT broker failed: {trouble}. {to} may have received the command. Check this with `palisade why` on {to}"
             )
         }
         (false, trouble) => {
             format!(
-                "the order was not sent: {}",
+                "the command was not sent: {}",
                 trouble.unwrap_or_else(|| "the MQTT broker is unreachable".to_owned())
             )
         }
@@ -289,7 +289,7 @@ fn read(file: &Path) -> Result<(String, Written), Failure> {
     let message = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let (text, _) = split(&message);
     let written = Written::parse(text).map_err(|line| {
-        failed(format!("not a valid order: line {line} is wrong. Make one with `palisade order make`"))
+        failed(format!("not a valid command: line {line} is wrong. Make one with `palisade order make`"))
     })?;
     Ok((message, written))
 }
@@ -302,7 +302,7 @@ fn known() -> String {
 fn verb(name: &str) -> Result<Verb, Failure> {
     let found = Verb::within(Reach::Broker).into_iter().find(|(known, _)| *known == name);
     found.map(|(_, verb)| verb).ok_or_else(|| {
-        Failure::usage(format!("`{name}` cannot be sent as a signed order. Valid orders: {}", known()))
+        Failure::usage(format!("`{name}` cannot be sent as a signed command. Valid commands: {}", known()))
     })
 }
 
@@ -392,7 +392,7 @@ mod tests {
         assert!(again.message.contains("Choose another file name"), "never over another: {}", again.message);
         sign(&file, &dir.path().join("bert")).unwrap();
         let twice = sign(&file, &dir.path().join("bert")).unwrap_err();
-        assert!(twice.message.contains("has already signed the order"), "{}", twice.message);
+        assert!(twice.message.contains("has already signed the command"), "{}", twice.message);
         let (message, same) = read(&file).unwrap();
         assert!(same == written && split(&message).1.len() == 2);
     }
@@ -401,7 +401,7 @@ mod tests {
     fn what_makes_no_order_is_a_mistake_of_usage() {
         let dir = TempDir::new();
         for (order, about, length, says) in [
-            ("confirm", Some("h1"), None, "cannot be sent as a signed order"),
+            ("confirm", Some("h1"), None, "cannot be sent as a signed command"),
             ("fence", None, None, "the name of the host, site, workload, backup or plan must be"),
             ("fence", Some("h1"), Some("1h"), "does not accept a length of time"),
             ("disarm", None, None, "needs a length of time"),
@@ -480,7 +480,7 @@ mod tests {
         let broker = "[telemetry]\nbroker = \"mqtt://127.0.0.1:1\"\n";
         fs::write(&config, keys::configuration(&[("anna", &key)]) + broker).unwrap();
         let failure = send(&file, &config, wait).unwrap_err();
-        assert!(failure.message.starts_with("the order was not sent: "), "{}", failure.message);
+        assert!(failure.message.starts_with("the command was not sent: "), "{}", failure.message);
         fs::write(&file, "fence h1, please").unwrap();
         let failure = send(&file, &config, wait).unwrap_err();
         assert!(failure.message.contains("line 1 is wrong"), "{}", failure.message);

@@ -376,7 +376,7 @@ mod tests {
                 { "name": "a", "id": 0, "state": "member", "incarnation": null, "heard_ms": 0, "health": "healthy" },
                 { "name": "b", "id": 1, "state": "suspect", "incarnation": null, "heard_ms": 360_000, "health": null,
                   "last_ran": ["db"], "next_fence_ms": 21_000,
-                  "unproven": "Once you are sure that b is off, run `palisade confirm b --reason TEXT --checked TEXT`" },
+                  "unproven": "Once you are sure that b is off, run `palisade confirm b --checked TEXT`" },
                 { "name": "c", "id": 2, "state": "member", "incarnation": null, "heard_ms": 90, "health": "degraded" },
                 { "name": "d", "id": 3, "state": "member", "incarnation": null, "heard_ms": 90, "health": "healthy",
                   "needs_attention": true, "drained": true, "drained_for_ms": 180_000_000 },
@@ -409,18 +409,18 @@ DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
   b is lost, and db may still be running there. No other host starts db before it is confirmed off
   The next attempt to fence b follows in 21.0 s. When b is off, these workloads can start: db on a or c
-  Once you are sure that b is off, run `palisade confirm b --reason TEXT --checked TEXT`
+  Once you are sure that b is off, run `palisade confirm b --checked TEXT`
 web is down
   web starts on c
 vm is down
   workload vm runs nowhere: no host that may run it can
-ALARM: the journal cannot be written, so this host cannot fence others: no space
+ALARM: the audit log cannot be written, so this host cannot fence others: no space
 ALARM: this host takes over no workloads: watchdog: /dev/watchdog0 is missing
 ALARM: the witness does not answer: check the witness, its broker and the network
 ALARM: wiki did not answer its last check: the tcp check failed: no answer
 ALARM: c and d report problems: run `palisade status` on these hosts
 PLANNED: d is drained (for 2 days, since 2026-11-27 UTC) [host_drained]
-PLANNED: log is stopped. To start it, run `palisade workload start log --reason TEXT`
+PLANNED: log is stopped. To start it, run `palisade workload start log`
 
 cluster `edge-a`, seen by host `a` (0123456789abcdef)
 quorate, member; coordinator a

@@ -106,7 +106,7 @@ fn set_up(options: &Options) -> Ended {
     let is_started = start_with(&folder, &new, options.broker.is_some())?;
     if tokens.tokens.is_empty() {
         token::make(&folder, FIRST, Role::View, token::VALID)?;
-        print("For a token that may also give orders, run `palisade web token NAME --role operate`\n");
+        print("For a token that may also give commands, run `palisade web token NAME --role operate`\n");
     }
     let hosts = if web.listen.ip().is_unspecified() { names } else { vec![web.listen.ip().to_string()] };
     for host in hosts {

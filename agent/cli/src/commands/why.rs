@@ -536,7 +536,7 @@ mod tests {
         let listed = overview(&records, &Names::default(), false).unwrap();
         assert!(
             listed.contains(
-                "  b was NOT fenced: no fence order has been sent yet; unreachable for 1.02 s, decided by a"
+                "  b was NOT fenced: no fence command has been sent yet; unreachable for 1.02 s, decided by a"
             ),
             "{listed}"
         );

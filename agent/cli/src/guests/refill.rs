@@ -154,7 +154,7 @@ impl<'a> Refill<'a> {
                 Progress { done: total.saturating_sub(behind), total, has_ended },
             );
             if has_ended {
-                print(&format!("{name} has all data of {guest}\n"));
+                print(&format!("{name} has an in-sync replica of {guest}\n"));
                 return Ok(());
             }
             if behind < least {

@@ -99,7 +99,7 @@ fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
         ["first", "second"].map(|repository| listed(&host, repository, "")),
         ["proven own shrunk shrunk"; 2]
     );
-    has(&host.refused("backup prove shop"), "the backup is not proven: the backup of 20");
+    has(&host.refused("backup prove shop"), "the backup has not passed its restore test: the backup of 20");
     let said = host.palisade("restore shop --as /run/good --yes");
     has(&said, "This backup has not passed a restore test");
     has(&said, "because it has much less data");

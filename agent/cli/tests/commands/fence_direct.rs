@@ -112,7 +112,7 @@ fn a_host_is_fenced_read_off_and_on_record() {
         "bmc-0: sending off",
         "bmc-0: acknowledged",
         "bmc-0: reads off",
-        "PROVEN power_off: bmc-0 acknowledged the order and then reported `off`\n",
+        "PROVEN power_off: bmc-0 acknowledged the command and then reported `off`\n",
     ] {
         assert!(said.contains(part), "{part}\n---\n{said}");
     }

@@ -117,11 +117,11 @@ impl WaitingOrders {
         now_ms: u64,
     ) -> Result<Held, String> {
         if self.all(now_ms).iter().any(|held| held.id == id) {
-            return Err("an order with this id was given before".to_owned());
+            return Err("a command with this id was given before".to_owned());
         }
         if self.0.len() >= HELD_MAX {
             let over = self.0.iter().position(|kept| kept.held.state != HeldState::Waiting);
-            self.0.remove(over.ok_or("too many orders wait for a second operator. Withdraw one")?);
+            self.0.remove(over.ok_or("too many commands wait for a second operator. Withdraw one")?);
         }
         let held =
             Held { id: id.to_owned(), wanted, by: vec![by.to_owned()], age_ms: 0, state: HeldState::Waiting };
@@ -145,30 +145,31 @@ impl WaitingOrders {
             .0
             .iter_mut()
             .find(|kept| kept.held.id == id)
-            .ok_or("this order has expired. Give it again")?;
+            .ok_or("this command has expired. Give it again")?;
         held.state = match (change, &held.state) {
             (Change::Answered(true, words), HeldState::Approved) => HeldState::Accepted(words),
             (Change::Answered(false, words), HeldState::Approved) => HeldState::Rejected(words),
             (Change::Approved(by, role) | Change::Withdrawn(by, role), _)
                 if !role.may_give(held.wanted.verb) =>
             {
-                return Err(format!("the token of {by} has the role {role}, which may not give this order"));
+                return Err(format!(
+                    "the token of {by} has the role {role}, which may not give this command"
+                ));
             }
             (Change::Withdrawn(by, _), HeldState::Waiting) => HeldState::Withdrawn(by),
             (Change::Approved(by, _), HeldState::Waiting) => {
                 if held.by.iter().any(|first| first.eq_ignore_ascii_case(&by)) {
-                    return Err(format!("{by} has given this order, so another operator must approve it"));
+                    return Err(format!("{by} has given this command, so another operator must approve it"));
                 }
                 if !is_valid(sha256) {
-                    return Err(
-                        "the token of the first operator is no longer valid. Give the order again".to_owned()
-                    );
+                    return Err("the token of the first operator is no longer valid. Give the command again"
+                        .to_owned());
                 }
                 held.by.push(by);
                 HeldState::Approved
             }
             (Change::Approved(..) | Change::Withdrawn(..) | Change::Answered(..), _) => {
-                return Err("this order no longer waits for an approval".to_owned());
+                return Err("this command no longer waits for an approval".to_owned());
             }
         };
         Ok(held.clone())

@@ -111,13 +111,10 @@ fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
     let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
     let stopped = match stopped.map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => None,
-        [one] => {
-            Some(format!("{one} is stopped. To start it, run `palisade workload start {one} --reason TEXT`"))
+        [one] => Some(format!("{one} is stopped. To start it, run `palisade workload start {one}`")),
+        several => {
+            Some(format!("{} are stopped. To start one, run `palisade workload start NAME`", all_of(several)))
         }
-        several => Some(format!(
-            "{} are stopped. To start one, run `palisade workload start NAME --reason TEXT`",
-            all_of(several)
-        )),
     };
     let muted = status.notes.iter().find(|head| head.state == NoteState::Muted);
     let muted = muted.map(|head| planned("muted", head.summary.clone()));
@@ -131,13 +128,13 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
         let error = status.journal.error.as_deref().unwrap_or("no reason given");
         wrong.push((
             "journal",
-            format!("the journal cannot be written, so this host cannot fence others: {error}"),
+            format!("the audit log cannot be written, so this host cannot fence others: {error}"),
         ));
     }
     if let Some(left) = status.disarmed_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
         let left = span(left);
         wrong.push(("disarmed", format!(
-            "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm --reason TEXT`"
+            "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm`"
         )));
     }
     if !has(AlarmCode::HostNotArmed) {

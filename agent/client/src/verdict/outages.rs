@@ -73,10 +73,10 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
     problem.remedy = match missing.as_slice() {
         [] => None,
         [one] => Some(format!(
-            "Start {one}, or repair the network to it. If it is dead, make sure that it has no power, then run `palisade confirm {one} --reason TEXT --checked TEXT`"
+            "Start {one}, or repair the network to it. If it has failed, make sure that it has no power, then run `palisade confirm {one} --checked TEXT`"
         )),
         several => Some(format!(
-            "Start {0}, or repair the network to them. If one is dead, make sure that it has no power, then run `palisade confirm HOST --reason TEXT --checked TEXT`",
+            "Start {0}, or repair the network to them. If one has failed, make sure that it has no power, then run `palisade confirm HOST --checked TEXT`",
             all_of(several)
         )),
     };

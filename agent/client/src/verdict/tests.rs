@@ -135,13 +135,13 @@ fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
 #[test]
 fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
     type Spoil = fn(&mut Status);
-    let confirm = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --reason TEXT --checked TEXT`";
+    let confirm = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`";
     let cases: [(Spoil, Option<&str>, Option<&str>); 5] = [
         (|_| {}, Some("a fences b"), None),
         (
             |status| {
                 status.hosts[1].next_fence_ms = Some(21_000);
-                status.hosts[1].unproven = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --reason TEXT --checked TEXT`".to_owned());
+                status.hosts[1].unproven = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`".to_owned());
             },
             Some("The next attempt to fence b follows in 21.0 s"),
             Some(confirm),

@@ -163,7 +163,7 @@ impl Source<'_> {
                 let database = parts().find_map(|kind| {
                     if let PartKind::Postgres(one) = kind { Some(one.clone()) } else { None }
                 });
-                let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade copy setup` does that";
+                let help = "write a part such as postgres = \"15/main\" in the place of PostgreSQL's unit. `palisade replica setup` does that";
                 let database = database.ok_or_else(|| lacks(table.span(), "postgres", help))?;
                 let tool =
                     BackupTool::PgBackRest { database, full_every: self.days_or(full_every.as_ref(), WEEK)? };
@@ -228,7 +228,7 @@ impl Source<'_> {
             }
             (Some(paths), None) => {
                 let what = format!("backup `{name}` cannot have both `cluster = true` and `paths`");
-                let help = "remove `paths`: the backup of the cluster saves the configuration, the keys and the journal";
+                let help = "remove `paths`: the backup of the cluster saves the configuration, the keys and the audit log";
                 return Err(self.error(paths.span(), what, help));
             }
         };

@@ -58,7 +58,7 @@ impl Kind for OwnCopy {
 
     fn starts(raw: &Raw) -> Starts {
         let folder = raw.folder.get_ref();
-        let thing = Thing::new(Self::NAME, folder, format!("copied folder `{folder}`"), "folder");
+        let thing = Thing::new(Self::NAME, folder, format!("replicated folder `{folder}`"), "folder");
         Starts { span: raw.folder.span(), things: vec![thing] }
     }
 

@@ -93,7 +93,7 @@ mod tests {
             let cluster = Cluster::parse(&text, "x").unwrap();
             let held = cluster.held_back(cluster.workloads[0].id).map(|hazard| hazard.error().to_string());
             let is_named =
-                |said: String| said.contains("x:15:") && said.contains("more than one part that copies");
+                |said: String| said.contains("x:15:") && said.contains("more than one part that replicates");
             assert_eq!(held.map(is_named), is_held_back.then_some(true), "{second}");
             let warns =
                 cluster.warnings().iter().any(|warning| warning.contains("`migrate = true` has no effect"));

@@ -43,7 +43,7 @@ pub(super) fn plans(cluster: &Cluster) -> Vec<Plan> {
         ];
         plans.push(plan(
             format!("rebuild-{name}"),
-            format!("Takes host {name} back after it was repaired or installed anew"),
+            format!("Takes host {name} back after it was repaired or reinstalled"),
             steps,
         ));
     }

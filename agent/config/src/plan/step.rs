@@ -226,7 +226,10 @@ impl Source<'_> {
             raw.backup.as_ref().map(|text| Ok(Step::Backup(backup(text)?.name.clone()))),
             raw.prove.as_ref().map(|text| match backup(text)? {
                 backup if backup.prove.is_some() => Ok(Step::Prove(backup.name.clone())),
-                _ => Err(wrong("this backup is never proven", "remove `every = \"never\"` from its `prove`")),
+                _ => Err(wrong(
+                    "this backup has no restore test",
+                    "remove `every = \"never\"` from its `prove`",
+                )),
             }),
             raw.restore.as_ref().map(|text| match backup(text)? {
                 backup if backup.workload.is_some() => Ok(Step::Restore(backup.name.clone())),

@@ -64,9 +64,9 @@ impl UpdateStep {
             Self::Install => format!("install the updates on {host}"),
             Self::Reboot => format!("reboot {host}, if that is needed"),
             Self::Return => format!("wait until {host} is a member"),
-            Self::Verify => format!("wait until {host} has all data, and could run its workloads"),
+            Self::Verify => format!("wait until {host} is in sync, and could run its workloads"),
             Self::Undrain => format!("undrain {host}"),
-            Self::Home => format!("move the workloads of {host} home"),
+            Self::Home => format!("move the workloads of {host} back"),
         }
     }
 }

@@ -153,7 +153,7 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         (
             "every = \"1h\"",
             "prove = { folder = \"/srv/shop/tmp\" }",
-            "the folder for proofs is inside of `/srv/shop`",
+            "the folder for restore tests is inside of `/srv/shop`",
         ),
         ("every = \"1h\"", "prove = { space = \"20GB\" }", "write \"20GiB\""),
         ("every = \"1h\"", "scrub = { every = \"7d\" }", "`scrub` has no `program`"),

@@ -147,7 +147,7 @@ fn a_copy_that_is_usually_older_than_max_loss_is_warned_of() {
             &WORKLOAD.replace("systemd = \"w.service\"", copy),
             &format!("max_loss = \"{max_loss}\""),
         );
-        cluster.warnings().iter().any(|warning| warning.contains("is copied only every minute"))
+        cluster.warnings().iter().any(|warning| warning.contains("is replicated only every minute"))
     };
     assert_eq!(["10s", "1min", "5min", "0s"].map(is_warned), [true, true, false, false]);
 }

@@ -74,7 +74,7 @@ fn remote_orders_are_taken_where_the_file_says_so() {
         (format!("{broker}{anna}[orders]\ntwo_operators = [\"fence\"]\n"), "`anna` is the only one"),
         (
             format!("{broker}{anna}{bert}[orders]\ntwo_operators = [\"confirm\"]\n"),
-            "`confirm` is not a valid order",
+            "`confirm` is not a valid command",
         ),
         (
             format!("{broker}{anna}[orders]\nthree_operators = []\n"),

@@ -20,7 +20,7 @@ impl Source<'_> {
             let (name, database) = (&workload.name, &source.name);
             if workload.copies_data() {
                 let what = format!(
-                    "workload `{name}` has data of its own that is copied, so it cannot have `reads_from`"
+                    "workload `{name}` has data of its own that is replicated, so it cannot have `reads_from`"
                 );
                 return Err(self.error(
                     text.span(),
@@ -35,7 +35,7 @@ impl Source<'_> {
             let mut hosts = raw.hosts.get_ref().iter().zip(&workload.hosts);
             if let Some((host, _)) = hosts.find(|(_, id)| !source.hosts.contains(id)) {
                 let what = format!(
-                    "workload `{name}` reads from `{database}`, of which host `{}` has no copy",
+                    "workload `{name}` reads from `{database}`, of which host `{}` has no replica",
                     host.get_ref()
                 );
                 return Err(self.error(

@@ -53,7 +53,7 @@ impl Source<'_> {
             let Some(text) = &written.site else { continue };
             self.reference(text, "site", sites, |site| &site.name)?;
             if part.kind.copies_data() {
-                let what = format!("the data of workload `{name}` must be copied to each of its hosts");
+                let what = format!("the data of workload `{name}` must be replicated to each of its hosts");
                 return Err(self.error(text.span(), what, "remove `site` from this part"));
             }
             let is_used = |site: &&Site| workload.hosts.iter().any(|host| site.has(*host));
@@ -95,7 +95,7 @@ impl Source<'_> {
         self.needs_sites("other_site", Some(text), sites)?;
         if may_lose_writes && !stays {
             let what = format!(
-                "workload `{}` cannot start at the other site by itself, because the copy there may lack the last writes",
+                "workload `{}` cannot start at the other site by itself, because the replica there may lack the last writes",
                 workload.name
             );
             return Err(self.error(text.span(), what, "set `max_loss`, or remove `other_site`"));

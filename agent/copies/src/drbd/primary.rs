@@ -55,10 +55,10 @@ impl Drbd {
         }
         self.details.does = match (state.is_primary, state.is_frozen) {
             (false, _) => {
-                format!("becomes the primary when the cluster knows what the copy on {name} is worth")
+                format!("becomes the primary when the cluster knows what the replica on {name} is worth")
             }
             (true, true) => {
-                format!("is the primary. Its writes wait until {name} is connected or proven lost")
+                format!("is the primary. Its writes wait until {name} is connected or confirmed off")
             }
             (true, false) if state.depends_on_peer() => {
                 format!("is the primary, and reads and writes the disk of {name}")

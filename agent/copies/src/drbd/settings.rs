@@ -14,13 +14,13 @@ pub(super) fn check(commands: &str, handler: &str, autostart: &str, hosts: usize
     }
     if option("fencing") != Some("resource-and-stonith") {
         return Err(
-            "without its copy, DRBD would go on writing at once. Write `fencing resource-and-stonith;` into the section `disk`".to_owned(),
+            "without its replica, DRBD would go on writing at once. Write `fencing resource-and-stonith;` into the section `disk`".to_owned(),
         );
     }
     // The dry run quotes the space for the shell.
     if !handler.replace('\\', "").contains(HANDLER) {
         return Err(format!(
-            "DRBD does not ask Palisade before it goes on without its copy. Write `fence-peer \"/usr/bin/{HANDLER}\";` into the section `handlers`"
+            "DRBD does not ask Palisade before it goes on without its replica. Write `fence-peer \"/usr/bin/{HANDLER}\";` into the section `handlers`"
         ));
     }
     if autostart.contains(" primary ") {

@@ -66,7 +66,7 @@ impl Drbd {
         } else {
             let (_, name) = self.other_host()?;
             self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, and `dmesg` says why. The disk may have acknowledged writes that {name} lacks, if the disk of {name} has failed or was restored from a snapshot. Save them if you need them, and then make this copy anew with `palisade copy rebuild`"
+                "DRBD does not synchronise this disk, and `dmesg` says why. The disk may have acknowledged writes that {name} lacks, if the disk of {name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
             ));
             (self.has_tried, self.next_try) = (false, Instant::now() + AFTER_REFUSAL);
         }

@@ -104,7 +104,7 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     has_room(
         data,
         &sizes,
-        if server.has_data() { ", or remove the old copy with `palisade copy rebuild`" } else { "" },
+        if server.has_data() { ", or remove the old replica with `palisade replica rebuild`" } else { "" },
     )?;
     let mut copy = server.program("pg_basebackup");
     copy.arg("--pgdata").arg(&new).arg("--dbname").arg(primary.login());
@@ -146,8 +146,8 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
     fs::create_dir_all(&kept).map_err(at(Path::new(&kept)))?;
     old_copy
         .move_to(Path::new(&kept))
-        .map_err(|why| format!("{why}. To give up the old copy, delete {}", file.display()))?;
-    eprintln!("the old copy is kept in {kept}");
+        .map_err(|why| format!("{why}. To give up the old replica, delete {}", file.display()))?;
+    eprintln!("the old replica is kept in {kept}");
     let earlier = Generated(&server.config).claim(&server.config.join(KEPT_FILE));
     earlier.and_then(|earlier| earlier.replace_with(&file)).map_err(at(&file))?;
     sync_folder(&server.config)
@@ -185,7 +185,7 @@ fn has_room(data: &Path, sizes: &Sizes, way_out: &str) -> Result<(), String> {
         let (free, needed) = (free_bytes(folder)?, bytes + if disk == data_disk { ROOM } else { 0 });
         if free < needed {
             return Err(format!(
-                "{} has {} MiB free, and a new copy needs {} MiB. Free some space{way_out}",
+                "{} has {} MiB free, and a new replica needs {} MiB. Free some space{way_out}",
                 folder.display(),
                 free >> 20,
                 needed.div_ceil(1 << 20)

@@ -182,7 +182,7 @@ impl Line {
             None if name == "synchronous_commit" => format!(
                 "line {number} of {file} lets all commits end without the standby (to allow that for an import, set `{name}` for its role or session)"
             ),
-            None => format!("line {number} of {file} sets `{name}`, on which the copies rely"),
+            None => format!("line {number} of {file} sets `{name}`, on which the replicas rely"),
         }
     }
 }

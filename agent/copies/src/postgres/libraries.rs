@@ -78,7 +78,7 @@ impl Inventory {
         let more = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
         (!missing.is_empty()).then(|| {
             format!(
-                "after a takeover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary",
+                "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary",
                 missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
                 more.map(|more| format!(", and {more} more")).unwrap_or_default(),
                 site.cluster.version

@@ -233,7 +233,7 @@ impl<'a> OldCopy<'a> {
         let free = free_bytes(kept)?;
         if needed > 0 && free < needed + ROOM {
             return Err(format!(
-                "the old copy has to be kept, and needs {} MiB in {}, which has {} MiB free. Free some space there",
+                "the old replica has to be kept, and needs {} MiB in {}, which has {} MiB free. Free some space there",
                 (needed + ROOM).div_ceil(1 << 20),
                 kept.display(),
                 free >> 20
@@ -287,7 +287,7 @@ pub(super) fn move_in(
         match one(&file) {
             // An administrator's folder may belong to root. PostgreSQL does without its files, which the primary still has.
             Err(why) if !OF_POSTGRES.contains(&name(&file)) => {
-                eprintln!("the new copy lacks a file of the primary: {why}")
+                eprintln!("the new replica lacks a file of the primary: {why}")
             }
             moved => moved?,
         }

@@ -183,7 +183,7 @@ fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
     // The program writes its progress as errors.
     let words = tried.stderr + &tried.stdout;
     if words.contains("no rewind required") {
-        return Err("the copy cannot follow the primary, although it has no writes of its own".to_owned());
+        return Err("the replica cannot follow the primary, although it has no writes of its own".to_owned());
     }
     let kept_aside = match fork(&words) {
         Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
@@ -195,7 +195,7 @@ fn rewind(server: &Server, login: &str, _: Rewindable) -> Result<Done, String> {
         return Err(format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; ")));
     }
     Ok(Done {
-        what: "the copy was changed back to where it had left the primary's data".to_owned(),
+        what: "the replica was changed back to where it had left the primary's data".to_owned(),
         kept_aside,
     })
 }

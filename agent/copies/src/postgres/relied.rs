@@ -66,7 +66,7 @@ pub(crate) fn misplaced(cluster: &Cluster, data: &Path, name: &str, value: &str)
     let hba = cluster.config_folder().join("pg_hba.conf");
     match name {
         "hba_file" if is_not(&hba) => Some(format!(
-            "`hba_file` is {value}, and Palisade adds the logins of the copies to {}. Move the file there, and correct `hba_file`",
+            "`hba_file` is {value}, and Palisade adds the logins of the replicas to {}. Move the file there, and correct `hba_file`",
             hba.display()
         )),
         "data_directory" if is_not(data) => Some(format!(

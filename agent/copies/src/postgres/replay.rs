@@ -152,16 +152,16 @@ impl Replay {
         let (_, reading) = self.last?;
         let what = match reading.hold.filter(|_| self.idle_for(now) >= HELD_ALARM) {
             Some(Hold::Paused) => {
-                "its replay of the WAL is paused, so a takeover takes longer. To go on, run `select pg_wal_replay_resume()` there"
+                "its replay of the WAL is paused, so a failover takes longer. To go on, run `select pg_wal_replay_resume()` there"
             }
             Some(Hold::Queries) => {
-                "a query there holds up its replay of the WAL, so a takeover takes longer. End the query, or lower `max_standby_streaming_delay`"
+                "a query there holds up its replay of the WAL, so a failover takes longer. End the query, or lower `max_standby_streaming_delay`"
             }
             None if self.is_stalled(now) && self.idle_for(now) >= HELD_ALARM => {
-                "its replay of the WAL stands still, so it cannot take over. Check its disk, and then run `palisade copy restart`"
+                "its replay of the WAL stands still, so it cannot take over. Check its disk, and then run `palisade replica restart`"
             }
             None if self.takeover() > TAKEOVER_ALARM => {
-                "it replays the WAL more slowly than the primary writes. `palisade copy list` shows how long a takeover would take"
+                "it replays the WAL more slowly than the primary writes. `palisade replica list` shows how long a failover would take"
             }
             None => return None,
         };

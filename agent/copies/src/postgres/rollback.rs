@@ -25,8 +25,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECKPOINT_BYTES: u64 = 256;
 
 /// The alarm on a host that has given way.
-pub(super) const IS_ROLLED_BACK: &str = "it lacks writes that it once had, as after a restore from a snapshot, so it follows the copy that has \
-    them. If that copy does not start by itself, run `palisade workload start` with --accept-loss on its host";
+pub(super) const IS_ROLLED_BACK: &str = "it lacks writes that it once had, as after a restore from a snapshot, so it follows the replica that has \
+    them. If that replica does not start by itself, run `palisade workload start` with --accept-loss on its host";
 
 /// The name of each other host, with the position that this copy must have.
 pub(super) type Expected = Vec<(String, WalPosition)>;
@@ -103,7 +103,7 @@ impl Postgres {
         let file = self.file(me)?;
         self.write_file(CopyFile { state: CopyState::Partial, ..file })?;
         self.report(me, agent)?;
-        Err(format!("this copy lacks writes that {host} has, as after a restore from a snapshot"))
+        Err(format!("this replica lacks writes that {host} has, as after a restore from a snapshot"))
     }
 }
 

@@ -97,7 +97,7 @@ pub(super) fn lost_by_a_move(site: &Instance, slots: &[Slot]) -> Vec<String> {
     };
     let slot = if names.len() == 1 { "slot" } else { "slots" };
     let note = format!(
-        "a move or a takeover loses the logical replication {slot} {}, because {why}",
+        "a move or a failover loses the logical replication {slot} {}, because {why}",
         names.join(", ")
     );
     if names.is_empty() { Vec::new() } else { vec![note] }

@@ -151,11 +151,11 @@ impl Postgres {
         self.standby.is_reading_wal &= !(reading.is_at_end || reading.is_receiving || reading.hold.is_some());
         self.positions.save(&self.server.data, !reading.is_receiving);
         let is_ahead = "it has acknowledged writes that the primary has lost, as after a restore from a snapshot. Save them if you need them, \
-                        for example with `pg_dump` on this host, and then run `palisade copy rebuild`";
+                        for example with `pg_dump` on this host, and then run `palisade replica rebuild`";
         let is_there = |folder: &&String| self.keeps_lost_writes && std::path::Path::new(folder).exists();
         let kept = self.details.kept_aside.last().filter(is_there).map(|folder| {
             format!(
-                "its old copy in {folder} has acknowledged writes that the primary lacks, as after a restore from a snapshot. Save them if you need them, and then remove that folder"
+                "its old replica in {folder} has acknowledged writes that the primary lacks, as after a restore from a snapshot. Save them if you need them, and then remove that folder"
             )
         });
         self.problems.set(Problem::Ahead, self.positions.now.is_ahead.then(|| is_ahead.to_owned()).or(kept));
@@ -182,7 +182,7 @@ impl Postgres {
         if !file.is_made {
             if let Some(host) = self.following.filter(|_| now >= self.standby.next_start) {
                 self.standby.next_start = now + RETRY_DELAYS.1;
-                self.details.does = format!("has to be made anew from {}", self.name(host));
+                self.details.does = format!("has to be rebuilt from {}", self.name(host));
                 self.cannot_follow(agent);
             }
             return Ok(());
@@ -371,8 +371,8 @@ impl Postgres {
                 }
             }
             Some(Ok(Lineage::Outdated(why))) => {
-                self.details.does = format!("has to be made anew from {name}, because {why}");
-                eprintln!("the copy {}", self.details.does);
+                self.details.does = format!("has to be rebuilt from {name}, because {why}");
+                eprintln!("the replica {}", self.details.does);
                 self.cannot_follow(agent);
             }
             Some(Ok(Lineage::Follows(timeline))) if is_on_trial => {
@@ -457,7 +457,7 @@ impl Postgres {
         Ok(session.other_collation()?.filter(|_| !accepted.exists()).map(|other| {
             format!(
                 "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \
-                 or accept it with `touch {}`, and run `reindexdb --all` after the takeover",
+                 or accept it with `touch {}`, and run `reindexdb --all` after the failover",
                 accepted.display()
             )
         }))

@@ -165,7 +165,7 @@ impl Needs {
             let free = statvfs(path).map_or(0, |disk| disk.blocks_available() * disk.fragment_size());
             (free < needed).then(|| {
                 format!(
-                    "{} has {} free, and the copy needs {} there. Free some space",
+                    "{} has {} free, and the replica needs {} there. Free some space",
                     path.display(),
                     size(free),
                     size(needed)
@@ -236,6 +236,6 @@ mod tests {
         let mut needs = Needs { data: folder("data"), ..Needs::default() };
         assert_eq!(needs.lacking_room(disk.path()), [""; 0]);
         needs.tablespaces.push(folder("fast"));
-        assert!(needs.lacking_room(disk.path()).concat().contains(" free, and the copy needs "));
+        assert!(needs.lacking_room(disk.path()).concat().contains(" free, and the replica needs "));
     }
 }

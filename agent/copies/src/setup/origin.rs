@@ -16,7 +16,7 @@ use crate::postgres::relied::{self, AT_START, SENDERS_OF_COPY};
 
 /// Settings that should be on, each with what happens otherwise.
 const ADVISED: [(&str, &str); 2] = [
-    ("fsync", "a power failure can destroy all copies"),
+    ("fsync", "a power failure can destroy all replicas"),
     ("full_page_writes", "a lost host that returns always gets a copy of all data"),
 ];
 /// Settings that Palisade writes into `conf.d`, and that take effect only with a start.
@@ -52,7 +52,7 @@ pub fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
         (cluster.setting("max_wal_senders")?, contents.senders + copies * SENDERS_OF_COPY);
     if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
         findings.objections.push(format!(
-            "`max_wal_senders` is {senders}, and the copies need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
+            "`max_wal_senders` is {senders}, and the replicas need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
             needed.max(10)
         ));
     }

@@ -112,7 +112,7 @@ impl Engine {
             // The old one would run on unseen beside the new (SAFE-1).
             false if new.parts.len() == old.parts.len() => Err(changed_while_it_runs(name)),
             false => Err(format!(
-                "{}. Without a stop, parts can be added or removed only after the first part, the copied data and the guest",
+                "{}. Without a stop, parts can be added or removed only after the first part, the replicated data and the guest",
                 changed_while_it_runs(name)
             )),
         }

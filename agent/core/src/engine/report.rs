@@ -163,7 +163,7 @@ impl Engine {
                                 "{device} reported that the host was already {state} and then reported `off`"
                             )
                         } else {
-                            format!("{device} accepted the order and then reported `off`")
+                            format!("{device} accepted the command and then reported `off`")
                         }
                     })
                     .collect();

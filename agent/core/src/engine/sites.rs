@@ -38,9 +38,7 @@ impl Engine {
     /// Why such a workload does not start at the other site, and the way out.
     pub(super) fn why_kept_home(&self, workload: &Workload, host: HostId) -> Option<String> {
         let (home, name) = (&self.kept_home(workload, host)?.name, self.name(host));
-        Some(format!(
-            "{name} takes it only after `palisade site away {home} --reason TEXT`, because of `other_site`"
-        ))
+        Some(format!("{name} takes it only after `palisade site away {home}`, because of `other_site`"))
     }
 
     /// Whether a host stands at the other site, of which no host is in the view.
@@ -79,7 +77,7 @@ impl Engine {
         let key = if self.cluster.operators.is_empty() { "" } else { " --key FILE" };
         let confirm = || {
             format!(
-                "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --reason TEXT --checked TEXT{key}`"
+                "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --checked TEXT{key}`"
             )
         };
         if !self.is_quorate(self.now) {
@@ -96,7 +94,7 @@ impl Engine {
                 .cluster
                 .hosts_at(site)
                 .find(stays_off)
-                .map_or("", |_| " To power a host on, run `palisade unfence HOST --reason TEXT`.");
+                .map_or("", |_| " To power a host on, run `palisade unfence HOST`.");
             return format!(
                 "site {name} is unreachable, and runs no workloads. Repair its power, or the link to it.{power} When it is back, run `palisade site back {name}`"
             );

@@ -42,18 +42,16 @@ impl Record for Copies {
         let complete = list(complete);
         match change {
             CopyChange::TakenOver => {
-                format!("{host} accepts the writes of {workload}. Copies with all data: {complete}")
+                format!("{host} accepts the writes of {workload}. Replicas in sync: {complete}")
             }
             CopyChange::LeftOut => format!(
-                "{primary} goes on without the copy of {workload} on {host}, which lacks all later writes. Copies with all data: {complete}"
+                "{primary} goes on without the replica of {workload} on {host}, which lacks all later writes. Replicas in sync: {complete}"
             ),
             CopyChange::Complete => {
-                format!(
-                    "the copy of {workload} on {host} has all data again. Copies with all data: {complete}"
-                )
+                format!("the replica of {workload} on {host} is in sync again. Replicas in sync: {complete}")
             }
-            CopyChange::MadeAnew => format!("{host} makes its copy of {workload} anew from {primary}"),
-            CopyChange::Other => format!("the copies of {workload} have changed"),
+            CopyChange::MadeAnew => format!("{host} rebuilds its replica of {workload} from {primary}"),
+            CopyChange::Other => format!("the replicas of {workload} have changed"),
         }
     }
 
@@ -91,13 +89,13 @@ impl DataLoss {
         let Self { workload, host, kept_on, kept_in, from_ago_ms, until_ago_ms, by_operator } = self;
         let interval = match from_ago_ms {
             Some(from) => format!("from {} to {}", time(*from), time(*until_ago_ms)),
-            None => "since this copy has last followed".to_owned(),
+            None => "since this replica has last followed".to_owned(),
         };
         let by = if *by_operator { "an operator has accepted" } else { "`max_loss` allows" };
         let kept = match kept_on.as_slice() {
             [] => String::new(),
             hosts => format!(
-                ". They are still on {}. When the last primary returns, it keeps its old copy {kept_in}",
+                ". They are still on {}. When the last primary returns, it keeps its old replica {kept_in}",
                 list(hosts)
             ),
         };

@@ -109,7 +109,7 @@ pub struct Dead {
 
 impl Record for Dead {
     fn sentence(&self) -> String {
-        format!("{} is proven dead by {}: {}", self.victim, self.proof, self.evidence)
+        format!("{} is confirmed off by {}: {}", self.victim, self.proof, self.evidence)
     }
 
     fn hosts(&self) -> Vec<&str> {
@@ -143,7 +143,7 @@ impl Record for Isolated {
         let Self { victim, proof, evidence, frees, .. } = self;
         let frees = list_or(frees, "no workload");
         format!(
-            "{victim} is proven isolated by {proof}: {evidence}. It may still run, but other hosts can start {frees}"
+            "{victim} is confirmed isolated by {proof}: {evidence}. It may still run, but other hosts can start {frees}"
         )
     }
 

@@ -265,7 +265,7 @@ impl WorkloadReason {
             Self::ShutDown => f.write_str("the guest has shut down from inside, and stays off"),
             Self::NotAnswered => f.write_str("the service has not answered its check yet"),
             Self::Answers => f.write_str("the service answers its check"),
-            Self::Killed { by } => write!(f, "a drill kills the workload, by an order of {by}"),
+            Self::Killed { by } => write!(f, "a drill kills the workload, by a command of {by}"),
             Self::Other => f.write_str("another reason"),
         }
     }

@@ -29,13 +29,13 @@ impl WorkloadStatus {
         let others = || copies.hosts.iter().filter(|copy| copy.host != here);
         if let Some(other) = others().find(|copy| is_usable(copies, &copy.host)) {
             return Err(format!(
-                "{} has a usable copy of {name}. Start the workload, and run this command on the host that runs it",
+                "{} has a usable replica of {name}. Start the workload, and run this command on the host that runs it",
                 other.host
             ));
         }
         match others().find(|copy| copy.state == CopyRole::Unknown) {
             Some(other) => Err(format!(
-                "{0} does not tell whether it has a copy of {name}. Start {0}, or take it out of the workload's `hosts`",
+                "{0} does not tell whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
                 other.host
             )),
             None => Ok(RestoredData::Origin),
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn safe_13_restored_data_replaces_only_the_copy_that_starts_next() {
-        let usable = Err("b has a usable copy");
+        let usable = Err("b has a usable replica");
         // The copies on a and b, and the last primary. The restore is on a.
         for (states, last_primary, expected) in [
             (["primary", "standby"], Some("a"), Ok(Live)),

@@ -65,7 +65,7 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
     for (case, reason) in [
         (
             "budget",
-            "The fence budget is spent, so the host is not powered off automatically: run `palisade fence b --reason TEXT`",
+            "The fence budget is spent, so the host is not powered off automatically: run `palisade fence b`",
         ),
         (
             "budget, and no device answers",
@@ -83,8 +83,8 @@ fn a_workload_that_waits_for_a_proof_is_one_alarm_with_its_reason() {
             "shadow",
             "Fencing is in shadow mode, so lost hosts are not fenced. Once you are sure that b is off, run `palisade confirm b",
         ),
-        ("disarmed", "An operator has disarmed fencing: run `palisade arm --reason TEXT`"),
-        ("journal", "No host is fenced while the journal cannot be written (no space)"),
+        ("disarmed", "An operator has disarmed fencing: run `palisade arm`"),
+        ("journal", "No host is fenced while the audit log cannot be written (no space)"),
     ] {
         let extra = if case == "shadow" { "[fencing]\nmode = \"shadow\"\n" } else { "" };
         let cluster = parsed(&text(3, extra, &[0]).replace("[\"a\", \"b\"]", "[\"a\", \"b\", \"c\"]"));

@@ -146,7 +146,7 @@ fn an_operator_fences_whom_the_budget_spares() {
     let [spared] = spared[..] else { panic!("{:?}", bench.offs()) };
     let name = ["a", "b", "c", "d", "e"][usize::from(spared.host.number())];
     let remedy = format!(
-        "{name} is lost, and workload w0 waits until it is off. To power it off, run `palisade fence {name} --reason TEXT`"
+        "{name} is lost, and workload w0 waits until it is off. To power it off, run `palisade fence {name}`"
     );
     assert!(bench.has_alarm(&remedy), "{:?}", bench.engine.status(Time(bench.now)).alarms);
     let request = || Request::Fence { host: spared.host, reason: "hangs".to_owned(), by: "root".to_owned() };

@@ -164,7 +164,7 @@ fn ce27_an_operators_word_without_a_quorum_waits_for_the_witness() {
             assert!(!bench.engine.is_quorate(Time(bench.now)));
             bench.confirm(1).unwrap();
             let told = Time(bench.now);
-            let waits = "b does not count as dead yet";
+            let waits = "b does not count as off yet";
             while !bench.engine.is_quorate(Time(bench.now)) && bench.now < told.0 + 60_000 {
                 assert!(!bench.is_dead(b) || most.is_some());
                 run(&mut bench, verdict, 500);

@@ -171,7 +171,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     assert_eq!(told(&copies), [("standby".to_owned(), true), ("primary".to_owned(), true)]);
     assert_eq!(copies.waits, None);
     let refused = shop.accept_loss().unwrap_err().to_string();
-    assert!(refused.starts_with("the copy on b has all data of shop"), "{refused}");
+    assert!(refused.starts_with("the replica of shop on b is in sync"), "{refused}");
 
     // b goes on without this copy, and is lost for good.
     shop.live(500, Some(&runs(1, &[b()])));
@@ -180,7 +180,7 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     shop.live(2_000, None);
     shop.0.confirm(1).unwrap();
     shop.live(15_000, None);
-    let waits = "shop waits for b, which may have newer writes than the copy on a. Start b, or repair the network to it. If its data is lost for good, run `palisade workload start shop --accept-loss --reason TEXT` on a";
+    let waits = "shop waits for b, which may have newer writes than the replica on a. Start b, or repair the network to it. If its data is lost for good, run `palisade workload start shop --accept-loss` on a";
     assert_eq!(shop.copies().waits.as_deref(), Some(waits));
     let alarm = shop.alarm(AlarmCode::RunsNowhere).unwrap();
     assert!(alarm.contains(waits), "{alarm}");
@@ -194,9 +194,12 @@ fn safe_13_a_host_says_which_copy_it_waits_for_until_an_operator_accepts_the_los
     assert_eq!(shop.alarm(AlarmCode::CopyMissing), None, "a standby that restarts is back sooner");
     shop.live(10_000, None);
     let alarm = shop.alarm(AlarmCode::CopyMissing).unwrap();
-    assert!(alarm.starts_with("only a has all data of shop") && alarm.contains("Start b"), "{alarm}");
+    assert!(
+        alarm.starts_with("only a has an in-sync replica of shop") && alarm.contains("Start b"),
+        "{alarm}"
+    );
     let refused = shop.rebuild(None).unwrap_err().to_string();
-    assert!(refused.starts_with("a runs shop, and the other copies follow this one"), "{refused}");
+    assert!(refused.starts_with("a runs shop, and the other replicas follow this one"), "{refused}");
 }
 
 /// The data on a was there before it was copied.
@@ -238,7 +241,7 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
     assert_eq!(shop.alarm(AlarmCode::CopyWaits), None, "it is usually confirmed off sooner");
     shop.live(2_000, None);
     let alarm = shop.alarm(AlarmCode::CopyWaits).unwrap();
-    assert!(alarm.starts_with("writes to shop wait for the copy on b, which does not follow"), "{alarm}");
+    assert!(alarm.starts_with("writes to shop wait for the replica on b, which does not follow"), "{alarm}");
     assert!(
         alarm.contains("b must be confirmed off first") && alarm.contains("`palisade confirm b"),
         "{alarm}"
@@ -248,9 +251,9 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
     assert_eq!(shop.alarm(AlarmCode::CopyWaits), None);
     assert_eq!(shop.changes().last(), Some(&(CopyChange::LeftOut, "b".to_owned())));
 
-    let problem = "the copy could not be made anew: no space left on device".to_owned();
+    let problem = "the replica could not be rebuilt: no space left on device".to_owned();
     shop.report(CopyReport::Problem(Some(problem.clone())));
-    let alarm = format!("the copy of shop on a has a problem: {problem}");
+    let alarm = format!("the replica of shop on a has a problem: {problem}");
     assert_eq!(shop.alarm(AlarmCode::CopyFailed), Some(alarm));
     shop.report(CopyReport::Problem(None));
     assert_eq!(shop.alarm(AlarmCode::CopyFailed), None);
@@ -274,7 +277,7 @@ fn an_operator_has_a_standby_made_anew_on_its_own_host() {
             Time(shop.0.now)
         ),
         [
-            "until the copy on a is made anew, only b has all data of shop. If b fails meanwhile, no other host can start it"
+            "until the replica on a is rebuilt, only b has an in-sync replica of shop. If b fails meanwhile, no other host can start it"
         ]
     );
     shop.rebuild(None).unwrap();
@@ -292,7 +295,8 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
     let mut shop = Shop::new(sync_set(&[1], 0, life(0, 8), &[life(0, 8)]));
     let of_b = notice(sync_set(&[2], 0, life(1, 8), &[life(1, 8)]), CopyState::Usable, false);
     shop.live(15_000, Some(&of_b));
-    let words = "the copies of shop have different writes, because two hosts have written without each other";
+    let words =
+        "the replicas of shop have different writes, because two hosts have written without each other";
     assert!(shop.alarm(AlarmCode::CopiesDiverged).unwrap().starts_with(words));
     assert!(shop.copies().waits.unwrap().starts_with(words));
     shop.accept_loss().unwrap();

@@ -128,7 +128,7 @@ fn the_host_that_would_fence_must_reach_a_device() {
             "bmc-a does not work from b",
         ),
         (|reports| reports[1].fence_paths[0].proven_ms = None, "b has not tested the fence device bmc-a"),
-        (|reports| reports[1].journal.ok = false, "b cannot write its journal"),
+        (|reports| reports[1].journal.ok = false, "b cannot write its audit log"),
         (|reports| reports.retain(|report| report.host != "b"), "b has not reported whether it reaches"),
     ];
     for (spoil, expected) in cases {

@@ -163,7 +163,7 @@ fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
         let mut given = bench.ons();
         given.dedup();
         assert_eq!(given, ons, "{after_off} {looks:?}");
-        let way_out = "`palisade unfence c --reason TEXT`";
+        let way_out = "`palisade unfence c`";
         assert_eq!(bench.has_alarm(way_out), told);
         let withheld = bench.recorded(|event| {
             matches!(event, Event::Withheld(record::Withheld { what, why, reason: Some(Hindrance::WasOff), .. }) if what == "powering c on again" && why.contains(way_out))
@@ -211,7 +211,7 @@ fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
     crate::orders_under_way::live(&mut bench, 800, &[d, e], Reading::Off, |_| ());
     assert!(bench.is_dead(a) && bench.is_dead(c));
     assert_eq!(bench.ons(), [2]);
-    assert!(bench.has_alarm("`palisade unfence a --reason TEXT`"));
+    assert!(bench.has_alarm("`palisade unfence a`"));
 }
 
 /// A host that a UPS has shut down has left like any other. An operator can power it on, unless it is in maintenance.

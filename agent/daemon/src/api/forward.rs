@@ -32,14 +32,14 @@ pub(super) async fn order(
     body: &[u8],
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
-    tracing::info!("{by} gives an order that {host} has to carry out: {path}");
+    tracing::info!("{by} gives a command that {host} has to carry out: {path}");
     match shared.peers.ask(host, &PeerRequest { path, by, body: body.to_vec() }).await {
         Ok((status, body)) => said_by(host, &body)
             .map(|answer| json(status, &answer))
             .ok_or_else(|| Refusal(StatusCode::BAD_GATEWAY, unclear(host, "its answer is not valid"))),
         Err(Unanswered::NotSent(why)) => {
             let message =
-                format!("{host} has to carry out this order, and this host cannot pass it on ({why})");
+                format!("{host} has to carry out this command, and this host cannot pass it on ({why})");
             Ok(json(StatusCode::CONFLICT, &Outcome::Refused { message, run_on: Some(host.to_owned()) }))
         }
         Err(Unanswered::Unknown(why)) => Err(Refusal(StatusCode::GATEWAY_TIMEOUT, unclear(host, &why))),
@@ -48,7 +48,7 @@ pub(super) async fn order(
 
 fn unclear(host: &str, why: &str) -> String {
     format!(
-        "{host} did not answer ({why}). It may have carried out the order: look at `palisade status` before you repeat it"
+        "{host} did not answer ({why}). It may have carried out the command: look at `palisade status` before you repeat it"
     )
 }
 

@@ -106,7 +106,7 @@ async fn ask<T: DeserializeOwned>(request: &JobsRequest) -> Result<T, String> {
         if is_stopped(&error) {
             return "palisade-jobs is not running. Run `systemctl start palisade-jobs`".to_owned();
         }
-        format!("palisade-jobs did not answer ({error}), and may still carry the order out. See `journalctl -u palisade-jobs`")
+        format!("palisade-jobs did not answer ({error}), and may still carry the command out. See `journalctl -u palisade-jobs`")
     })
 }
 

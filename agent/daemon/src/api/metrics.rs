@@ -128,7 +128,7 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
     );
     text.gauge(
         "dead_hosts",
-        "Number of hosts that are confirmed dead and have not returned.",
+        "Number of hosts that are confirmed off and have not returned.",
         [("", status.dead.len())],
     );
     text.gauge(
@@ -182,7 +182,7 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
         "Number of reasons why this host does not take part in the cluster.",
         [("", status.not_armed.len())],
     );
-    text.gauge("journal_ok", "Whether the journal can be written.", [("", u8::from(status.journal.ok))]);
+    text.gauge("journal_ok", "Whether the audit log can be written.", [("", u8::from(status.journal.ok))]);
     text.gauge("alarms", "Active alarms.", [("", status.alarms.len())]);
     // Two links of one host may be closed: one series counts both.
     let mut coded: BTreeMap<String, usize> = BTreeMap::new();
@@ -312,22 +312,22 @@ fn copies(text: &mut Text, status: &Status) {
     };
     text.gauge(
         "copy_complete",
-        "Whether the copy of a workload's data on a host has every acknowledged write.",
+        "Whether the replica of a workload's data on a host has every acknowledged write.",
         each().map(|(labels, copy)| (labels, u8::from(copy.complete))),
     );
     text.gauge(
         "copy_primary",
-        "Whether a host accepts the writes of a workload whose data is copied.",
+        "Whether a host accepts the writes of a workload whose data is replicated.",
         each().map(|(labels, copy)| (labels, u8::from(copy.is_primary()))),
     );
     text.gauge(
         "copy_behind_bytes",
-        "How much a copy has not received from the primary. Only the primary's host reports this.",
+        "How much a replica has not received from the primary. Only the primary's host reports this.",
         each().filter_map(|(labels, copy)| Some((labels, copy.behind_bytes?))),
     );
     text.gauge(
         "copy_behind_seconds",
-        "The time whose writes a copy may lack. 0: it has every acknowledged write.",
+        "The time whose writes a replica may lack. 0: it has every acknowledged write.",
         each().filter_map(|(labels, copy)| {
             let bounds = [copy.complete.then_some(0), copy.age_ms, copy.incomplete_for_ms];
             Some((labels, seconds(bounds.into_iter().flatten().min()?)))
@@ -351,17 +351,17 @@ fn copies(text: &mut Text, status: &Status) {
     );
     text.gauge(
         "copy_takeover_seconds",
-        "How long a takeover by a standby would take at most. Only its own host reports this.",
+        "How long a failover by a standby would take at most. Only its own host reports this.",
         own().filter_map(|(labels, copy)| Some((labels, seconds(copy.takeover_ms?)))),
     );
     text.gauge(
         "copy_restart_pending",
-        "Whether a changed setting or a new program waits for `palisade copy restart`. Only the copy's own host reports this.",
+        "Whether a changed setting or a new program waits for `palisade replica restart`. Only the replica's own host reports this.",
         own().map(|(labels, copy)| (labels, u8::from(!copy.restart_pending.is_empty()))),
     );
     text.gauge(
         "copy_single_seconds",
-        "How long a workload's data has had no second complete copy. 0: it has one.",
+        "How long a workload's data has had no second complete replica. 0: it has one.",
         copied().filter(|(_, copies)| copies.has_second() || copies.single_for_ms.is_some()).map(
             |(name, copies)| (labels(&[("workload", name)]), seconds(copies.single_for_ms.unwrap_or(0))),
         ),
@@ -406,12 +406,12 @@ fn jobs(text: &mut Text, status: &Status) {
     let proofs = || here().filter_map(|(labels, job)| Some((labels, job.proof.as_ref()?)));
     text.gauge(
         "proven_loss_seconds",
-        "How old the data of a backup was at its last proof by restoring.",
+        "How old the data of a backup was at its last restore test.",
         proofs().map(|(labels, proof)| (labels, seconds(proof.loss_ms))),
     );
     text.gauge(
         "proven_recovery_seconds",
-        "How long the last proof by restoring took, until the restored copy answered.",
+        "How long the last restore test took, until the restored copy answered.",
         proofs().map(|(labels, proof)| (labels, seconds(proof.recovery_ms))),
     );
 }

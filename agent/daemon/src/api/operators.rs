@@ -33,7 +33,7 @@ pub(super) async fn by_tokens(
     match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
         Ok(names) => Ok(Caller { uid: 0, operators: Some(names.into()), ..caller }),
         Err(refusal) => {
-            tracing::warn!("an order of {caller} was not carried out: {}", refusal.1);
+            tracing::warn!("a command of {caller} was not carried out: {}", refusal.1);
             Err(refusal)
         }
     }
@@ -55,14 +55,14 @@ pub(super) fn operators(
 ) -> Result<String, Refusal> {
     let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
     if Role::needed_for(verb).is_none() {
-        return Err(forbidden(format!("only root on a host may give the order `{}`", verb.name)));
+        return Err(forbidden(format!("only root on a host may give the command `{}`", verb.name)));
     }
     let mut names: Vec<&str> = Vec::new();
     for secret in secrets {
         let token = tokens.holder(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
         if !token.role.may_give(verb) {
             return Err(forbidden(format!(
-                "the token of {} has the role {}, which may not give this order",
+                "the token of {} has the role {}, which may not give this command",
                 token.name, token.role
             )));
         }

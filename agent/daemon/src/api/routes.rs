@@ -337,7 +337,7 @@ fn ready(status: &Status) -> Reply {
         reasons.push("this host has no quorum");
     }
     if !status.journal.ok {
-        reasons.push("the journal cannot be written");
+        reasons.push("the audit log cannot be written");
     }
     if reasons.is_empty() {
         return text("ready\n");
@@ -433,8 +433,7 @@ type LongRead = Box<dyn FnOnce(&Path) -> io::Result<Reply> + Send>;
 /// A read that may pass over the whole journal, in a thread that may hang.
 async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> Result<Reply, Refusal> {
     let Ok(place) = Arc::clone(places).try_acquire_owned() else {
-        let what =
-            "another request is reading the journal. Try again. If this persists, check the journal's disk";
+        let what = "another request is reading the audit log. Try again. If this persists, check the audit log's disk";
         return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, what.to_owned()));
     };
     let journal = shared.journal.clone();
@@ -447,11 +446,11 @@ async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> 
     match read.await {
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => {
-            Err(Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("the journal cannot be read: {error}")))
+            Err(Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("the audit log cannot be read: {error}")))
         }
         Err(_) => Err(Refusal(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the journal could not be read completely".to_owned(),
+            "the audit log could not be read completely".to_owned(),
         )),
     }
 }
@@ -462,7 +461,7 @@ async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
         .on_disk(Disk::State, READ_TIMEOUT, move || palisade_journal::tail(&journal, query.from))
         .await?;
     let unreadable =
-        |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the journal cannot be read: {error}"));
+        |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the audit log cannot be read: {error}"));
     Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))
 }
 
@@ -480,7 +479,7 @@ pub(super) fn is_root(caller: &Caller) -> Result<(), Refusal> {
     if caller.uid == 0 {
         return Ok(());
     }
-    Err(Refusal(StatusCode::FORBIDDEN, format!("only root may give orders, and you are {caller}")))
+    Err(Refusal(StatusCode::FORBIDDEN, format!("only root may give commands, and you are {caller}")))
 }
 
 pub(super) async fn body_of(request: Request<AnyBody>, most: usize) -> Result<Bytes, Refusal> {

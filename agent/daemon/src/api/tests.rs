@@ -99,7 +99,10 @@ fn only_root_orders() {
         ] {
             let (code, body) = call(&shared, Caller::local(1000, Some(9)), Method::POST, path, order).await;
             assert_eq!(code, StatusCode::FORBIDDEN);
-            assert_eq!(body, "{\"error\":\"only root may give orders, and you are uid 1000 (process 9)\"}\n");
+            assert_eq!(
+                body,
+                "{\"error\":\"only root may give commands, and you are uid 1000 (process 9)\"}\n"
+            );
         }
         assert!(receiver.try_recv().is_err());
     });

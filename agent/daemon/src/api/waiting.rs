@@ -98,7 +98,12 @@ pub(super) async fn change(
                 .map_err(|Refusal(_, why)| Refusal(StatusCode::BAD_GATEWAY, why))?
         }
     };
-    tracing::info!("{} has changed the order {id} ({}) to {:?}", token.name, held.wanted.words(), held.state);
+    tracing::info!(
+        "{} has changed the command {id} ({}) to {:?}",
+        token.name,
+        held.wanted.words(),
+        held.state
+    );
     Ok(json(StatusCode::OK, &held))
 }
 

@@ -68,7 +68,7 @@ pub(super) fn lock(dir: &Path) -> io::Result<Flock<File>> {
     let held = File::open(dir).map_err(at(dir))?;
     Flock::lock(held, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
         let why = if errno == Errno::EWOULDBLOCK {
-            "another process is writing this journal"
+            "another process is writing this audit log"
         } else {
             errno.desc()
         };
@@ -205,6 +205,6 @@ fn reserve(path: &Path, file: &File, file_bytes: u64) {
     let length = off_t::try_from(file_bytes).unwrap_or(0);
     let reserved = fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length);
     if let Err(error) = reserved {
-        tracing::debug!(path = %path.display(), %error, "cannot reserve disk space for the journal");
+        tracing::debug!(path = %path.display(), %error, "cannot reserve disk space for the audit log");
     }
 }

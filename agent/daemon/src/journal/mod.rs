@@ -112,16 +112,16 @@ impl fmt::Display for AppendError {
         match self {
             Self::Full => write!(
                 f,
-                "the journal's disk is too slow: more than {QUEUE_RECORDS} records or {QUEUE_BYTES} bytes wait for it"
+                "the audit log's disk is too slow: more than {QUEUE_RECORDS} records or {QUEUE_BYTES} bytes wait for it"
             ),
             Self::TooLong { bytes } => {
                 write!(
                     f,
-                    "a record of {bytes} bytes is too large for the agent's journal (at most {MAX_EVENT_BYTES}). This is a bug in Palisade"
+                    "a record of {bytes} bytes is too large for the agent's audit log (at most {MAX_EVENT_BYTES}). This is a bug in Palisade"
                 )
             }
-            Self::Serialise(error) => write!(f, "a journal record cannot be written as JSON: {error}"),
-            Self::Closed => f.write_str("the journal is already closed"),
+            Self::Serialise(error) => write!(f, "an audit log record cannot be written as JSON: {error}"),
+            Self::Closed => f.write_str("the audit log is already closed"),
         }
     }
 }

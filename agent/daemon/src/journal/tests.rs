@@ -496,7 +496,7 @@ fn two_writers_never_share_a_journal_and_the_second_goes_on_when_the_first_has_e
     let (mut second, mut answers) = Journal::open(options(dir.path())).unwrap();
     second.try_append(&step("second"), Some(2)).unwrap();
     let refused = || match second.health() {
-        JournalHealth::Failing { error } => error.contains("another process is writing this journal"),
+        JournalHealth::Failing { error } => error.contains("another process is writing this audit log"),
         JournalHealth::Ok | JournalHealth::Stalled { .. } => false,
     };
     let end = std::time::Instant::now() + Duration::from_secs(120);

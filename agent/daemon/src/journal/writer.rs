@@ -129,14 +129,14 @@ impl<S: Storage> Writer<S> {
             match work(self) {
                 Ok(()) => {
                     if failed {
-                        tracing::info!("the journal can be written again");
+                        tracing::info!("the audit log can be written again");
                         self.shared.set_failing(None);
                     }
                     return Some(());
                 }
                 Err(error) => {
                     if !failed {
-                        tracing::error!(%error, "the journal cannot be written. Check its disk. Palisade keeps trying");
+                        tracing::error!(%error, "the audit log cannot be written. Check its disk. Palisade keeps trying");
                     }
                     failed = true;
                     self.shared.set_failing(Some(error.to_string()));

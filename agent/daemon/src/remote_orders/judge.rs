@@ -122,19 +122,19 @@ impl fmt::Display for Refusal {
         let time = |time: &SystemTime| humantime::format_rfc3339_seconds(*time);
         match self {
             Self::NoOrder { line: 0 } => {
-                f.write_str("the message is not a valid order: it is too long, or is not text")
+                f.write_str("the message is not a valid command: it is too long, or is not text")
             }
             Self::NoOrder { line } => {
                 write!(
                     f,
-                    "line {line} of the order is not valid. Make the order with the agent's version of `palisade`"
+                    "line {line} of the command is not valid. Make the command with the agent's version of `palisade`"
                 )
             }
-            Self::Incomplete(what) => write!(f, "the order is not valid: {what}"),
+            Self::Incomplete(what) => write!(f, "the command is not valid: {what}"),
             Self::OtherCluster { says } => {
-                write!(f, "the order is for another cluster, `{says}`")
+                write!(f, "the command is for another cluster, `{says}`")
             }
-            Self::Unsigned => f.write_str("the order is not signed. Run `palisade order sign`"),
+            Self::Unsigned => f.write_str("the command is not signed. Run `palisade order sign`"),
             Self::Signature(refusal) => write!(f, "{refusal}"),
             Self::TooFew { by, verb } => write!(
                 f,
@@ -144,33 +144,36 @@ impl fmt::Display for Refusal {
             Self::CountsTooLong => {
                 write!(
                     f,
-                    "the order is valid for too long: at most {} min are allowed. Make a new order",
+                    "the command is valid for too long: at most {} min are allowed. Make a new command",
                     COUNTS_MAX.as_secs() / 60
                 )
             }
             Self::Early { made, now } => write!(
                 f,
-                "the order was made at {}, but this host's time is {}. Set the clock that is wrong",
+                "the command was made at {}, but this host's time is {}. Set the clock that is wrong",
                 time(made),
                 time(now)
             ),
             Self::Expired { expires, now } => write!(
                 f,
-                "the order expired at {}, and this host's time is {}. Make a new order, or set the clock that is wrong",
+                "the command expired at {}, and this host's time is {}. Make a new command, or set the clock that is wrong",
                 time(expires),
                 time(now)
             ),
             Self::Replayed => {
-                f.write_str("this order was accepted before, and is valid only once. Make a new one")
+                f.write_str("this command was accepted before, and is valid only once. Make a new one")
             }
             Self::ClockWentBack { newest, now } => write!(
                 f,
-                "this host's clock shows {}, but this host has already accepted an order that was made at {}. Correct the clock",
+                "this host's clock shows {}, but this host has already accepted a command that was made at {}. Correct the clock",
                 time(now),
                 time(newest)
             ),
             Self::NotNoted(error) => {
-                write!(f, "the order was not carried out, because it could not be recorded as used: {error}")
+                write!(
+                    f,
+                    "the command was not carried out, because it could not be recorded as used: {error}"
+                )
             }
         }
     }

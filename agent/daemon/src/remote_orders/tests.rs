@@ -191,8 +191,8 @@ fn everything_else_is_refused_by_name() {
     assert!(matches!(people.refusal(&backwards, now), Refusal::Expired { .. }));
     // By the host's clock, which may be wrong by an hour: nothing is done, and that is why.
     for (now, says) in [
-        ("07:05:01", "Make a new order, or set the clock"),
-        ("08:01:00", "Make a new order, or set the clock"),
+        ("07:05:01", "Make a new command, or set the clock"),
+        ("08:01:00", "Make a new command, or set the clock"),
         ("06:58:59", "made at 2026-11-01T07:00:00Z, but this host's time is 2026-11-01T06:58:59Z"),
         ("06:01:00", "Set the clock that is wrong"),
     ] {
@@ -279,7 +279,7 @@ fn an_order_that_cannot_be_noted_is_not_taken() {
         used.note(&numbered(nonce, "07:00:00"), now).unwrap();
     }
     let full = used.note(&numbered(256, "07:00:00"), now).unwrap_err();
-    assert!(full.to_string().contains("the limit of 256 orders"), "{full}");
+    assert!(full.to_string().contains("the limit of 256 commands"), "{full}");
 }
 
 /// The orders that the run loop of the test received: the order, its signer, its words, and when it came.
@@ -342,9 +342,9 @@ fn an_order_is_done_once_and_each_answer_says_why() {
     let taken = handed.try_recv().unwrap();
     assert!(taken.0.is_ok() && taken.1 == "anna (signed order)");
     for (why, by, order) in [
-        ("this order was accepted before", "anna (signed order)", "fence h1 (its BMC burnt)"),
+        ("this command was accepted before", "anna (signed order)", "fence h1 (its BMC burnt)"),
         ("expired at", "bert (signed order)", "fence h1 (its BMC burnt)"),
-        ("the order is not signed", "unknown", "an order without an operator's signature"),
+        ("the command is not signed", "unknown", "a command without an operator's signature"),
     ] {
         let (wanted, who, asked, _) = handed.try_recv().unwrap();
         let refused = wanted.unwrap_err();
@@ -407,7 +407,7 @@ fn an_order_that_the_disk_held_back_past_its_end_is_refused() {
     let (mut handed, answers, counters) = take(&people, vec![message]);
     let (wanted, by, _, given) = handed.try_recv().unwrap();
     let why = wanted.unwrap_err();
-    assert!(why.contains("the order expired at") && by == "anna (signed order)", "{why} {by}");
+    assert!(why.contains("the command expired at") && by == "anna (signed order)", "{why} {by}");
     assert!(given < hung.join().unwrap(), "it came before the disk answered");
     assert!(!answers[0].accepted);
     assert_eq!(counters.refused_orders(OrderRefused::Expired), 1);

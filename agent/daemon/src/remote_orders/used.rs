@@ -98,7 +98,7 @@ impl Content {
             .collect();
         if taken.len() >= KEPT_MAX {
             return Err(Refusal::NotNoted(format!(
-                "the limit of {KEPT_MAX} orders within ten minutes is reached. Wait ten minutes, then make a new order"
+                "the limit of {KEPT_MAX} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
         taken.push(Taken { nonce: written.nonce.clone(), expires_ms: since_epoch(written.expires) });
@@ -116,7 +116,7 @@ fn read(path: &Path) -> Result<Content, String> {
     ACCEPTED_ORDERS.check(&bytes).map_err(|newer| format!("{}: {newer}", path.display()))?;
     serde_json::from_slice(&bytes).map_err(|error| {
         let path = path.display();
-        format!("{path} is damaged ({error}). Wait until ten minutes have passed since the last signed order, then delete the file")
+        format!("{path} is damaged ({error}). Wait until ten minutes have passed since the last signed command, then delete the file")
     })
 }
 

@@ -68,7 +68,7 @@ impl Agent {
                         ..Subject::default()
                     };
                     let what = format!(
-                        "the copy of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade copy list {name}` shows what it does"
+                        "the replica of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade replica list {name}` shows what it does"
                     );
                     alarms.push((about, what));
                 }
@@ -85,7 +85,7 @@ impl Agent {
 fn describe(copy: &mut CopyStatus, details: &CopyDetails, ago_ms: u64) {
     let is_silent = details.server.is_some() && ago_ms > SILENT_MS;
     let silent =
-        is_silent.then(|| format!("the program that keeps the copy has not reported for {}", span(ago_ms)));
+        is_silent.then(|| format!("the keeper of the replica has not reported for {}", span(ago_ms)));
     copy.answered = true;
     copy.does = Some(details.does.clone()).filter(|does| !does.is_empty());
     copy.newest_write_ms = details.newest_write_ms;
@@ -139,7 +139,7 @@ pub(super) fn lost_writes(status: &Status, id: WorkloadId, now: SystemTime) -> V
     let whose = newer.join(" and ");
     vec![
         format!(
-            "{name} starts with the copy on {here}. All writes that are only on {whose} are lost, although clients were told that they are safe. {}",
+            "{name} starts with the replica on {here}. All writes that are only on {whose} are lost, although clients were told that they are safe. {}",
             how_old(own, now)
         ),
         format!(
@@ -153,14 +153,14 @@ fn how_old(own: &CopyStatus, now: SystemTime) -> String {
     let here = &own.host;
     let utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
     let newest = own.newest_write_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)));
-    let newest = newest.map(|time| format!("this copy has the writes until {}", utc(time)));
+    let newest = newest.map(|time| format!("this replica has the writes until {}", utc(time)));
     let began = own.incomplete_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
-    let began =
-        began.map(|(ms, time)| format!("this copy has not followed for {}, since {}", span(ms), utc(time)));
+    let began = began
+        .map(|(ms, time)| format!("this replica has not followed for {}, since {}", span(ms), utc(time)));
     match (newest, began) {
         (Some(newest), Some(began)) => format!("As far as {here} knows, {began}, and {newest}"),
         (Some(one), None) | (None, Some(one)) => format!("As far as {here} knows, {one}"),
-        (None, None) => format!("{here} does not know how old its copy is: `palisade why` may tell"),
+        (None, None) => format!("{here} does not know how old its replica is: `palisade why` may tell"),
     }
 }
 
@@ -210,11 +210,14 @@ mod tests {
         assert_eq!(
             told(own, copy("a", true)),
             [
-                "shop starts with the copy on b. All writes that are only on a are lost, although clients were told that they are safe. As far as b knows, this copy has not followed for 12 min, since 2026-11-30T00:41:20Z, and this copy has the writes until 2026-11-30T00:41:16Z",
+                "shop starts with the replica on b. All writes that are only on a are lost, although clients were told that they are safe. As far as b knows, this replica has not followed for 12 min, since 2026-11-30T00:41:20Z, and this replica has the writes until 2026-11-30T00:41:16Z",
                 "never start a without a network connection to b. There, the accepted loss would not be known, and shop could start with the other data",
             ]
         );
         let [first, _] = told(copy("b", false), copy("a", false)).try_into().unwrap();
-        assert!(first.ends_with("b does not know how old its copy is: `palisade why` may tell"), "{first}");
+        assert!(
+            first.ends_with("b does not know how old its replica is: `palisade why` may tell"),
+            "{first}"
+        );
     }
 }

@@ -105,7 +105,7 @@ impl Agent {
                 let outcome = match in_time(order.given, Time(boottime_ms())) {
                     Ok(()) => self.order(&order, now),
                     Err(message) => {
-                        tracing::warn!(order = ?order.wanted, "an operator's order was not carried out: {message}");
+                        tracing::warn!(order = ?order.wanted, "an operator's command was not carried out: {message}");
                         Outcome::refused(message)
                     }
                 };
@@ -181,7 +181,7 @@ impl Agent {
             *statement = match self.without_network() {
                 // A host that hears nobody would take every other host for dead.
                 Some(lost) => Err(format!(
-                    "{lost}. The other hosts may still be running, so you cannot confirm here that a host is dead. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
+                    "{lost}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
                 )),
                 None => self.stated(order, now).map_err(|refusal| refusal.to_string()),
             };

@@ -107,7 +107,7 @@ fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
     match last_of_kind(dir, "admitted") {
         Ok(line) => Ok(line.is_some_and(|line| is_of_boot(&line.life, boot))),
         Err(error) => Err(format!(
-            "{}: {error}. The agent cannot start without this journal. Repair it, or reboot this host",
+            "{}: {error}. The agent cannot start without this audit log. Repair it, or reboot this host",
             dir.display()
         )),
     }
@@ -133,7 +133,7 @@ fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminSta
 fn last_orders(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
     let line = last_of_kind(dir, kind).map_err(|error| {
         format!(
-            "{}: {error}. The agent cannot start, because it reads the operators' earlier orders from this journal. Correct the error, then run `systemctl restart palisade`",
+            "{}: {error}. The agent cannot start, because it reads the operators' earlier commands from this audit log. Correct the error, then run `systemctl restart palisade`",
             dir.display()
         )
     })?;

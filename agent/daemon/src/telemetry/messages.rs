@@ -73,7 +73,7 @@ impl Teller {
             (None, None) => String::new(),
         };
         let Gap { lost, first, last, number: _ } = gap;
-        let text = format!("{lost} events for central monitoring were lost{named}. The journal has them");
+        let text = format!("{lost} events for central monitoring were lost{named}. The audit log has them");
         let message = EventMessage {
             schema: SCHEMA,
             id: &id,

@@ -174,7 +174,7 @@ impl Copies {
             let link = self.link(&socket);
             match settings(cluster, workload, me) {
                 Ok(settings) => link.begin(workload.id, settings, reports.clone()),
-                Err(why) => tracing::error!("the data of {} is not copied: {why}", workload.name),
+                Err(why) => tracing::error!("the data of {} is not replicated: {why}", workload.name),
             }
         }
     }

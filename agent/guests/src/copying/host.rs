@@ -176,9 +176,7 @@ pub fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
 pub fn replace_volumes(layout: &Layout, me: &str) -> Result<(), String> {
     if state_of_all(layout)?.is_some_and(|state| state.is_primary) {
         let name = &layout.name;
-        return Err(format!(
-            "{name} runs on this host. Run `palisade workload move {name} --reason TEXT` first"
-        ));
+        return Err(format!("{name} runs on this host. Run `palisade workload move {name}` first"));
     }
     // Without its file, that program cannot attach a volume that is half made.
     own_file(layout)?.remove().map_err(at(&file_of(&layout.name)))?;
@@ -221,8 +219,12 @@ pub fn group_on(disk: &str, wanted: &str) -> Result<String, String> {
 }
 
 fn create_volumes(layout: &Layout, me: &str) -> Result<(), String> {
-    let group =
-        &layout.sides.iter().find(|side| side.host == me).ok_or("this host has no copy of the guest")?.group;
+    let group = &layout
+        .sides
+        .iter()
+        .find(|side| side.host == me)
+        .ok_or("this host has no replica of the guest")?
+        .group;
     let (present, tag) = (logical_volumes()?, layout.tag());
     for volume in &layout.volumes {
         for (name, bytes) in &layout.logical(volume) {

@@ -147,7 +147,7 @@ impl Layout {
     pub fn add(&mut self, disk: &str, bytes: u64, facts: [&HostFacts; 2]) -> Result<(), String> {
         if self.disks().len() == DISKS_MAX {
             return Err(format!(
-                "a guest can have at most {DISKS_MAX} copied disks. Use fewer and larger ones"
+                "a guest can have at most {DISKS_MAX} replicated disks. Use fewer and larger ones"
             ));
         }
         let own = self.volumes.iter().map(|volume| &volume.minor);

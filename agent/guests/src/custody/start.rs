@@ -86,7 +86,7 @@ impl Custody {
             None => {
                 let name = &self.guest.workload;
                 format!(
-                    "run `palisade workload stop {name} --reason TEXT` and `palisade guest define {name}`, write the newest image into the guest with `virsh edit`, remove its `backingStore` there, and start the workload"
+                    "run `palisade workload stop {name}` and `palisade guest define {name}`, write the newest image into the guest with `virsh edit`, remove its `backingStore` there, and start the workload"
                 )
             }
         };

@@ -28,7 +28,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
             }
             Err(Stopped::Failed(why)) => {
                 failures.push(why.beginning_with(&format!(
-                    "the log of PostgreSQL does not reach {}",
+                    "the WAL of PostgreSQL does not reach {}",
                     tool.repository().place
                 )));
             }
@@ -43,14 +43,14 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
     {
         let time = span(late_s * 1000);
         let late = format!(
-            "the log of PostgreSQL has not reached the repository for {time}, so later writes are in no backup"
+            "the WAL of PostgreSQL has not reached the repository for {time}, so later writes are in no backup"
         );
         failures.push(why.into_trouble().beginning_with(&late));
     }
     Trouble::joined(failures).map_or(Ok(()), Err)?;
     match sent {
-        0 => Ok("the archive has the log of PostgreSQL".to_owned().into()),
-        sent => Ok(format!("sent {sent} segments of PostgreSQL's log that the archive lacked").into()),
+        0 => Ok("the archive has the WAL of PostgreSQL".to_owned().into()),
+        sent => Ok(format!("sent {sent} WAL segments that the archive lacked").into()),
     }
 }
 

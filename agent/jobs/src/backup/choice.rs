@@ -166,7 +166,7 @@ fn choose(
     };
     let snapshot = all.iter().max_by_key(rank).cloned().ok_or_else(|| match oldest {
         Some(oldest) => format!("the oldest backup is from {oldest}. Write this or a later time"),
-        None => "the repository has no backup that is proven. Leave out --proven".to_owned(),
+        None => "the repository has no backup that has passed a restore test. Leave out --proven".to_owned(),
     })?;
     let mut remarks: Vec<String> =
         flaws(&snapshot, now).map(|flaw| format!("Warning: this backup {flaw}")).collect();
@@ -231,7 +231,7 @@ mod tests {
             ("gog", None, Which { snapshot: Some("1"), ..any }, "1: not made by Palisade"),
             ("g", None, Which { snapshot: Some("7"), ..any }, "has no backup `7`"),
             ("ppg", None, Which { proven: true, ..any }, "1: "),
-            ("g", None, Which { proven: true, ..any }, "no backup that is proven"),
+            ("g", None, Which { proven: true, ..any }, "no backup that has passed a restore test"),
             ("cg", Some(0), any, "the oldest backup is from 1970-01-01T01:00:00Z"),
         ] {
             let one = |(at, mark): (usize, char)| {

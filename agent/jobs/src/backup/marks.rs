@@ -72,7 +72,7 @@ pub(super) fn store(backup: &BackupHere, run: &Run<'_>) {
     for tool in tools {
         if let Err(why) = store_in(backup, tool.as_ref(), run) {
             eprintln!(
-                "warning: {} does not say yet which backups are proven, shrunk or incomplete: {why}",
+                "warning: {} does not say yet which backups are tested, shrunk or incomplete: {why}",
                 tool.repository().place
             );
         }

@@ -28,7 +28,8 @@ const PROOFS_MAX: usize = 53;
 const CACHES: &str = "/var/cache/palisade";
 
 pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-    let settings = backup.settings.prove.as_ref().ok_or_else(|| "this backup has no proof".to_owned())?;
+    let settings =
+        backup.settings.prove.as_ref().ok_or_else(|| "this backup has no restore test".to_owned())?;
     let (ledger, mut worst) = (Ledger::read(backup), None::<Proof>);
     let cache = Path::new(CACHES).join(format!("{}-{}", run.files.0, std::process::id()));
     let backup = &BackupHere { new_cache: Some(cache.clone()), ..backup.clone() };
@@ -40,7 +41,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         });
         drop(lock);
         run.clean_up()?;
-        let proof = proof.map_err(|why| why.beginning_with("the backup is not proven"))?;
+        let proof = proof.map_err(|why| why.beginning_with("the backup has not passed its restore test"))?;
         let result = format!(
             "restored snapshot {} in {}. Its data was {} old",
             proof.snapshot,

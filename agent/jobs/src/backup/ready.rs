@@ -66,7 +66,7 @@ impl Job for Ready {
             lacks.extend(
                 run.ask(&mut { nothing })
                     .err()
-                    .map(|why| why.into_trouble().beginning_with("this host could not prove a backup")),
+                    .map(|why| why.into_trouble().beginning_with("this host could not run a restore test")),
             );
         }
         match Trouble::joined(lacks) {

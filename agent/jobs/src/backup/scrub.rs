@@ -39,7 +39,7 @@ pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
     match workload.and_then(|workload| workload.copies.as_ref()).map(|copies| copies.of(&status.host)) {
         None => RunsHere::Unknown,
         Some(Some(own)) if own.complete && own.state.is_usable() => RunsHere::Yes,
-        Some(_) => RunsHere::No(format!("this host has no complete copy of the data of {name}")),
+        Some(_) => RunsHere::No(format!("this host has no complete replica of the data of {name}")),
     }
 }
 
@@ -62,19 +62,19 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
     if ended.status.code() != Some(CORRUPT) || was_ended {
         return Ok(ended.succeeded()?);
     }
-    let corrupt = format!("the copy of {workload} on {host} is corrupt: {found}");
+    let corrupt = format!("the replica of {workload} on {host} is corrupt: {found}");
     let failed = |why| Stopped::failed(Cause::Corrupt, why);
     if !is_standby {
         return Err(failed(format!(
-            "{corrupt}. If `palisade backup list` shows that the other copy has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this copy is then made anew. Otherwise restore a backup"
+            "{corrupt}. If `palisade backup list` shows that the other replica has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this replica is then rebuilt. Otherwise restore a backup"
         )));
     }
     let primary = proven_primary(workload, run.files.0)
-        .map_err(|why| failed(format!("{corrupt}. It is not made anew, because {why}")))?;
+        .map_err(|why| failed(format!("{corrupt}. It is not rebuilt, because {why}")))?;
     write_as_postgres(&database.config(CORRUPT_FILE), &found).map_err(failed)?;
     rebuild(workload, host, &corrupt).map_err(failed)?;
     // It fails until the new copy has passed.
-    Err(failed(format!("{corrupt}. It is kept aside, and made anew from {primary}")))
+    Err(failed(format!("{corrupt}. It is kept aside, and rebuilt from {primary}")))
 }
 
 /// Whether a line of `pg_amcheck` says that the server has ended the check, for which it has the same exit status as for corruption. A standby
@@ -113,7 +113,7 @@ fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) };
     crate::agent::order(Verb::RebuildCopy, &body, None)
         .map(drop)
-        .map_err(|why| format!("{reason}. It cannot be made anew: {why}"))
+        .map_err(|why| format!("{reason}. It cannot be rebuilt: {why}"))
 }
 
 fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
@@ -137,7 +137,7 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
             kib => Err(Stopped::failed(
                 Cause::Corrupt,
                 format!(
-                    "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade copy rebuild {workload} HOST --reason corrupt` for the standby's host",
+                    "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade replica rebuild {workload} HOST --reason corrupt` for the standby's host",
                     size(kib * 1024)
                 ),
             )),

@@ -156,7 +156,7 @@ impl Fault {
                 Some(format!("the program that caused the fault on {host} was interrupted"))
             }
             () if !is_meant || !has_time => {
-                Some(format!("the order for the fault has reached {host} too late"))
+                Some(format!("the command for the fault has reached {host} too late"))
             }
             () if !status.quorate || status.view != status.electorate => {
                 Some(format!("{host} does not reach every member"))

@@ -180,7 +180,7 @@ impl Lead {
     /// By the command of an operator, which waits for copies and backups. Returns why it has failed.
     fn bring_home(&self, site: &str, run: &Run<'_>) -> Result<Option<String>, Stopped> {
         read(self.number)?.aborted.map_or(Ok(()), Err)?;
-        self.tell(&format!("the workloads of site {site} move home"))?;
+        self.tell(&format!("the workloads of site {site} fail back"))?;
         let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
         let reason = format!("drill {}", self.number);
         let (ended, _) =
@@ -214,7 +214,7 @@ impl Lead {
                 None,
             )?;
             self.tell(&format!(
-                "site {site} may run workloads again. To move them home, run `palisade site back {site}`"
+                "site {site} may run workloads again. To fail them back, run `palisade site back {site}`"
             ))?;
         }
         let drill = change(self.number, |drill, _| {

@@ -233,7 +233,7 @@ impl Facts<'_> {
         outlook.objections.extend(prediction.and_then(Prediction::quorum_objection));
         if host.links.len() < 2 {
             outlook.objections.push(format!(
-                "{name} has only one link, so it would be fenced. Run `palisade drill host {name} --reason TEXT` instead"
+                "{name} has only one link, so it would be fenced. Run `palisade drill host {name}` instead"
             ));
         }
         outlook
@@ -251,9 +251,7 @@ impl Facts<'_> {
             None => outlook.objections.push(format!("workload {name} is not running")),
         }
         if prediction.is_some_and(|prediction| prediction.takes_last_copy_of(name)) {
-            outlook
-                .objections
-                .push(format!("workload {name} runs with the last copy that has every acknowledged write"));
+            outlook.objections.push(format!("workload {name} runs with the last in-sync replica"));
         }
     }
 
@@ -290,7 +288,7 @@ impl Facts<'_> {
                 .map(|on| format!("workload {what} {how} {on}. {}", self.measured(what)));
             outlook.effects.extend(effect);
         }
-        outlook.effects.push(format!("then the workloads whose first host is at {name} move home"));
+        outlook.effects.push(format!("then the workloads whose first host is at {name} fail back"));
     }
 
     fn measured(&self, name: &str) -> String {
@@ -398,8 +396,8 @@ mod tests {
             ("", |status, _| status.view.truncate(3), DrillKind::Host, "d", Some("d is not a member")),
             ("[fencing]\nafter_off = \"off\"", nothing, DrillKind::Host, "b", Some("b would stay off")),
             ("", alarmed, DrillKind::Host, "c", Some("a reports a problem: no answer")),
-            ("", behind, DrillKind::Host, "b", Some("the last copy of db")),
-            ("", behind, DrillKind::Workload, "db", Some("runs with the last copy")),
+            ("", behind, DrillKind::Host, "b", Some("the last in-sync replica of db")),
+            ("", behind, DrillKind::Workload, "db", Some("runs with the last in-sync replica")),
             ("", nothing, DrillKind::Workload, "db", None),
             ("", planning, DrillKind::Workload, "db", Some("plan x is at")),
             ("", nothing, DrillKind::Link, "b", Some("b has only one link")),

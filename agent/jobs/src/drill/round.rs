@@ -178,7 +178,7 @@ impl Round<'_> {
                 Some(host) => Writes { by: host.clone(), stage: WritesStage::Wanted },
                 None => Writes {
                     by: String::new(),
-                    stage: WritesStage::Failed("no other host has a copy".to_owned()),
+                    stage: WritesStage::Failed("no other host has a replica".to_owned()),
                 },
             };
             (one.workload.name.clone(), writes)
@@ -337,7 +337,7 @@ fn changes(last: &Status, now: &Status, drill: &Drill, lost: &[&str]) -> Vec<Dri
         );
         texts.extend(
             (!drill.has_ended(host, last) && drill.has_ended(host, now))
-                .then(|| format!("{host} is proven dead")),
+                .then(|| format!("{host} is confirmed off")),
         );
     }
     for (old, new) in

@@ -133,7 +133,7 @@ impl Watched<'_> {
                 format!("has lost {} acknowledged writes", counted.lost)
             }
             (None, _) if self.was_complete(seen) == Some(false) => {
-                "runs with a copy that lacked acknowledged writes".to_owned()
+                "runs with a replica that lacked acknowledged writes".to_owned()
             }
             (_, Some((target, took_ms))) => {
                 format!("was back after {}, but its target is {}", seconds(took_ms), seconds(target.0))
@@ -154,7 +154,7 @@ impl Watched<'_> {
             (_, Some(WritesStage::Failed(why))) => format!("its numbered writes have failed: {why}"),
             (_, Some(stage)) if !matches!(stage, WritesStage::Counted(_)) => "its numbered writes were not counted".to_owned(),
             (_, None) if self.blow == Blow::LosesCopy && !has_program => {
-                "its writes may have waited for the lost copy, and no client writes. Add a `program` that does to its `target`".to_owned()
+                "its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned()
             }
             _ if seen.machine.is_none() && self.runs_on(seen) == Some(here) && reached_itself => format!(
                 "{here} runs it, and so has only reached itself{}. Name a machine outside the cluster in `clients_on` of [drills]",

@@ -147,7 +147,7 @@ impl Message {
             (Some((by, _)), _) => footer += &format!("Acknowledged by {by}.\n"),
             (None, Some(repeat)) if notice.is_open() => {
                 footer += &format!(
-                    "It is repeated every {repeat} until you acknowledge it on the page, or run `palisade notify ack`.\n"
+                    "It is repeated every {repeat} until you acknowledge it in the web UI, or run `palisade notify ack`.\n"
                 );
             }
             (None, _) => {}

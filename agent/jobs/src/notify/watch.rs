@@ -180,7 +180,7 @@ impl Watch {
         {
             let (host, life) = (&dead.victim.host, &dead.victim.life);
             let more =
-                format!("It is proven dead: {}. `palisade why {host}` shows what happened", dead.evidence);
+                format!("It is confirmed off: {}. `palisade why {host}` shows what happened", dead.evidence);
             self.losses.push(Observation::new(
                 &format!("{LOST}{host} {life}"),
                 NotifyEvent::Lost,

@@ -126,9 +126,9 @@ impl fmt::Display for Flaw {
             FlawKind::Unchained => f.write_str(
                 "the record does not follow the previous one: that one was changed, or a record was added or removed",
             ),
-            FlawKind::OtherHost(host) => write!(f, "the record is from another journal, that of `{host}`"),
+            FlawKind::OtherHost(host) => write!(f, "the record is from another audit log, that of `{host}`"),
             FlawKind::OtherEnd => f.write_str(
-                "the hash of the journal's newest record differs from the hash in the certificate's first line, so records of the journal were replaced",
+                "the hash of the audit log's newest record differs from the hash in the certificate's first line, so records of the audit log were replaced",
             ),
             FlawKind::Signature(why) => write!(f, "the operator's signature is not valid: {why}"),
         }

@@ -87,7 +87,7 @@ pub(crate) async fn give(
     visitor.may_order()?;
     match &app.source {
         Source::Agent(_) if !new.signed.is_empty() => Err(not_valid(
-            "this server has no connection to a broker. Send a signed order with `palisade order send FILE`",
+            "this server has no connection to a broker. Send a signed command with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
             let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
@@ -102,7 +102,7 @@ pub(crate) async fn give(
             Ok(id)
         }
         Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
-            "hosts accept only signed orders from the broker. Put the output of `palisade order make` into `signed`",
+            "hosts accept only signed commands from the broker. Put the output of `palisade order make` into `signed`",
         )),
         Source::Broker(_) if new.at.is_some() => Err(not_valid(
             "the time must be signed too. Leave out `at`, and add --at to `palisade order make`",
@@ -116,11 +116,13 @@ pub(crate) async fn give(
             let Written { cluster, verb, about, length_ms, at, question, reason, nonce, .. } =
                 Written::parse(split(&message).0).map_err(|line| {
                     not_valid(format!(
-                        "line {line} of the signed order is not valid. Make it with `palisade order make`"
+                        "line {line} of the signed command is not valid. Make it with `palisade order make`"
                     ))
                 })?;
             if let Some(trouble) = &locked(&app.clusters).trouble {
-                return Err(Reason::Unavailable.because(format!("the order was not sent, because {trouble}")));
+                return Err(
+                    Reason::Unavailable.because(format!("the command was not sent, because {trouble}"))
+                );
             }
             let place = outbox
                 .try_reserve()
@@ -203,7 +205,7 @@ fn begin(
     let (cluster, before) = known?;
     let order =
         Order { before, key, ..Order::new(random_id()?, &cluster, wanted, vec![visitor.name.clone()]) };
-    tracing::info!("{} gives the order {} to {cluster}: {}", visitor.name, order.id, order.words());
+    tracing::info!("{} gives the command {} to {cluster}: {}", visitor.name, order.id, order.words());
     locked(&app.orders).add(order.clone())?;
     Ok(order)
 }

@@ -186,7 +186,7 @@ impl Preview {
         self.say(format!("Palisade does not power {name} on again"));
         if view.cluster.inventory.confirm_needs_key {
             self.obstacle = Some(format!(
-                "This cluster needs a signature for that. On a host, run `palisade confirm {name} --reason TEXT --checked TEXT --key FILE`"
+                "This cluster needs a signature for that. On a host, run `palisade confirm {name} --checked TEXT --key FILE`"
             ));
         } else if status.host_named(name).and_then(|host| crate::actions::confirm(view, host)).is_none() {
             self.obstacle = Some(format!("{name} is reachable, or is known to be off already"));

@@ -234,9 +234,9 @@ fn signed_fields(view: &View<'_>, wanted: &Wanted, filled: &Filled) -> Markup {
     let question = wanted.question.map(|question| format!(" --question {question}")).unwrap_or_default();
     let what = format!("{} {}", wanted.verb.name, wanted.name);
     html! {
-        label for="signed" { "Signed order" }
+        label for="signed" { "Signed command" }
         p.hint #hint {
-            "Hosts accept only signed orders from the broker. Run this command where your key is, and paste its output: "
+            "Hosts accept only signed commands from the broker. Run this command where your key is, and paste its output: "
             code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) (question) " --reason TEXT --key FILE" }
         }
         textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" { (filled.signed) }

@@ -16,7 +16,7 @@ pub(crate) struct Options {
     /// The workload's name in the configuration.
     workload: String,
     /// The reason, for the audit log.
-    #[arg(long, value_name = "TEXT", default_value = "palisade copy reload")]
+    #[arg(long, value_name = "TEXT", default_value = "palisade replica reload")]
     reason: String,
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "HOST", conflicts_with = "in_place")]
     standby: Option<String>,
     /// The reason, for the audit log.
-    #[arg(long, value_name = "TEXT", default_value = "palisade copy restart")]
+    #[arg(long, value_name = "TEXT", default_value = "palisade replica restart")]
     reason: String,
     /// Do not ask for confirmation.
     #[arg(long)]

@@ -127,11 +127,11 @@ fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &Origin, speed: u64) -> St
         false => format!("PostgreSQL runs as before until `palisade start`. Then it runs as workload {name}"),
     };
     let mut text = format!(
-        "PostgreSQL {title} on {here} gets a copy on {others}:\n\
+        "PostgreSQL {title} on {here} gets a replica on {others}:\n\
          - The configuration of PostgreSQL on {others} is replaced by the one of {here}.\n\
          - {when}.\n\
          - {} of data is copied to {others} while PostgreSQL runs. At {} a second, as measured now, this takes {}.\n\
-         - When the copy is complete, each commit waits until {others} has it too.\n\
+         - When the replica is in sync, each commit waits until {others} has it too.\n\
          - From now on, only Palisade starts PostgreSQL {title}, also after a reboot.\n",
         size(bytes),
         size(speed),

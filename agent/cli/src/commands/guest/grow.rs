@@ -37,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let known: Vec<String> = copied_disks().map(|one| one.name.clone()).collect();
     let minor = copied_disks().find(|one| one.name == *disk).and_then(|one| one.minor);
     let volume = copied.layout.volumes.iter_mut().skip(1).find(|volume| Some(volume.minor) == minor);
-    let volume = volume.ok_or_else(|| unknown_name("copied disk", disk, &known))?;
+    let volume = volume.ok_or_else(|| unknown_name("replicated disk", disk, &known))?;
     if *bytes < volume.bytes {
         return Err(Failure::usage(format!(
             "disk {disk} already has {}, and a disk never shrinks. Write the new size, not the difference",

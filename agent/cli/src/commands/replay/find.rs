@@ -61,8 +61,8 @@ fn paths(segments: Vec<(u64, PathBuf)>) -> Vec<PathBuf> {
 
 fn unrecorded(journal: &Path) -> Failure {
     Failure::failed(format!(
-        "{}: the recording of this journal is missing ({DIR}/*.seg). Copy the directory {DIR} from the host too. If the \
-         host has already deleted the recording of that time, `palisade why` still explains the journal",
+        "{}: the recording of this audit log is missing ({DIR}/*.seg). Copy the directory {DIR} from the host too. If the \
+         host has already deleted the recording of that time, `palisade why` still explains the audit log",
         journal.display()
     ))
 }

@@ -181,7 +181,7 @@ fn describe(input: &Input) -> String {
         }
         Input::Answer(answer) => format!("answer of the witness to request {}", answer.ask),
         Input::Left(who) => format!("word through the broker that host id {} has left", who.host.number()),
-        Input::Durable(ticket) => format!("journal write {} is on the disk", ticket.0),
+        Input::Durable(ticket) => format!("audit log write {} is on the disk", ticket.0),
         Input::Journal(None) => "the audit log can be written again".to_owned(),
         Input::Journal(Some(error)) => format!("the audit log cannot be written: {error}"),
         Input::Device(order, answer) => format!("answer of a device to order {}: {answer:?}", order.0),
@@ -203,8 +203,8 @@ fn describe(input: &Input) -> String {
         }
         Input::WatchdogShortened(timeout) => format!("watchdog: its time-out is {timeout}"),
         Input::Watchdog(armed) => format!("watchdog: {armed:?}"),
-        Input::Request(request) => format!("operator's order: {request:?}"),
-        Input::RemoteOrder(order) => format!("signed order: {order:?}"),
+        Input::Request(request) => format!("operator's command: {request:?}"),
+        Input::RemoteOrder(order) => format!("signed command: {order:?}"),
         Input::Links(peer, 0) => format!("no single link to host id {} has failed", peer.number()),
         Input::Links(peer, silent) => {
             let links = (0..u32::BITS).filter(|link| silent >> link & 1 == 1);
@@ -217,7 +217,7 @@ fn describe(input: &Input) -> String {
         Input::Neighbour(own) => {
             format!("this host has {} MAC addresses in the networks of workloads' addresses", own.macs.len())
         }
-        Input::Copy(id, report) => format!("the copy of the data of workload {}: {report:?}", id.0),
+        Input::Copy(id, report) => format!("the replica of the data of workload {}: {report:?}", id.0),
         Input::Leave(why) => format!("the agent must leave the cluster: {why}"),
         Input::Restart => "the agent is about to restart".to_owned(),
         Input::Cluster(_) => "new configuration".to_owned(),

@@ -177,18 +177,18 @@ fn copies_are_limited() {
     let other = text(2, &all[..8]).replace("\"7min\"", "\"8min\"");
     assert_ne!(cluster.digest(), Cluster::parse(&other, "f").unwrap().digest());
     for (text, message) in [
-        (text(2, &all), "the file has more than 128 workloads whose hosts copy their data"),
+        (text(2, &all), "the file has more than 128 workloads whose hosts replicate their data"),
         (
             text(9, &[workload(0, 9, &copied(0))]),
-            "workload `w0` has more than 8 hosts, and each of them copies its data",
+            "workload `w0` has more than 8 hosts, and each of them replicates its data",
         ),
         (
             text(2, &[workload(0, 2, "systemd = \"x.service\"\nmax_loss = \"1min\"")]),
-            "workload `w0` has `max_loss`, but its hosts do not copy its data",
+            "workload `w0` has `max_loss`, but its hosts do not replicate its data",
         ),
         (
             text(2, &[workload(0, 2, "postgres = \"15/main\"\nreads_from = \"w0\"")]),
-            "workload `w0` has data of its own that is copied, so it cannot have `reads_from`",
+            "workload `w0` has data of its own that is replicated, so it cannot have `reads_from`",
         ),
         (
             text(2, &[workload(0, 2, "systemd = \"x.service\"\nreads_from = \"w0\"")]),

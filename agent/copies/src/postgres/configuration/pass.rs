@@ -84,7 +84,7 @@ impl Pass<'_> {
         if let Some(why) = failures.first() {
             let why = format!("the rules for logins to PostgreSQL differ from those of {primary}: {why}");
             self.findings.problems.push(format!(
-                "{why}. After a takeover, clients could be rejected. Correct the file on this host"
+                "{why}. After a failover, clients could be rejected. Correct the file on this host"
             ));
             self.findings.cannot_take_over = Some(why);
         }

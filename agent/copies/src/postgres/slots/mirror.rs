@@ -261,7 +261,7 @@ fn not_ready(
     }
     let why = why.map_or("A copy is complete when the client of the slot has caught up. PostgreSQL's log on this host has the details", String::as_str);
     Ok((!names.is_empty()).then(|| {
-        format!("a move or a takeover would now lose replication slots that this host has no complete copy of: {}. {why}", names.join(", "))
+        format!("a move or a failover would now lose replication slots that this host has no complete copy of: {}. {why}", names.join(", "))
     }))
 }
 

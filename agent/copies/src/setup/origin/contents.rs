@@ -56,7 +56,7 @@ fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
     }
     if !ask("select rolname from pg_authid where rolname = 'palisade' and not rolreplication")?.is_empty() {
         found.objections.push(
-            "the copies log in as the role palisade, and Palisade would replace the password of the role with this name. Rename that role".to_owned(),
+            "the replicas log in as the role palisade, and Palisade would replace the password of the role with this name. Rename that role".to_owned(),
         );
     }
     let accepted = cluster.config_folder().join(OTHER_COLLATIONS_FILE);
@@ -73,7 +73,7 @@ fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
     ))?;
     if !weak.is_empty() {
         found.warnings.push(format!(
-            "`synchronous_commit` is switched off or weakened for {}. Such commits do not wait for the copy, and can be lost with this host",
+            "`synchronous_commit` is switched off or weakened for {}. Such commits do not wait for the replica, and can be lost with this host",
             weak.join(", ")
         ));
     }
@@ -107,7 +107,7 @@ fn unlogged(cluster: &Cluster) -> Result<Option<String>, String> {
     };
     Ok((!tables.is_empty()).then(|| {
         format!(
-            "unlogged tables are not copied: {}{more}. They keep their rows when PostgreSQL stops cleanly and starts on the same host, and are empty after every takeover or move. To have a table copied, run `alter table NAME set logged`",
+            "unlogged tables are not replicated: {}{more}. They keep their rows when PostgreSQL stops cleanly and starts on the same host, and are empty after every failover or move. To have a table replicated, run `alter table NAME set logged`",
             tables.iter().take(NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ")
         )
     }))
@@ -128,7 +128,7 @@ fn slots(cluster: &Cluster) -> Result<Vec<String>, String> {
         "select slot_name from pg_replication_slots where slot_type = 'logical' and not temporary and {lost} order by 1"
     );
     let warning =
-        |slot| format!("a move or a takeover loses the logical replication slot {slot}, because {why}");
+        |slot| format!("a move or a failover loses the logical replication slot {slot}, because {why}");
     Ok(ask(cluster, "postgres", &query)?.into_iter().map(warning).collect())
 }
 

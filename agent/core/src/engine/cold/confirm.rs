@@ -109,7 +109,7 @@ impl Engine {
         }
         let rejected = reads.rejected.as_ref()?;
         Some(format!(
-            "its fence device reports `off`, but does not accept the order that confirms this ({rejected}). Start {name}. {way_out}"
+            "its fence device reports `off`, but does not accept the command that confirms this ({rejected}). Start {name}. {way_out}"
         ))
     }
 }

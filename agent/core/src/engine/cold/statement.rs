@@ -105,7 +105,7 @@ impl Engine {
         for host in &cluster.hosts {
             let what = self.is_doubted(host.id).then(|| {
                 format!(
-                    "{} does not count as dead yet, although an operator has confirmed it: {why}",
+                    "{} does not count as off yet, although an operator has confirmed it: {why}",
                     host.name
                 )
             });

@@ -19,8 +19,10 @@ const MAX_AT_ONCE: usize = 4;
 impl Engine {
     pub(in crate::engine) fn run_fences(&mut self) {
         let shadow = self.cluster.fencing.mode == FencingMode::Shadow;
-        let what =
-            shadow.then(|| "fencing is in shadow mode: no host is fenced. To end shadow mode, run `palisade enforce --reason TEXT`".to_owned());
+        let what = shadow.then(|| {
+            "fencing is in shadow mode: no host is fenced. To end shadow mode, run `palisade enforce`"
+                .to_owned()
+        });
         self.alarms.set(&mut self.actions, AlarmCode::FencingShadowed, what);
         self.note_heard_again();
         self.give_up_unwanted();
@@ -135,7 +137,7 @@ impl Engine {
             self.abandon(who);
             let what = format!("completing the fence of {}", self.name(who.host));
             let (why, reason) = match () {
-                () if self.electorate.is_dead(who) => ("the host is confirmed dead", Hindrance::Dead),
+                () if self.electorate.is_dead(who) => ("the host is confirmed off", Hindrance::Dead),
                 () if self.quorum.view().contains(&who) => {
                     ("the host is reachable again", Hindrance::Returned)
                 }
@@ -231,7 +233,7 @@ impl Engine {
         // SAFE-5: "If the journal cannot be written, automatic fencing stops and says so".
         if let Some(error) = self.health.journal_failing().cloned() {
             let what = format!(
-                "automatic fencing has stopped, because the journal cannot be written ({error}): check the disk of /var/lib/palisade"
+                "automatic fencing has stopped, because the audit log cannot be written ({error}): check the disk of /var/lib/palisade"
             );
             return self.alarms.raise_for(&mut self.actions, AlarmCode::FencingSuspended, what);
         }

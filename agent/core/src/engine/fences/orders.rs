@@ -110,9 +110,9 @@ impl Engine {
             chain.withdraw(order.device, now);
         }
         let (why, reason) = if allowed {
-            ("the journal took too long to record the order", Hindrance::JournalSlow)
+            ("the audit log took too long to record the command", Hindrance::JournalSlow)
         } else {
-            ("this host lost its quorum while the journal was written", Hindrance::QuorumLost)
+            ("this host lost its quorum while the audit log was written", Hindrance::QuorumLost)
         };
         let what = format!("sending the order to fence device {}", self.device_name(order.device));
         self.withhold(purpose.host(), (what, WithheldStep::Order), (why.to_owned(), reason));

@@ -63,7 +63,7 @@ impl Engine {
             Outcome::Assumed { device } => {
                 let what = format!("confirming that {name} is {}", proven_as(effect));
                 let why = format!(
-                    "{} accepted the order, but did not report the new state",
+                    "{} accepted the command, but did not report the new state",
                     self.device_name(device)
                 );
                 self.withhold(who.host, (what, WithheldStep::Proof), (why, Hindrance::NotConfirmed));
@@ -77,7 +77,7 @@ impl Engine {
                 let (why, reason) = match self.one_stays_on() {
                     true => ("the fence budget is spent", Hindrance::BudgetSpent),
                     false => {
-                        ("an order to power this host off may still take effect", Hindrance::OffUnderWay)
+                        ("a command to power this host off may still take effect", Hindrance::OffUnderWay)
                     }
                 };
                 let why = format!(

@@ -76,10 +76,10 @@ impl Engine {
     pub(super) fn leave_off(&mut self, host: HostId) -> String {
         let name = self.name(host).to_owned();
         let why = "the host was already off before the fence, and a technician may be working on it";
-        let way_out = format!("to power the host on, run `palisade unfence {name} --reason TEXT`");
+        let way_out = format!("to power the host on, run `palisade unfence {name}`");
         let what = format!(
             "{name} stays off, because it was already off before the fence, and a technician may be working on it. To power it on, run `palisade unfence \
-             {name} --reason TEXT`"
+             {name}`"
         );
         self.alarms.raise_for(&mut self.actions, power_alarm(host), what);
         format!("{why}; {way_out}")

@@ -37,7 +37,7 @@ impl Engine {
         }
         if let Some(error) = self.health.journal_failing() {
             return Some(format!(
-                "No host is fenced while the journal cannot be written ({error}): check the disk of /var/lib/palisade"
+                "No host is fenced while the audit log cannot be written ({error}): check the disk of /var/lib/palisade"
             ));
         }
         if self.cluster.fencing.mode == FencingMode::Shadow {
@@ -46,8 +46,7 @@ impl Engine {
                 self.way_out(who)
             ));
         }
-        self.is_disarmed()
-            .then(|| "An operator has disarmed fencing: run `palisade arm --reason TEXT`".to_owned())
+        self.is_disarmed().then(|| "An operator has disarmed fencing: run `palisade arm`".to_owned())
     }
 
     /// Of a host that is lost while the fence budget is spent: that it is not powered off, and the way out. `None` for others, and until its
@@ -58,7 +57,7 @@ impl Engine {
         let host = self.name(who.host);
         match reads {
             Some(Reading::On) => Some(format!(
-                "The fence budget is spent, so the host is not powered off automatically: run `palisade fence {host} --reason TEXT`"
+                "The fence budget is spent, so the host is not powered off automatically: run `palisade fence {host}`"
             )),
             Some(Reading::Unknown) => Some(format!(
                 "The fence budget is spent, and no fence device reports whether the host is on. {}",
@@ -91,7 +90,7 @@ impl Engine {
         };
         let reads_on = self.fences.running.get(&who).is_some_and(|it| it.power.reads() == Some(Reading::On));
         let remedy = match reads_on {
-            true => format!("To power it off, run `palisade fence {host} --reason TEXT`"),
+            true => format!("To power it off, run `palisade fence {host}`"),
             false => self.way_out(who),
         };
         format!("{host} is lost{waiting}. {remedy}")
@@ -133,9 +132,9 @@ impl Engine {
     pub(in crate::engine) fn confirm_command(&self, host: HostId) -> String {
         let host = self.name(host);
         if self.cluster.operators.is_empty() {
-            format!("`palisade confirm {host} --reason TEXT --checked TEXT`")
+            format!("`palisade confirm {host} --checked TEXT`")
         } else {
-            format!("`palisade confirm {host} --reason TEXT --checked TEXT --key FILE`")
+            format!("`palisade confirm {host} --checked TEXT --key FILE`")
         }
     }
 }

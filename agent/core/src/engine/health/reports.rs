@@ -14,7 +14,7 @@ impl Engine {
         self.begin(now);
         let what = failing.as_ref().map(|error| {
             format!(
-                "the journal cannot be written: {error}. Meanwhile, this host fences no host and starts no workload. Check the disk of /var/lib/palisade"
+                "the audit log cannot be written: {error}. Meanwhile, this host fences no host and starts no workload. Check the disk of /var/lib/palisade"
             )
         });
         self.alarms.set(&mut self.actions, AlarmCode::JournalFailed, what);

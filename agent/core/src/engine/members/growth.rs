@@ -112,7 +112,7 @@ impl Engine {
         self.cold.gossiped_deaths(&heartbeat.dead);
         if heartbeat.dead.contains(self.me) {
             let why = format!(
-                "{} has recorded this host as dead, so this host must join the cluster again",
+                "{} has recorded this host as off, so this host must join the cluster again",
                 self.name(heartbeat.from.host)
             );
             return self.end_this_life(&why);

@@ -61,7 +61,7 @@ impl Engine {
         if self.departure.has_begun() {
             return;
         }
-        self.end_this_life("another host has ordered this host off, and the order cannot be recalled");
+        self.end_this_life("another host has ordered this host off, and the command cannot be recalled");
         self.departure.is_for_power_off = true;
         self.departure.leaving.iter_mut().for_each(|leaving| leaving.stays = true);
     }

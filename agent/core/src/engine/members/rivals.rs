@@ -45,9 +45,9 @@ impl Engine {
             self.dispute_copies(said, is_rival);
             self.end_this_life(&match is_rival {
                 true => format!("{there} is a member of another cluster, which this host must join"),
-                false => format!(
-                    "{there} has recorded this host as dead, so this host must join the cluster again"
-                ),
+                false => {
+                    format!("{there} has recorded this host as off, so this host must join the cluster again")
+                }
             });
         }
     }

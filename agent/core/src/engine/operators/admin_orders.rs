@@ -223,7 +223,7 @@ impl Engine {
             }
         }
         let what = self.admin.admin_state.disarmed_until.map(|_| {
-            "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm --reason TEXT`".to_owned()
+            "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm`".to_owned()
         });
         self.alarms.set(&mut self.actions, AlarmCode::FencingDisarmed, what);
         let ends: Vec<Time> = self.admin.admin_state.maintenance.values().copied().collect();
@@ -267,7 +267,7 @@ impl Engine {
         for (at, site) in cluster.sites.iter().enumerate() {
             let name = &site.name;
             let what = self.is_away(site).then(|| {
-                format!("site {name} is drained by an operator and takes no workloads. To bring its workloads home, run `palisade site back {name}`")
+                format!("site {name} is drained by an operator and takes no workloads. To fail its workloads back, run `palisade site back {name}`")
             });
             self.alarms.set(&mut self.actions, (About::Site(at), AlarmCode::HostDrained), what);
         }

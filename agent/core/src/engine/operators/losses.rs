@@ -37,7 +37,7 @@ impl Engine {
                 let longer = self.disarmed_for(now).is_none_or(|left| left < *disarmed);
                 let lost = (armed && longer && disarmed.0 > 0).then(|| {
                     format!(
-                        "for {disarmed}, lost hosts are not fenced, and their workloads stay stopped. To end this earlier, run `palisade arm --reason TEXT`"
+                        "for {disarmed}, lost hosts are not fenced, and their workloads stay stopped. To end this earlier, run `palisade arm`"
                     )
                 });
                 lost.into_iter().collect()
@@ -52,7 +52,7 @@ impl Engine {
                 let name = self.named_workload(*workload);
                 let told = others.map(|other| {
                     format!(
-                        "workload {other} starts after {name}, and keeps running without it. To stop it too, run `palisade workload stop {other} --reason TEXT`"
+                        "workload {other} starts after {name}, and keeps running without it. To stop it too, run `palisade workload stop {other}`"
                     )
                 });
                 told.collect()

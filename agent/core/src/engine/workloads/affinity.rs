@@ -64,7 +64,7 @@ impl Engine {
         let (name, own, its) = (&workload.name, self.name(own), self.name(its));
         self.is_coordinator(self.now).then(|| {
             format!(
-                "workload {name} runs on {own}, apart from {} on {its}, although both have the same `affinity`. When {its} can take it, run `palisade workload move {name} --to {its} --reason TEXT`",
+                "workload {name} runs on {own}, apart from {} on {its}, although both have the same `affinity`. When {its} can take it, run `palisade workload move {name} --to {its}`",
                 first.name
             )
         })

@@ -221,7 +221,7 @@ impl Engine {
             let (name, here, there) =
                 (self.named_workload(id), self.name(self.me.host), self.name(primary.host));
             let what = format!(
-                "workload {name} has run on {here} while {there} went on with it. Both copies are kept. Check its data"
+                "workload {name} has run on {here} while {there} went on with it. Both replicas are kept. Check its data"
             );
             self.tell_split_brain(Some(id), &what);
             self.workloads.disputed.insert(id);

@@ -51,7 +51,7 @@ impl Engine {
             };
             let what = format!(
                 "{failed}: {why}. If no other host can run the workload, {host} tries again {rest} after this \
-                 failure. Repair the cause, then run `palisade workload start {workload} --reason TEXT`"
+                 failure. Repair the cause, then run `palisade workload start {workload}`"
             );
             self.alarms.raise_for(&mut self.actions, (id, AlarmCode::WorkloadFailed), what);
         }

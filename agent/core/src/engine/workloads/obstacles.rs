@@ -69,12 +69,12 @@ impl Engine {
         let (id, name) = (workload.id, &workload.name);
         if self.workloads.desired.stopped.contains(id) {
             return format!(
-                "an operator has stopped workload {name}. To start it, run `palisade workload start {name} --reason TEXT`"
+                "an operator has stopped workload {name}. To start it, run `palisade workload start {name}`"
             );
         }
         match self.quorum.view().iter().find(|who| self.is_busy(**who, id)) {
             Some(who) => format!(
-                "workload {name} is just starting or stopping on {}. Repeat the order afterwards",
+                "workload {name} is just starting or stopping on {}. Repeat the command afterwards",
                 self.name(who.host)
             ),
             None => format!("workload {name} runs nowhere: see `palisade status`"),

@@ -90,7 +90,7 @@ impl Engine {
             let (id, name, here) = (workload.id, &workload.name, self.name(self.me.host));
             let start = || {
                 format!(
-                    "To start it in the cluster, first shut it down where it runs, then run `palisade workload start {name} --reason TEXT`"
+                    "To start it in the cluster, first shut it down where it runs, then run `palisade workload start {name}`"
                 )
             };
             let is_stray = self.guest(id).is_some_and(|guest| guest.has_arrived)
@@ -107,7 +107,7 @@ impl Engine {
                 )),
                 _ if is_stray && self.workloads.here.get(&id) == Some(&LocalWorkload::Running) => {
                     Some(format!(
-                        "guest {name} was migrated to {here}, which is not one of its `hosts`. Run `palisade workload move {name} --reason TEXT`, or add {here} to `hosts`"
+                        "guest {name} was migrated to {here}, which is not one of its `hosts`. Run `palisade workload move {name}`, or add {here} to `hosts`"
                     ))
                 }
                 Some(Outside::Removed | Outside::Migrated(_)) | None => None,

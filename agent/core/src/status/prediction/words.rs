@@ -228,7 +228,7 @@ impl Prediction {
                 all_of(&self.hosts)
             ),
             Concern::LastCopy { workload, is_lost } => format!(
-                "the last copy of {workload} with every acknowledged write is on {}{}",
+                "the last in-sync replica of {workload} is on {}{}",
                 all_of(&self.hosts),
                 if *is_lost { ". Another host would start without the last writes" } else { "" }
             ),
@@ -334,11 +334,9 @@ impl PredictedFence {
                 format!("no other member can reach the power devices of {host}")
             }
             Some(FenceObstacle::Shadow) => "fencing is in shadow mode".to_owned(),
-            Some(FenceObstacle::Disarmed) => {
-                "fencing is disarmed. To arm it, run `palisade arm --reason TEXT`".to_owned()
-            }
+            Some(FenceObstacle::Disarmed) => "fencing is disarmed. To arm it, run `palisade arm`".to_owned(),
             Some(FenceObstacle::Budget) => "the fence budget is spent".to_owned(),
-            Some(FenceObstacle::Journal) => format!("{by} cannot write its journal, so it fences no host"),
+            Some(FenceObstacle::Journal) => format!("{by} cannot write its audit log, so it fences no host"),
             Some(FenceObstacle::Unreported) => {
                 format!("{by} has not reported whether it reaches the fence devices of {host}")
             }
@@ -371,9 +369,7 @@ impl Obstacle {
     fn in_words(&self, host: &str) -> String {
         match self {
             Self::KeptAt(site) => {
-                format!(
-                    "{host} takes it only after `palisade site away {site} --reason TEXT`, because of `other_site`"
-                )
+                format!("{host} takes it only after `palisade site away {site}`, because of `other_site`")
             }
             Self::Maintenance => format!("{host} is in maintenance"),
             Self::NotMember => format!("{host} is not a member"),
@@ -413,14 +409,14 @@ impl StartRefusal {
             Self::Leaving => "is leaving the cluster",
             Self::Moving => "has just moved it away",
             Self::NotArmed => "is not armed",
-            Self::Journal => "cannot write its journal",
+            Self::Journal => "cannot write its audit log",
             Self::Drained => "is drained",
             Self::Probe => "has a health probe that does not pass",
             Self::Storage => "lacks a storage of it",
             Self::HeldBack => "holds it back because of an unsafe setting",
             Self::StateUnknown => "cannot find out whether it runs there",
-            Self::LacksWrites => "has no copy with every acknowledged write",
-            Self::LacksDataToRead => "has no copy that is recent enough for `reads_from`",
+            Self::LacksWrites => "has no in-sync replica",
+            Self::LacksDataToRead => "has no replica that is recent enough for `reads_from`",
             Self::FailedTooOften => "has failed too often to run it",
             Self::Lacks => "lacks something that it needs",
             Self::Unread => "has not read yet what it needs",

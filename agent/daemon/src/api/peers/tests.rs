@@ -126,7 +126,7 @@ fn a_host_that_cannot_be_reached_is_named_with_the_reason() {
         let a = first(&cluster);
         let refused = ask(&a, "/v1/workload/move", r#"{"host":"db","reason":"x"}"#).await;
         assert_eq!(refused.0, 409);
-        let told = "h1 has to carry out this order, and this host cannot pass it on (TCP 127.0.0.1:";
+        let told = "h1 has to carry out this command, and this host cannot pass it on (TCP 127.0.0.1:";
         assert!(refused.1.contains(told) && refused.1.contains("\"run_on\":\"h1\""), "{}", refused.1);
         // That an order takes nothing away is known only from the host that carries it out.
         let unknown = ask(&a, "/v1/workload/move/losses", r#"{"host":"db","reason":"x"}"#).await;
@@ -159,7 +159,7 @@ fn safe_7_an_order_is_sent_once_and_a_lost_answer_is_said_to_be_lost() {
         let a = first(&cluster);
         let ((status, body), request) = tokio::join!(ask(&a, "/v1/host/drain", ORDER), lost);
         assert_eq!((request.path.as_str(), request.by.uid), ("/v1/host/drain", 0));
-        assert!(status == 504 && body.contains("It may have carried out the order"), "{status} {body}");
+        assert!(status == 504 && body.contains("It may have carried out the command"), "{status} {body}");
         let again = std::future::poll_fn(|context| std::task::Poll::Ready(second.poll_accept(context))).await;
         assert!(again.is_pending(), "the order was sent again");
     });

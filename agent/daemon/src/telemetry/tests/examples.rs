@@ -75,7 +75,7 @@ fn the_examples_are_what_is_written() {
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
         time_ms: since_epoch(at),
         accepted: false,
-        message: "this order was accepted before, and is valid only once. Make a new one".to_owned(),
+        message: "this command was accepted before, and is valid only once. Make a new one".to_owned(),
     };
     is_example("order.json", &serde_json::to_vec(&answer).unwrap());
     let health = crate::health::example();

@@ -33,7 +33,7 @@ const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 const LATER: Duration = Duration::from_secs(5);
 /// A line of the program is never longer.
 const LINE_MAX: usize = 64 * 1024;
-const HANGS: &str = "the program that keeps the copy hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
+const HANGS: &str = "the keeper of the replica hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
 
 type Done = Result<(), String>;
 
@@ -47,8 +47,8 @@ pub(super) enum NoAnswer {
 impl From<NoAnswer> for String {
     fn from(why: NoAnswer) -> Self {
         match why {
-            NoAnswer::Hangs => "the program that keeps the copy hangs, maybe because of the disk".to_owned(),
-            NoAnswer::HasEnded => "the program that keeps the copy has ended".to_owned(),
+            NoAnswer::Hangs => "the keeper of the replica hangs, maybe because of the disk".to_owned(),
+            NoAnswer::HasEnded => "the keeper of the replica has ended".to_owned(),
             NoAnswer::TookLongerThan(limit) => format!("this took longer than {} s", limit.as_secs()),
         }
     }
@@ -161,7 +161,7 @@ impl Link {
             // If nothing listens on the socket, the program has already ended.
             let Ok(stream) = UnixStream::connect(&socket).await else { return };
             if let Err(error) = send(&stream, &CopyCommand::Order(CopyOrder::End)).await {
-                tracing::warn!(socket = %socket.display(), %error, "cannot end the program that keeps a copy");
+                tracing::warn!(socket = %socket.display(), %error, "cannot end the keeper of a replica");
             }
         });
     }
@@ -220,7 +220,7 @@ impl Link {
                 Ok(stream) => {
                     let ended = self.speak(id, &stream, &mut commands, &reports).await;
                     if let Err(error) = ended {
-                        tracing::warn!(socket = %self.socket.display(), %error, "the program that keeps a copy has ended");
+                        tracing::warn!(socket = %self.socket.display(), %error, "the keeper of a replica has ended");
                     }
                     // Nobody answers what was asked before.
                     self.state().orders.disconnect();
@@ -239,7 +239,7 @@ impl Link {
                         None => Ok(()),
                     };
                     if let Err(StartError::NotBegun(why) | StartError::Failed(why)) = started {
-                        tracing::error!("cannot start the program that keeps a copy: {why}");
+                        tracing::error!("cannot start the keeper of a replica: {why}");
                         tokio::time::sleep(LATER).await;
                     }
                     patience = BEGIN_TIMEOUT.min(patience * 2);

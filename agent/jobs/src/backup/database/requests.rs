@@ -79,7 +79,7 @@ impl Requests {
             let answer: &[u8] = if is_there { b"yes\n" } else { b"no\n" };
             self.answers
                 .write_all(answer)
-                .map_err(|error| format!("PostgreSQL does not take its log: {error}"))?;
+                .map_err(|error| format!("PostgreSQL does not take its WAL: {error}"))?;
         }
         run.pause(Duration::ZERO)
     }

@@ -152,7 +152,7 @@ impl<'a> Scratch<'a> {
                 return Err(self.does_not_start());
             }
         }
-        Err(format!("the log creates more than {STARTS_MAX} tablespaces. Restore a later backup").into())
+        Err(format!("the WAL creates more than {STARTS_MAX} tablespaces. Restore a later backup").into())
     }
 
     /// A sandbox in which a program can write to this folder, and reach the server.

@@ -157,7 +157,7 @@ impl Daemon {
         while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
             if !daemon.runs() || begun.elapsed() > START {
                 let said = one_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
-                return Err(format!("the libvirt of the proof does not start: {said}").into());
+                return Err(format!("the libvirt of the restore test does not start: {said}").into());
             }
             run.pause(POLL_INTERVAL)?;
         }

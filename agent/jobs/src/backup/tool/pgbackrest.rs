@@ -166,7 +166,7 @@ impl Tool for PgBackRest<'_> {
             .ok_or_else(|| "pgBackRest does not list the backup that it has made".to_owned())?;
         if made.error == Some(true) {
             let why = format!(
-                "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other copy is corrupt too",
+                "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other replica is corrupt too",
                 made.label
             );
             return Err(Stopped::failed(Cause::Corrupt, why));

@@ -79,9 +79,9 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
             .and_then(|server| server.ended_with.as_ref())
             .or(copy.cannot_take_over.as_ref())
         {
-            found.push(Obstacle::Fault(format!("the copy of {name} on {host} cannot take over: {why}")));
+            found.push(Obstacle::Fault(format!("the replica of {name} on {host} cannot take over: {why}")));
         } else if !copy.complete && !follows {
-            found.push(Obstacle::Work(format!("the copy of {name} on {host} does not have all data")));
+            found.push(Obstacle::Work(format!("the replica of {name} on {host} is not in sync")));
         }
     }
     found

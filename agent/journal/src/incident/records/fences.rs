@@ -59,7 +59,7 @@ impl InStory for OrderIntended {
     fn step(&self, writer: &str, _: &str) -> String {
         let device = &self.device;
         match self.command {
-            Command::Off => format!("{writer} records the order, then sends `off` to {device}"),
+            Command::Off => format!("{writer} records the command, then sends `off` to {device}"),
             Command::On => format!("{writer} sends `on` to {device}"),
             Command::Read | Command::Prove => format!("{writer} asks {device} for its state"),
         }
@@ -97,7 +97,7 @@ impl InStory for OrderAnswered {
             matches!(code, Some(DeviceAnswer::ReadsOn | DeviceAnswer::ReadsOff | DeviceAnswer::ReadsUnknown));
         match command {
             Command::Off | Command::On if *code == Some(DeviceAnswer::Failed) => {
-                format!("the order to {device} failed: {answer}")
+                format!("the command to {device} failed: {answer}")
             }
             Command::Off => format!("{device} answers the `off` command after {took}: {answer}"),
             Command::On => format!("{device} answers the `on` command after {took}: {answer}"),
@@ -126,7 +126,7 @@ impl InStory for Dead {
 
     fn step(&self, writer: &str, host: &str) -> String {
         match &self.basis {
-            Some(Basis::Told { by }) => format!("{writer} learns from {by} that {host} is confirmed dead"),
+            Some(Basis::Told { by }) => format!("{writer} learns from {by} that {host} is confirmed off"),
             Some(Basis::Left { failed_probes }) if failed_probes.is_empty() => {
                 format!("{host} reports that it has left the cluster")
             }

@@ -47,7 +47,7 @@ fn other_ends_name_what_ended_it() {
         told_of,
         "b",
         Cause::ToldDead,
-        "b was confirmed dead by c at 14:04:10. The journal of c shows how",
+        "b was confirmed off by c at 14:04:10. The audit log of c shows how",
     );
 }
 
@@ -123,7 +123,7 @@ fn a_life_that_ended_without_a_word_is_told_by_the_next_one() {
         resumed: false,
     });
     let anew = three().in_life(&"2".repeat(16)).says(90_000, started.clone());
-    begins(vec![anew], "a", "a started again at 14:04:40. Its journal ends at 14:03:10 without a reason");
+    begins(vec![anew], "a", "a started again at 14:04:40. Its audit log ends at 14:03:10 without a reason");
     let said = three().says(1_000, record::Left { why: "the agent is stopped".to_owned() });
     begins(
         vec![said.in_life(&"2".repeat(16)).says(90_000, started)],
@@ -151,9 +151,9 @@ fn lesser_things_do_not_hide_graver_ones_and_nothing_is_said_to_be_nothing() {
     begins(
         vec![three()],
         "b",
-        "nothing happened to b since 2026-11-30T14:03:10.000Z, according to the journal of a",
+        "nothing happened to b since 2026-11-30T14:03:10.000Z, according to the audit log of a",
     );
-    assert!(told(Vec::new(), "b").headline.contains("the journal is empty"));
+    assert!(told(Vec::new(), "b").headline.contains("the audit log is empty"));
 }
 
 /// The incident is over long before the alarm is; what `status` no longer shows does not stand.

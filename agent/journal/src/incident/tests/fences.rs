@@ -35,7 +35,7 @@ fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
         let (proof, basis) = ("left".to_owned(), Some(record::Basis::Left { failed_probes: vec![] }));
         ordered.says(1_990, record::Dead { victim: who("b"), proof, evidence: String::new(), basis })
     };
-    let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the order could not be recalled";
+    let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
     is_told(left(), "b", Cause::Left, &format!("b was ordered off {rest}"));
     let off = left().answers(5_000, "b", "bmc-b", Command::Read, "reads off");
     is_told(off, "b", Cause::Fenced, &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"));
@@ -93,7 +93,7 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
     begins(
         vec![failed().proves(9_000, "b", "operator", stated)],
         "b",
-        "operator root confirmed at 14:04:23 that b is dead: burnt; checked: cords. No device confirmed it",
+        "operator root confirmed at 14:04:23 that b is off: burnt; checked: cords. No device confirmed it",
     );
     let given_up = ("the fence of b goes no further", "it is back in the view");
     let back = failed().views(1_000, &["a", "b", "c"]).withholds(0, given_up.0, given_up.1);
@@ -233,8 +233,8 @@ fn a_journal_without_the_decision_does_not_tell_who_made_it() {
         three().loses(60_000, "b", 1_020, &["a", "c"]).stands(10, true, &["a", "c"], "2 of 3"),
         "b",
         Cause::Lost,
-        "b was lost: at 14:04:10, a had been unable to reach the host for 1.02 s. The journal of a has no decision to fence it. If another \
-         host is the coordinator, its journal shows the decision",
+        "b was lost: at 14:04:10, a had been unable to reach the host for 1.02 s. The audit log of a has no decision to fence it. If another \
+         host is the coordinator, its audit log shows the decision",
     );
 }
 

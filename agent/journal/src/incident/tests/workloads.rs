@@ -119,19 +119,19 @@ fn an_operators_order_is_told_with_its_reason() {
         ),
         (
             vec![moves()],
-            "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); b was chosen to run db, and the journal of b shows whether it does",
+            "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); b was chosen to run db, and the audit log of b shows whether it does",
         ),
         (
             vec![on_b()],
-            "db was started on b at 14:04:40. The journal of the host where it ran before shows why; db runs on b, 99 ms later",
+            "db was started on b at 14:04:40. The audit log of the host where it ran before shows why; db runs on b, 99 ms later",
         ),
         (
             vec![stopped(), c()],
-            "db was stopped on a at 14:04:40, because operator root asked: stop db (upgrade); db stays stopped until you run `palisade workload start db --reason TEXT`",
+            "db was stopped on a at 14:04:40, because operator root asked: stop db (upgrade); db stays stopped until you run `palisade workload start db`",
         ),
         (
             vec![stopped()],
-            "db was stopped on a at 14:04:40, because an operator stopped it, as host c reports; db stays stopped until you run `palisade workload start db --reason TEXT`",
+            "db was stopped on a at 14:04:40, because an operator stopped it, as host c reports; db stays stopped until you run `palisade workload start db`",
         ),
         (
             vec![again(stopped(), "host c").places("a").runs_db(), c_again()],
@@ -139,7 +139,7 @@ fn an_operators_order_is_told_with_its_reason() {
         ),
         (
             vec![c_again()],
-            "db was to start at 14:06:20, because operator root asked: start db (upgraded); the journals of the other hosts show where db runs now",
+            "db was to start at 14:06:20, because operator root asked: start db (upgraded); the audit logs of the other hosts show where db runs now",
         ),
     ]);
 }
@@ -162,7 +162,7 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
         ),
         (
             vec![drained(), on_b()],
-            "db moved from a to b at 14:04:40, because an operator drains a; host c reports the operator's order; db runs on b, 160 ms later",
+            "db moved from a to b at 14:04:40, because an operator drains a; host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
             vec![left(), on_b(), c(Verb::MaintenanceOn, "maintenance of a for 1 h (a new board)")],
@@ -170,7 +170,7 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
         ),
         (
             vec![left(), on_b()],
-            "db moved from a to b at 14:04:40, because a left the cluster (maintenance); host c reports the operator's order; db runs on b, 160 ms later",
+            "db moved from a to b at 14:04:40, because a left the cluster (maintenance); host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
             vec![on_a().stops(drains("room has failed: /srv is 99 % full")).places("b"), on_b()],
@@ -207,7 +207,7 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     assert_eq!(
         told,
         [
-            "b runs no workloads since 14:04:40: an operator has drained this host; host c reports the operator's order",
+            "b runs no workloads since 14:04:40: an operator has drained this host; host c reports the operator's command",
             "b began to move its workloads to other hosts at 14:04:40: an operator drains this host; b was not fenced; operator root asked: drain b (a new disk)",
             "b left the cluster at 14:04:40 (maintenance); b was not fenced; operator root asked: maintenance of b for 1 h (a new board)",
             "b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 600 ms later; b was fenced and has not returned within 15 min (since 14:19:10)",
@@ -309,7 +309,7 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
         ),
         (
             vec![anew.at(200_000).says(0, started)],
-            "db ran on a. a started again at 14:06:20. Its journal ends at 14:03:10 without a reason, so it lost its power, was reset or was fenced. The journals of the other hosts show which",
+            "db ran on a. a started again at 14:06:20. Its audit log ends at 14:03:10 without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
         ),
     ]);
 }
@@ -384,8 +384,8 @@ fn a_copy_that_lacks_writes_is_told_with_its_beginning() {
     let left_out = || on_a().at(200_000).says(0, copies(CopyChange::LeftOut, "b", &["a"]));
     // b records the same a little earlier.
     let of_b = Journal::of("b").at(199_990).says(0, copies(CopyChange::LeftOut, "b", &["a"]));
-    let started = "db was started on a at 14:03:10. The journal of the host where it ran before shows why; db runs on a, 100 ms later";
-    let lacks = "The copy on b lacks all writes since 14:06:19, when a went on without it";
+    let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
+    let lacks = "The replica on b lacks all writes since 14:06:19, when a went on without it";
     are_told(vec![
         (vec![left_out(), of_b], &format!("{started}. {lacks}")),
         (vec![left_out().says(5_000, copies(CopyChange::Complete, "b", &["a", "b"]))], started),

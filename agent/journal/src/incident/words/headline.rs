@@ -67,7 +67,7 @@ pub(in super::super) fn fenced(
         Fate::Isolated => format!("{host} was isolated"),
     };
     let Some(decision) = decision else {
-        return format!("{did}, and these journals do not show which host decided it");
+        return format!("{did}, and these audit logs do not show which host decided it");
     };
     let at = decision.at;
     let Some(FenceReason::Operator { by, reason }) = &decision.reason else {
@@ -80,7 +80,7 @@ pub(in super::super) fn fenced(
 
 pub(in super::super) fn back_before_off(host: &str, later: i64) -> String {
     format!(
-        "{host} was back {} later and left the cluster, because the order could not be recalled",
+        "{host} was back {} later and left the cluster, because the command could not be recalled",
         secs(later)
     )
 }
@@ -182,7 +182,7 @@ pub(in super::super) fn rebooted(host: &str, at: &Moment, why: &str) -> String {
 }
 
 pub(in super::super) fn dead_later(later: i64) -> String {
-    format!("confirmed dead {} later", secs(later))
+    format!("confirmed off {} later", secs(later))
 }
 
 /// `why`: in its own words, or what is known of it elsewhere.
@@ -210,7 +210,7 @@ pub(in super::super) fn reborn(host: &str, at: &Moment) -> String {
 
 pub(in super::super) fn stated(host: &str, at: &Moment, by: &str, statement: &str) -> String {
     format!(
-        "operator {} confirmed at {} that {host} is dead: {statement}. No device confirmed it",
+        "operator {} confirmed at {} that {host} is off: {statement}. No device confirmed it",
         person(by),
         time(at)
     )
@@ -226,11 +226,11 @@ pub(in super::super) fn watchdog(host: &str, at: &Moment, silent_ms: u64, bound_
 }
 
 pub(in super::super) fn told_dead(host: &str, at: &Moment, by: &str) -> String {
-    format!("{host} was confirmed dead by {by} at {}. The journal of {by} shows how", time(at))
+    format!("{host} was confirmed off by {by} at {}. The audit log of {by} shows how", time(at))
 }
 
 pub(in super::super) fn dead(host: &str, at: &Moment, evidence: &str) -> String {
-    format!("{host} was confirmed dead at {}: {evidence}", time(at))
+    format!("{host} was confirmed off at {}: {evidence}", time(at))
 }
 
 /// The words about a fence that was tried before another proof came.
@@ -251,13 +251,13 @@ pub(in super::super) fn not_fenced(host: &str, why: &str) -> String {
 pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
     let by = held.at.writer();
     match held.reason {
-        Some(Hindrance::Dead) => "the host was already confirmed dead".to_owned(),
+        Some(Hindrance::Dead) => "the host was already confirmed off".to_owned(),
         Some(Hindrance::Returned) => "the host is reachable again".to_owned(),
         Some(Hindrance::Disarmed) => "an operator has disarmed fencing".to_owned(),
         Some(Hindrance::ShadowMode) => shadow_mode(),
         Some(Hindrance::QuorumLost) => format!("{by} lost its quorum"),
         Some(Hindrance::NotCoordinator) => format!("{by} is no longer the coordinator"),
-        Some(Hindrance::JournalSlow) => format!("the journal of {by} took too long to record the order"),
+        Some(Hindrance::JournalSlow) => format!("the audit log of {by} took too long to record the command"),
         Some(
             Hindrance::BudgetSpent
             | Hindrance::OffUnderWay
@@ -291,7 +291,7 @@ pub(in super::super) fn failed(count: usize, last: &FenceFailed) -> String {
 }
 
 pub(in super::super) const NO_ANSWER_YET: &str = "no fence device has answered yet";
-pub(in super::super) const NO_ORDER_YET: &str = "no fence order has been sent yet";
+pub(in super::super) const NO_ORDER_YET: &str = "no fence command has been sent yet";
 
 /// An alarm that stands beside it.
 pub(in super::super) fn since(alarm: &Fact<'_, Alarm>) -> String {
@@ -381,7 +381,7 @@ pub(in super::super) fn back_later(later: i64) -> String {
 
 pub(in super::super) fn lost(host: &str, seen: &str, by: &str) -> String {
     format!(
-        "{host} was lost: {seen}. The journal of {by} has no decision to fence it. If another host is the coordinator, its journal shows the decision"
+        "{host} was lost: {seen}. The audit log of {by} has no decision to fence it. If another host is the coordinator, its audit log shows the decision"
     )
 }
 
@@ -401,7 +401,7 @@ pub(in super::super) fn withheld(host: &str, held: &Fact<'_, Withheld>) -> Strin
 
 pub(in super::super) fn ended_unsaid(host: &str, before: &Moment, at: &Moment) -> String {
     format!(
-        "{host} started again at {}. Its journal ends at {} without a reason, so it lost its power, was reset or was fenced. The journals of the other hosts show which",
+        "{host} started again at {}. Its audit log ends at {} without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
         time(at),
         time(before)
     )
@@ -441,15 +441,15 @@ pub(in super::super) fn nothing(host: &str) -> String {
 
 /// Other journals may tell of a fence that these do not.
 pub(in super::super) fn nothing_since(host: &str, since: &str, told_by: &[String]) -> String {
-    let journals = if told_by.len() == 1 { "journal" } else { "journals" };
+    let journals = if told_by.len() == 1 { "audit log" } else { "audit logs" };
     format!(
-        "nothing happened to {host} since {since}, according to the {journals} of {}. To include the journals of other hosts, use --journal",
+        "nothing happened to {host} since {since}, according to the {journals} of {}. To include the audit logs of other hosts, use --journal",
         told_by.join(", ")
     )
 }
 
 pub(in super::super) fn no_records(host: &str) -> String {
-    format!("nothing is known of {host}: the journal is empty")
+    format!("nothing is known of {host}: the audit log is empty")
 }
 
 /// `lost`: what happened to a host that may run the workload, and that is not back.
@@ -462,7 +462,9 @@ pub(in super::super) fn unmentioned(
     let lost = lost.map_or_else(String::new, |lost| format!(". One of them is lost. {lost}"));
     let told_by = list(told_by.iter().map(String::as_str), "this host");
     let hosts = list(hosts.iter().map(String::as_str), "no host");
-    format!("nothing is known of workload {name} in the journals of: {told_by}. It may run on {hosts}{lost}")
+    format!(
+        "nothing is known of workload {name} in the audit logs of: {told_by}. It may run on {hosts}{lost}"
+    )
 }
 
 pub(in super::super) fn alone(moment: &Moment, text: &str) -> String {

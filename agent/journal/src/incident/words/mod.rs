@@ -24,7 +24,7 @@ pub(super) fn stood_before(record: &str) -> String {
 pub(super) fn host_order(order: &HostOrder<'_>) -> String {
     match order {
         HostOrder::Order(order) => asked(order),
-        HostOrder::Reported(change) => format!("{} reports the operator's order", person(&change.by)),
+        HostOrder::Reported(change) => format!("{} reports the operator's command", person(&change.by)),
     }
 }
 

@@ -29,12 +29,12 @@ pub(in super::super) fn alarm(alarm: &Fact<'_, Alarm>) -> String {
 }
 
 pub(in super::super) fn power_was_off() -> String {
-    "powering the host off: this was not necessary, because the host was already off. The order to power it off was sent only to confirm this".to_owned()
+    "powering the host off: this was not necessary, because the host was already off. The command to power it off was sent only to confirm this".to_owned()
 }
 
 pub(in super::super) fn not_dead_by_isolation(host: &str) -> String {
     format!(
-        "treating {host} as dead: {host} is isolated, but may still be running, and still counts towards the quorum"
+        "treating {host} as off: {host} is isolated, but may still be running, and still counts towards the quorum"
     )
 }
 

@@ -104,7 +104,7 @@ pub(in super::super) fn loss(loss: &Fact<'_, DataLoss>) -> String {
 pub(in super::super) fn left_out(left_out: &Fact<'_, Copies>) -> String {
     let Copies { host, primary, .. } = left_out.record;
     format!(
-        "The copy on {host} lacks all writes since {}, when {primary} went on without it",
+        "The replica on {host} lacks all writes since {}, when {primary} went on without it",
         time(left_out.at)
     )
 }
@@ -115,8 +115,8 @@ pub(in super::super) fn unexplained(course: &Course<'_>, now: &Now<'_>, first: b
         return format!("{began}, when the cluster had formed");
     }
     let whose = match course.from {
-        Some(from) if from != writer => format!("The journal of {from} shows why"),
-        Some(_) | None => "The journal of the host where it ran before shows why".to_owned(),
+        Some(from) if from != writer => format!("The audit log of {from} shows why"),
+        Some(_) | None => "The audit log of the host where it ran before shows why".to_owned(),
     };
     format!("{began}. {whose}")
 }
@@ -148,12 +148,10 @@ pub(in super::super) fn now(course: &Course<'_>, now: &Now<'_>, since: &Moment) 
             Some(format!("{name} runs on {host}{again}, {later}{answers}"))
         }
         Now::Placed { on } => {
-            Some(format!("{on} was chosen to run {name}, and the journal of {on} shows whether it does"))
+            Some(format!("{on} was chosen to run {name}, and the audit log of {on} shows whether it does"))
         }
-        Now::Stopped => {
-            Some(format!("{name} stays stopped until you run `palisade workload start {name} --reason TEXT`"))
-        }
+        Now::Stopped => Some(format!("{name} stays stopped until you run `palisade workload start {name}`")),
         Now::Down(alarm) => Some(alarm.what.clone()),
-        Now::Unknown => Some(format!("the journals of the other hosts show where {name} runs now")),
+        Now::Unknown => Some(format!("the audit logs of the other hosts show where {name} runs now")),
     }
 }

@@ -60,7 +60,7 @@ fn lose_primary_in_resynchronisation(pair: &mut Pair<'_>) -> Result<()> {
         1 - primary,
         &format!(
             "palisade why {name} | grep -q 'confirmed off' && {}",
-            says(&format!("no complete copy of the data of shop, and waits for {name}"))
+            says(&format!("no complete replica of the data of shop, and waits for {name}"))
         ),
     )?;
     expect(pair.primaries().is_empty(), || "half a copy has become the primary".to_owned())?;

@@ -56,9 +56,9 @@ fn hang_before_takeover(pair: &mut Pair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     let stop_and_move = format!("kill -STOP {KEEPER} && {} --no-wait", move_to(standby)?);
     pair.guest(standby)?.run(&stop_and_move)?;
-    pair.wait(standby, &format!("{IS_PRIMARY} && grep -q 'keeps the copy hangs' /tmp/agent.log"))?;
+    pair.wait(standby, &format!("{IS_PRIMARY} && grep -q 'keeper of the replica hangs' /tmp/agent.log"))?;
     pair.repair()?;
-    pair.wait(standby, "! palisade status | grep -q 'keeps the copy hangs'")?;
+    pair.wait(standby, "! palisade status | grep -q 'keeper of the replica hangs'")?;
     pair.has_all().map(drop)
 }
 

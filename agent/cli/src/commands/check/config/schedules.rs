@@ -13,7 +13,7 @@ pub(super) fn in_words(cluster: &Cluster) -> String {
     lines.extend(cluster.workloads.iter().filter_map(|workload| {
         let (name, failback) = (&workload.name, workload.failback.as_ref()?);
         Some(format!(
-            "workload `{name}`: moves home after {}, from {}",
+            "workload `{name}`: fails back after {}, from {}",
             length(failback.after),
             failback.hours
         ))
@@ -66,7 +66,7 @@ fn channel(channel: &Channel) -> String {
 fn drills(drills: &Drills) -> Option<String> {
     let hours = &drills.hours;
     let Some(schedule) = &drills.schedule else {
-        return (*hours != Hours::default()).then(|| format!("drills: only by an order, from {hours}"));
+        return (*hours != Hours::default()).then(|| format!("drills: only by a command, from {hours}"));
     };
     let fault = |kind: &DrillKind| match kind {
         DrillKind::Host => "a host",

@@ -16,7 +16,7 @@ use crate::parcel::Packed;
 use crate::{orders, socket, tasks};
 
 /// The part of the journal's sentence about the reload.
-const REASON: &str = "palisade copy setup";
+const REASON: &str = "palisade replica setup";
 
 /// How far the setup has come.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

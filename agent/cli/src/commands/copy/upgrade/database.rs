@@ -166,7 +166,7 @@ impl Database {
             let name = cluster.to_string();
             let new =
                 edited(&self.configuration, |edit| edit.set_database(&self.workload.name, &name))?.written;
-            let reason = Some("palisade copy upgrade");
+            let reason = Some("palisade replica upgrade");
             push_with(&self.hosts, new.cluster(), new.text().as_bytes(), &[], reason, &|reports| {
                 reports.losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
                 Ok(())

@@ -167,7 +167,7 @@ impl<'a> Direct<'a> {
                     }
                     Outcome::WrongIdentity { device, failure } => {
                         let what = format!(
-                            "{}: {failure}. No order was sent to this device. Correct its address or identity in cluster.toml",
+                            "{}: {failure}. No command was sent to this device. Correct its address or identity in cluster.toml",
                             device_name(self.cluster, device)
                         );
                         self.say(&what);
@@ -177,7 +177,7 @@ impl<'a> Direct<'a> {
                     }
                     Outcome::Assumed { device } => {
                         let why = format!(
-                            "{} acknowledged the order, but its power state could not be read",
+                            "{} acknowledged the command, but its power state could not be read",
                             device_name(self.cluster, device)
                         );
                         self.record(record::Withheld {
@@ -305,7 +305,7 @@ impl<'a> Direct<'a> {
                     let answer = if reading.already_off {
                         "reported that the host was already off"
                     } else {
-                        "acknowledged the order"
+                        "acknowledged the command"
                     };
                     format!("{} {answer} and then reported `off`", name(reading))
                 });

@@ -42,7 +42,7 @@ impl Engine {
     /// The program that keeps this host's copy needs a person.
     pub(super) fn tell_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
         let (name, here) = (self.named_workload(id), self.name(self.me.host));
-        let what = problem.map(|problem| format!("the copy of {name} on {here} has a problem: {problem}"));
+        let what = problem.map(|problem| format!("the replica of {name} on {here} has a problem: {problem}"));
         self.alarms.set(&mut self.actions, (id, AlarmCode::CopyFailed), what);
     }
 
@@ -89,7 +89,7 @@ impl Engine {
         let why = others.iter().map(|host| self.why_incomplete(workload, *host)).collect::<Vec<_>>();
         let (name, here) = (&workload.name, self.name(self.me.host));
         Some(format!(
-            "only {here} has all data of {name}, so no other host can start {name} without a loss: {}",
+            "only {here} has an in-sync replica of {name}, so no other host can start {name} without a loss: {}",
             why.join(". ")
         ))
     }
@@ -104,17 +104,21 @@ impl Engine {
                 format!("{name} is in maintenance. To end it, run `palisade maintenance off {name}`")
             }
             None => format!("{name} is not connected. Start {name}, or repair the network to it"),
-            Some(None) => format!("the agent on {name} does not report a copy. If it is older, upgrade it"),
+            Some(None) => {
+                format!("the agent on {name} does not report a replica. If it is older, upgrade it")
+            }
             Some(Some(CopyState::Usable)) if never_waits && workload.max_loss == Duration(0) => {
-                format!("the copy on {name} may lack the last writes. To accept their loss, set `max_loss`")
+                format!(
+                    "the replica on {name} may lack the last writes. To accept their loss, set `max_loss`"
+                )
             }
             Some(Some(CopyState::Usable)) => {
                 format!(
-                    "the copy on {name} does not follow {here} yet. `palisade copy list` shows what it does"
+                    "the replica on {name} does not follow {here} yet. `palisade replica list` shows what it does"
                 )
             }
             Some(Some(CopyState::Partial | CopyState::Absent)) => {
-                format!("the copy on {name} is made anew. `palisade copy list` shows what it does")
+                format!("the replica on {name} is being rebuilt. `palisade replica list` shows what it does")
             }
         }
     }
@@ -151,7 +155,7 @@ impl Engine {
             },
         );
         Some(format!(
-            "writes to {} wait for the copy on {}, which does not follow. To go on without this copy, {why}",
+            "writes to {} wait for the replica on {}, which does not follow. To go on without this replica, {why}",
             workload.name,
             self.name(*first)
         ))

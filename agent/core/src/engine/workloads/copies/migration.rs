@@ -70,13 +70,13 @@ impl Engine {
         let name = self.name(there.from.host);
         if self.part_in_migration(id) != CopyMigration::Invites {
             return Err(format!(
-                "this host and {name} do not both have all data. See `palisade copy list {}`",
+                "this host and {name} are not both in sync. See `palisade replica list {}`",
                 self.named_workload(id)
             ));
         }
         if copy.invited_at.is_some_and(|at| self.now > at.after(OPENS_WITHIN)) {
             return Err(format!(
-                "{name} has not opened its copy of the disks. See `palisade status` on {name}"
+                "{name} has not opened its replica of the disks. See `palisade status` on {name}"
             ));
         }
         let is_open = self.notice_in(there, id).is_some_and(|notice| notice.migration == CopyMigration::Open);
@@ -173,8 +173,9 @@ impl Engine {
 
     /// A kill also ends a guest that is still arriving, and closes the copy.
     fn end_arrival(&mut self, id: WorkloadId) {
-        let detail = "the live migration to this host is given up, and its copy of the disks is closed again"
-            .to_owned();
+        let detail =
+            "the live migration to this host is given up, and its replica of the disks is closed again"
+                .to_owned();
         self.tell(id, WorkloadState::Stopping, detail, None);
         self.kill(id);
     }

@@ -24,7 +24,7 @@ impl Engine {
         let (name, here) = (self.named_workload(id), self.name(self.me.host).to_owned());
         if !self.has_current_notices(id) {
             return refused(format!(
-                "another host has news about its copy of {name}. Run the command again in a moment"
+                "another host has news about its replica of {name}. Run the command again in a moment"
             ));
         }
         // If a third copy has other writes, neither of two complete copies starts until an operator has chosen one.
@@ -33,7 +33,7 @@ impl Engine {
         let is_a_choice = is_named && self.were_written_apart(id);
         if let Some((who, _)) = self.other_copies(id).find(|one| !is_a_choice && self.is_complete(id, *one)) {
             return refused(format!(
-                "the copy on {other} has all data of {name}, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
+                "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
                 other = self.name(who.host)
             ));
         }
@@ -43,12 +43,12 @@ impl Engine {
         let lacks_writes = self.lacks_writes(id);
         match self.workloads.copies.get_mut(&id) {
             Some(copy) if copy.state != CopyState::Usable => {
-                return refused(format!("the copy of {name} on {here} is not usable"));
+                return refused(format!("the replica of {name} on {here} is not usable"));
             }
-            None => return refused(format!("{here} has no copy of the data of {name}")),
+            None => return refused(format!("{here} has no replica of the data of {name}")),
             Some(_) if !lacks_writes => {
                 return refused(format!(
-                    "the copy on {here} has all data of {name}, so nothing has to be lost. `palisade status` shows why {name} does not start"
+                    "the replica of {name} on {here} is in sync, so nothing has to be lost. `palisade status` shows why {name} does not start"
                 ));
             }
             Some(copy) => copy.accepted_loss = Some(loss),
@@ -59,7 +59,7 @@ impl Engine {
             self.desire(id, true, by);
         }
         Ok(format!(
-            "{name} may start on {here}, although the copy there may lack acknowledged writes. When the other copies answer again, they follow this one, and keep aside what only they have"
+            "{name} may start on {here}, although the replica there may lack acknowledged writes. When the other replicas answer again, they follow this one, and keep aside what only they have"
         ))
     }
 
@@ -85,14 +85,14 @@ impl Engine {
         let refused = |why: String| Err(RequestRefused::Copy { why });
         let (name, here) = (self.named_workload(id), self.name(self.me.host).to_owned());
         if let Some(on) = on.filter(|on| *on != self.me.host) {
-            return refused(format!("the copy is on {0}: run this command on {0}", self.name(on)));
+            return refused(format!("the replica is on {0}: run this command on {0}", self.name(on)));
         }
         let Some(copy) = self.workloads.copies.get(&id) else {
-            return refused(format!("{here} has no copy of the data of {name}"));
+            return refused(format!("{here} has no replica of the data of {name}"));
         };
         if self.workloads.here.contains_key(&id) {
             return refused(format!(
-                "{here} runs {name}, and the other copies follow this one. To make it anew, first run `palisade workload move {name} --reason TEXT`"
+                "{here} runs {name}, and the other replicas follow this one. To rebuild it, first run `palisade workload move {name}`"
             ));
         }
         let primary = copy.known.by.filter(|by| *by != self.me);
@@ -107,7 +107,7 @@ impl Engine {
         };
         self.actions.push_back(Action::Copy { id, order: CopyOrder::Rebuild });
         Ok(format!(
-            "the copy of {name} on {here} is removed, and made anew from {}. `palisade copy list {name}` shows when it has all data again",
+            "the replica of {name} on {here} is removed, and rebuilt from {}. `palisade replica list {name}` shows when it is in sync again",
             self.name(primary.host)
         ))
     }
@@ -131,7 +131,7 @@ impl Engine {
         let others: Vec<&str> = others.map(|who| self.name(who.host)).collect();
         let [last] = others.as_slice() else { return None };
         Some(format!(
-            "until the copy on {} is made anew, only {last} has all data of {}. If {last} fails meanwhile, no other host can start it",
+            "until the replica on {} is rebuilt, only {last} has an in-sync replica of {}. If {last} fails meanwhile, no other host can start it",
             self.name(self.me.host),
             workload.name
         ))

@@ -65,7 +65,9 @@ impl Engine {
         let leaves = |workload: &Workload| {
             let (source, here) = (self.named_workload(workload.reads_from?), self.name(self.me.host));
             if self.lacks_data_to_read(workload) {
-                return Some(format!("the copy of {source} on {here} is behind, or does not answer queries"));
+                return Some(format!(
+                    "the replica of {source} on {here} is behind, or does not answer queries"
+                ));
             }
             let is_relieved = self.reads_primary_on(workload, self.me)
                 && self.is_quorate(self.now)

@@ -108,7 +108,7 @@ impl Engine {
         let (name, here) = (&workload.name, self.name(self.me.host));
         let names =
             |hosts: &[HostId]| hosts.iter().map(|host| self.name(*host)).collect::<Vec<_>>().join(" and ");
-        let accept = format!("`palisade workload start {name} --accept-loss --reason TEXT` on {here}");
+        let accept = format!("`palisade workload start {name} --accept-loss` on {here}");
         let mut lack = self.lack(workload.id)?;
         if lack == Lack::Newer(Vec::new()) {
             // This copy was being made when the last primary was lost, so any other host may have newer writes.
@@ -124,31 +124,31 @@ impl Engine {
                     workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)));
                 match others.is_empty() {
                     true if is_database => format!(
-                        "no host reports a complete copy of the data of {name}. On the host that has the data, run `palisade copy setup {name}`"
+                        "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica setup {name}`"
                     ),
                     true => format!(
-                        "no host reports a complete copy of the data of {name}. On the host that has the data, run `palisade copy origin {name}`"
+                        "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica origin {name}`"
                     ),
                     false if !others.iter().any(|host| workload.hosts.contains(host)) => format!(
-                        "{here} has no complete copy of the data of {name}, and waits for {0}, which no longer stands in the workload's `hosts`. Add {0} there again, until another copy has all data",
+                        "{here} has no complete replica of the data of {name}, and waits for {0}, which no longer stands in the workload's `hosts`. Add {0} there again, until another replica is in sync",
                         names(&others)
                     ),
                     false => format!(
-                        "{here} has no complete copy of the data of {name}, and waits for {0}. Start {0}, or repair the network to it",
+                        "{here} has no complete replica of the data of {name}, and waits for {0}. Start {0}, or repair the network to it",
                         names(&others)
                     ),
                 }
             }
             Lack::Missing(hosts) if hosts.iter().any(|host| !workload.hosts.contains(host)) => format!(
-                "{name} waits for {0}, which may have newer writes than the copy on {here}, and no longer stands in the workload's `hosts`. Add {0} there again, until {name} has started. If its data is lost for good, run {accept}",
+                "{name} waits for {0}, which may have newer writes than the replica on {here}, and no longer stands in the workload's `hosts`. Add {0} there again, until {name} has started. If its data is lost for good, run {accept}",
                 names(&hosts.into_iter().filter(|host| !workload.hosts.contains(host)).collect::<Vec<_>>())
             ),
             Lack::Missing(hosts) => format!(
-                "{name} waits for {0}, which may have newer writes than the copy on {here}. Start {0}, or repair the network to it. If its data is lost for good, run {accept}",
+                "{name} waits for {0}, which may have newer writes than the replica on {here}. Start {0}, or repair the network to it. If its data is lost for good, run {accept}",
                 names(&hosts)
             ),
             Lack::Newer(hosts) => format!(
-                "{0} has newer writes than the copy on {here}, and cannot start {name} now: see `palisade status` on {0}. To give up these writes, run {accept}",
+                "{0} has newer writes than the replica on {here}, and cannot start {name} now: see `palisade status` on {0}. To give up these writes, run {accept}",
                 names(&hosts)
             ),
             Lack::WrittenApart => self.apart_in_words(workload),
@@ -159,7 +159,7 @@ impl Engine {
     pub(super) fn apart_in_words(&self, workload: &Workload) -> String {
         let name = &workload.name;
         format!(
-            "the copies of {name} have different writes, because two hosts have written without each other. Choose the data to keep: run `palisade workload stop {name} --reason TEXT`, then `palisade workload start {name} --accept-loss --reason TEXT` on the host that has this data"
+            "the replicas of {name} have different writes, because two hosts have written without each other. Choose the data to keep: run `palisade workload stop {name}`, then `palisade workload start {name} --accept-loss` on the host that has this data"
         )
     }
 

@@ -26,18 +26,18 @@ impl Engine {
             return refused(format!("workload {name} has no part `postgres`"));
         };
         if !workload.hosts.contains(&on) {
-            return refused(format!("{host} has no copy of the data of {name}"));
+            return refused(format!("{host} has no replica of the data of {name}"));
         }
         let here = self.workloads.here.get(&id).copied();
         if here.is_some_and(|here| here != LocalWorkload::Running) {
             return refused(format!(
-                "workload {name} is just starting or stopping. Repeat the order afterwards"
+                "workload {name} is just starting or stopping. Repeat the command afterwards"
             ));
         }
         let done = match task {
             CopyTask::Release => return self.release(workload, on),
             _ if on != self.me.host => {
-                return refused(format!("the copy is on {host}: run this command on {host}"));
+                return refused(format!("the replica is on {host}: run this command on {host}"));
             }
             CopyTask::Restart if here.is_some() => return self.restart_primary(workload, part),
             CopyTask::Restart => "restarts",
@@ -70,10 +70,10 @@ impl Engine {
         let host = self.name(standby).to_owned();
         let copy = self.workloads.copies.get_mut(&id).filter(|_| is_primary);
         let copy = copy.ok_or_else(|| RequestRefused::Copy {
-            why: format!("the copy of {name} on {host} is not the standby of a running primary"),
+            why: format!("the replica of {name} on {host} is not the standby of a running primary"),
         })?;
         copy.released = Some((standby, until));
-        Ok(format!("for {RELEASE}, the copy of {name} on {host} does not count"))
+        Ok(format!("for {RELEASE}, the replica of {name} on {host} does not count"))
     }
 
     /// Whether this primary is to go on without the standby on `host`, which is about to restart.

@@ -107,7 +107,7 @@ impl PgBackRest<'_> {
                 return Err(Stopped::failed(
                     Cause::Corrupt,
                     format!(
-                        "the repository is damaged: backup {} cannot be restored without segment {segment} of the log, which is missing. {}",
+                        "the repository is damaged: backup {} cannot be restored without segment {segment} of the WAL, which is missing. {}",
                         backup.label,
                         self.way_out_of_damage()?
                     ),

@@ -95,7 +95,7 @@ impl PgBackRest<'_> {
         match failure {
             Failure::TooOld => format!("{why}. {}", self.too_old()).into(),
             Failure::NotArchived => {
-                format!("{why}. PostgreSQL does not archive its log. Its log in /var/log/postgresql says why")
+                format!("{why}. PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why")
                     .into()
             }
             Failure::Checksum => Trouble::new(Cause::Corrupt, why),

@@ -45,7 +45,7 @@ impl PgBackRest<'_> {
         }
         let name = self.backup.workload.as_deref().unwrap_or_default();
         Err(format!(
-            "PostgreSQL has to restart once before it archives its log. Run `palisade workload move {name} --reason backup`, or stop and start the workload"
+            "PostgreSQL has to restart once before it archives its WAL. Run `palisade workload move {name} --reason backup`, or stop and start the workload"
         ).into())
     }
 
@@ -65,7 +65,7 @@ impl PgBackRest<'_> {
             ))
         };
         let (identifier, timeline, position, size) = read()
-            .ok_or_else(|| format!("PostgreSQL has returned {answer:?} instead of the end of its log"))?;
+            .ok_or_else(|| format!("PostgreSQL has returned {answer:?} instead of the end of its WAL"))?;
         let mut timelines = Timelines::default();
         let file = self.database.data()?.join(format!("pg_wal/{timeline:08X}.history"));
         timelines.read(timeline, &read_file(&file).unwrap_or_default());
@@ -85,7 +85,7 @@ impl PgBackRest<'_> {
         let waits = self.database.data()?.join(format!("pg_wal/archive_status/{segment}.ready"));
         while waits.exists() {
             if begun.elapsed() > SENT || self.database.ask(FAILURES, run)? != failures {
-                return Err("PostgreSQL does not archive its log. Its log in /var/log/postgresql says why"
+                return Err("PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
                     .to_owned()
                     .into());
             }
@@ -159,7 +159,7 @@ impl PgBackRest<'_> {
 
     pub(super) fn gap_since_backup(&self, segment: &str) -> String {
         format!(
-            "the log in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup ends the gap. Run `palisade backup run {}`",
+            "the WAL in the repository {} has a gap at segment {segment}, so later writes cannot be restored from there. The next backup ends the gap. Run `palisade backup run {}`",
             self.repository.place, self.backup.settings.name
         )
     }

@@ -82,7 +82,7 @@ impl PgBackRest<'_> {
     fn not_ours(&self, why: &str, options: &str) -> String {
         let (name, place) = (&self.backup.settings.name, &self.repository.place);
         format!(
-            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its log there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{options}`"
+            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its WAL there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{options}`"
         )
     }
 
@@ -92,7 +92,7 @@ impl PgBackRest<'_> {
             if !self.has_written_log(run)? {
                 self.write_archiving(false)?;
                 return Err(self
-                    .not_ours("has the log of another database, or of another copy of this one", "")
+                    .not_ours("has the WAL of another database, or of another copy of this one", "")
                     .into());
             }
             return self.write_owner(None, run);

@@ -124,7 +124,7 @@ impl PgBackRest<'_> {
             end.position.saturating_sub(1),
         ) {
             let why = format!(
-                "the repository is damaged: backup {label} cannot be restored without segment {segment} of the log, which is missing. Choose another backup"
+                "the repository is damaged: backup {label} cannot be restored without segment {segment} of the WAL, which is missing. Choose another backup"
             );
             return Err(Stopped::failed(Cause::Corrupt, why));
         }
@@ -155,7 +155,7 @@ impl PgBackRest<'_> {
         {
             let (committed, at) = (time::shown(committed), time::shown(at));
             return Err(format!(
-                "PostgreSQL has read the log until {committed} instead of {at}. Run the command again"
+                "PostgreSQL has read the WAL until {committed} instead of {at}. Run the command again"
             )
             .into());
         }
@@ -180,7 +180,7 @@ impl PgBackRest<'_> {
                 },
             );
             why.reworded(|why| {
-                format!("the log has a gap, so the restored data ends at {until}: {why}. {way_out}")
+                format!("the WAL has a gap, so the restored data ends at {until}: {why}. {way_out}")
             })
         });
         // The live data does not give way to another moment than the wanted one, which the other repository may have.
@@ -193,7 +193,7 @@ impl PgBackRest<'_> {
         let short = || {
             match fetch.at {
             Some(at) => Some(format!(
-                "the log in the archive ends at {until}, before {}. Either the database was not running in between, or its last writes are not in this repository",
+                "the WAL in the archive ends at {until}, before {}. Either the database was not running in between, or its last writes are not in this repository",
                 time::shown(at)
             )),
             None => (supply.history != wanted).then(|| format!(
