@@ -250,6 +250,7 @@ impl Agent {
             add(AlarmCode::TelemetryFailed, trouble.into_iter().chain(self.commands.spool.alarm()).collect());
         }
         add(AlarmCode::TargetMissed, self.incidents.missed_targets(self.since_seen_us));
+        add(AlarmCode::WatchdogFailed, self.watchdog.alarm().into_iter().collect());
         add(AlarmCode::PrivilegeMissing, self.missing.clone());
         add(AlarmCode::WorkloadNotInstalled, self.absent.clone());
         add(AlarmCode::ConfigurationRefused, self.outdated.iter().cloned().collect());

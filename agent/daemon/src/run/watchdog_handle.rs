@@ -30,6 +30,8 @@ pub(super) struct WatchdogHandle {
     proven: Option<Duration>,
     /// When a feeder was asked for that has not been seen since.
     feeder_asked: Option<Time>,
+    /// Whether it had to be asked for again.
+    is_feeder_overdue: bool,
 }
 
 impl WatchdogHandle {
@@ -63,7 +65,16 @@ impl WatchdogHandle {
             // It may run unfed; it is opened again with the first feed, right after a check says quorate.
             (Some(_) | None, None) => (None, None),
         };
-        Ok(Self { configured, open, adopted, deadline, short, proven, feeder_asked: None })
+        Ok(Self {
+            configured,
+            open,
+            adopted,
+            deadline,
+            short,
+            proven,
+            feeder_asked: None,
+            is_feeder_overdue: false,
+        })
     }
 
     /// The report to the engine about the descriptor of the previous process.
@@ -162,12 +173,25 @@ impl WatchdogHandle {
     pub(super) fn for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
         let open = self.open.as_ref().filter(|_| self.short.or(self.proven).is_some())?;
         if self.deadline.feeder().is_some() {
-            self.feeder_asked = None;
+            (self.feeder_asked, self.is_feeder_overdue) = (None, false);
             return None;
         }
         self.feeder_asked.is_none_or(|asked| now >= asked.after(FEEDER_RETRY)).then_some(())?;
-        self.feeder_asked = Some(now);
+        self.is_feeder_overdue = self.feeder_asked.replace(now).is_some();
         open.as_fd().try_clone_to_owned().ok()
+    }
+
+    /// What follows from a feeder that does not start.
+    pub(super) fn alarm(&self) -> Option<String> {
+        self.open.as_ref().filter(|_| self.is_feeder_overdue)?;
+        let effect = match (self.short, self.proven) {
+            (Some(_), _) => "a restart of the agent may reset this host",
+            (None, Some(_)) => "a failover waits for the long timeout",
+            (None, None) => return None,
+        };
+        Some(format!(
+            "the feeder of the watchdog does not start, so {effect}. See `journalctl -u palisade -u palisade-watchdog`"
+        ))
     }
 
     /// Stops it: this life leaves.
