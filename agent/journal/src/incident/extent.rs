@@ -42,6 +42,30 @@ pub(super) struct Incident {
     pub(super) workload: Option<String>,
 }
 
+impl Incident {
+    /// Whether only hosts that were cut off themselves have lost this host: it ran on, and has recorded their end. Then the incident is theirs.
+    pub(super) fn is_seen_only_by_victims(&self, moments: &[Moment]) -> bool {
+        let mut is_lost = false;
+        for (at, moment) in self.moments.iter().filter_map(|at| Some((*at, moments.get(*at)?))) {
+            if matches!(&moment.event, Some(Event::Dead(dead)) if dead.victim.host == self.host) {
+                return false;
+            }
+            let Some(Event::View(view)) = &moment.event else { continue };
+            let Some(lost) = view.lost.iter().find(|lost| lost.who.host == self.host) else { continue };
+            let later = moments.iter().skip(at).take_while(|later| later.ms - moment.ms <= AFTERMATH_MS);
+            let mut own =
+                later.filter(|later| later.writer() == self.host && later.entry.life == lost.who.life);
+            if !own.any(
+                |own| matches!(&own.event, Some(Event::Dead(dead)) if dead.victim.life == moment.entry.life),
+            ) {
+                return false;
+            }
+            is_lost = true;
+        }
+        is_lost
+    }
+}
+
 /// The part of a record in the incidents of one host.
 pub(super) enum Role {
     /// The record can begin an incident.

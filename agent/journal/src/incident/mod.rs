@@ -174,7 +174,7 @@ fn newest_of(moments: &[Moment], names: &Names, most: usize, only_unplanned: boo
     let mut hosts = extent::hosts(moments);
     hosts.extend(names.hosts.iter().cloned());
     let mut found: Vec<Incident> = hosts.iter().flat_map(|host| extent::find(moments, host, names)).collect();
-    found.retain(|incident| incident.grave);
+    found.retain(|incident| incident.grave && !incident.is_seen_only_by_victims(moments));
     found.sort_by_key(|incident| incident.began);
     let hosts = found.iter().rev().map(|incident| (incident.began, account(moments, incident, names)));
     let hosts = hosts.filter(|(_, account)| !only_unplanned || !account.cause.is_planned()).take(most);

@@ -233,3 +233,14 @@ fn what_a_leaving_host_gave_away_before_it_had_left_has_moved() {
         journal.proves(9_000, "b", "left", "its own word").loses(0, "b", 0, &["a", "c"]).runs(50, "db");
     assert!(told(vec![journal], "b").headline.ends_with("b was not fenced; db runs on a, 50 ms later"));
 }
+
+#[test]
+fn the_hosts_that_a_fenced_host_had_lost_have_no_incident() {
+    let hosts = |of_a: Journal| {
+        let of_b = Journal::of("b").views(0, &["a", "b", "c"]).loses(60_005, "a", 1_020, &["b"]);
+        let all = newest(&merge(vec![of_a.entries, of_b.entries]), &Names::default(), usize::MAX);
+        all.into_iter().map(|account| account.host).collect::<Vec<_>>()
+    };
+    assert_eq!(hosts(fenced(three())), ["b"]);
+    assert_eq!(hosts(three()), ["a"]);
+}
