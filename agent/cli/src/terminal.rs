@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::os::fd::AsRawFd;
 
+use nix::sys::signal::{SigSet, Signal};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
@@ -14,6 +15,11 @@ pub(crate) const COLUMNS: usize = 80;
 pub(crate) const ROWS: usize = 24;
 
 nix::ioctl_read_bad!(window_size, nix::libc::TIOCGWINSZ, nix::libc::winsize);
+
+/// The signals with which an operator, or the loss of the terminal, ends or stops a command.
+pub(crate) fn interrupts() -> SigSet {
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM, Signal::SIGQUIT, Signal::SIGTSTP])
+}
 
 /// Columns and rows of the terminal on standard output; `None` if that is none.
 pub(crate) fn size() -> Option<(usize, usize)> {

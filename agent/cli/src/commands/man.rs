@@ -51,7 +51,7 @@ fn settings() -> String {
     page.text([roman("palisade.toml - the configuration of Palisade, /etc/palisade/cluster.toml")]);
     page.control("SH", ["DESCRIPTION"]);
     page.text([roman(reference::ABOUT)]);
-    for table in reference::tables() {
+    for table in reference::documented_tables() {
         match table.of_kinds() {
             None => page.control("SH", [table.header]).text([roman(table.about)]),
             Some(kinds) => page.control("SS", [kinds.as_str()]),

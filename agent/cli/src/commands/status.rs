@@ -148,11 +148,10 @@ fn render(status: &Status, others: &[Status], predictions: &[Prediction], now: S
     let yes_no =
         |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
-        "{}\n\ncluster `{}`, seen by host `{}` ({})\n{}, {}; coordinator {}\n",
+        "{}\n\ncluster `{}`, seen by host `{}`\n{}, {}; coordinator {}\n",
         verdict(status, others, predictions, now, usize::MAX).join("\n"),
         status.cluster,
         status.host,
-        status.incarnation,
         yes_no(status.quorate, "quorate", "NOT quorate"),
         yes_no(status.admitted, "member", "NOT a member"),
         status.coordinator.as_deref().unwrap_or("none"),
@@ -213,13 +212,14 @@ fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
 
 /// ` [host_drained]`, by which an alarm is found in the manual. It ends the line, because scripts look for `ALARM: ` and the first words.
 fn code_of(topic: &Topic) -> String {
-    if let Topic::Alarm(code, _) = topic
-        && *code != AlarmCode::Other
-        && let Ok(name) = serde_json::to_string(code)
-    {
-        return format!(" [{}]", name.trim_matches('"'));
-    }
-    String::new()
+    let code = match topic {
+        Topic::Alarm(code, _) if *code != AlarmCode::Other => *code,
+        Topic::Probe(_) => AlarmCode::ProbeFailed,
+        Topic::Alarm(..) | Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => {
+            return String::new();
+        }
+    };
+    serde_json::to_string(&code).map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
 }
 
 /// `for 6 min, since 13:57:01 UTC`.
@@ -422,7 +422,7 @@ ALARM: c and d report problems: run `palisade status` on these hosts
 PLANNED: d is drained (for 2 days, since 2026-11-27 UTC) [host_drained]
 PLANNED: log is stopped. To start it, run `palisade workload start log`
 
-cluster `edge-a`, seen by host `a` (0123456789abcdef)
+cluster `edge-a`, seen by host `a`
 quorate, member; coordinator a
 connected hosts: a, c, d (4 hosts count towards the quorum)
 

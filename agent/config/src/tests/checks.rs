@@ -98,3 +98,18 @@ fn a_check_that_says_too_little_or_too_much_is_refused() {
         assert!(error.contains(what), "{line}: {error}");
     }
 }
+
+#[test]
+fn a_database_has_at_least_five_seconds_before_it_counts_as_hung() {
+    let timeout = |setting: &str| {
+        let workload = "[[workload]]\nid = 99\nname = \"shop\"\nhosts = [\"a\", \"b\"]";
+        let text = format!("{SOUND}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
+        let cluster = Cluster::parse(&text, "f").map_err(|error| error.to_string())?;
+        let kind = &cluster.workload(WorkloadId(99)).unwrap().parts[0].kind;
+        let crate::PartKind::Postgres(postgres) = kind else { panic!("{kind:?}") };
+        Ok::<_, String>(postgres.hang_timeout)
+    };
+    assert_eq!(timeout(""), Ok(Duration::secs(10)));
+    assert_eq!(timeout(", hang_timeout = \"5s\""), Ok(Duration::secs(5)));
+    assert!(timeout(", hang_timeout = \"4999ms\"").unwrap_err().contains("write at least \"5s\""));
+}

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nix::sys::signal::{SigSet, Signal};
 use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Reset, Trial, Watchdog};
 use palisade_client::format::WATCHDOG_TEST;
@@ -88,13 +87,7 @@ const NONE: &str = "this host has no watchdog that keeps running while the host 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
 fn bite(test: &mut Trial, long: Duration) -> Ended {
     // A record that an interrupted command has left would pass for a reset in time.
-    let ends = SigSet::from_iter([
-        Signal::SIGINT,
-        Signal::SIGHUP,
-        Signal::SIGTERM,
-        Signal::SIGQUIT,
-        Signal::SIGTSTP,
-    ]);
+    let ends = terminal::interrupts();
     ends.thread_block().map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
     note(test)?;
     nix::unistd::sync();

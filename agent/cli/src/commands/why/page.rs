@@ -18,13 +18,11 @@ pub(super) const HINT: &str = "`palisade why NAME` shows the last incident of a 
 /// Where the story comes from. Clocks of several hosts may differ.
 pub(super) fn source(account: &Account, left_out: u64) -> String {
     let date = date(account).unwrap_or_default();
-    let life = account.life.as_ref();
-    let life = life.map_or_else(String::new, |life| format!("; life {life} of {}", account.host));
     let journals =
         if account.told_by.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
     let older =
         if left_out > 0 { format!("; {left_out} older records were not read") } else { String::new() };
-    format!("{date}, UTC; from the {journals} of {}{life}{older}", account.told_by.join(", "))
+    format!("{date}, UTC; from the {journals} of {}{older}", account.told_by.join(", "))
 }
 
 fn date(account: &Account) -> Option<&str> {

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use palisade_client::effect::EFFECT_TIMEOUT;
 use palisade_client::{OrderBody, SOCKET};
@@ -57,13 +56,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     print(&format!(
         "stopping {name} on {host}. If this command is killed and {name} stays stopped, {start}\n"
     ));
-    let ends = SigSet::from_iter([
-        Signal::SIGINT,
-        Signal::SIGHUP,
-        Signal::SIGTERM,
-        Signal::SIGQUIT,
-        Signal::SIGTSTP,
-    ]);
+    let ends = terminal::interrupts();
     let signals = ends
         .thread_block()
         .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
