@@ -85,7 +85,9 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
 fn pulled_cord(hardware: &Hardware, hosts: &[&str], phase: Duration) -> Result<u64> {
     let mut lab = ready(hardware)?;
     hosts.iter().try_for_each(|host| prove_watchdog(&mut lab, host))?;
-    lab.shell("a", "palisade workload move db --to a --reason test")?;
+    if client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+        lab.shell("a", "palisade workload move db --to a")?;
+    }
     hosts.iter().try_for_each(|host| play_text(&mut lab, &format!("bmc {host} unplug")))?;
     after(&mut lab, phase, &format!("kill {}", hosts.join(" ")))
 }
