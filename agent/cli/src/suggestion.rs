@@ -6,7 +6,7 @@ use clap::{Command, Error};
 use palisade_core::config::nearest;
 
 /// Commands of other cluster software, and what does their work here.
-const GUESSES: [(&str, &str); 16] = [
+const GUESSES: [(&str, &str); 18] = [
     (
         "stop,disable",
         "to stop a workload, run `palisade workload stop NAME`. To take a host out, run `palisade maintenance on HOST`",
@@ -14,7 +14,7 @@ const GUESSES: [(&str, &str); 16] = [
     ("enable", "to start a workload, run `palisade workload start NAME`"),
     (
         "upgrade,update,patch,host upgrade",
-        "to update the packages of all hosts, run `palisade host update`. For a major version of PostgreSQL, run `palisade plan run upgrade-NAME`",
+        "to update the packages of all hosts, run `palisade host update`. For a major version of PostgreSQL, begin with `palisade replica upgrade prepare`",
     ),
     (
         "log,logs,events,history,journal",
@@ -43,6 +43,11 @@ const GUESSES: [(&str, &str); 16] = [
         "to move a workload to another host, run `palisade failover NAME --to HOST`",
     ),
     ("reboot,host reboot", "`palisade status --before-reboot HOST` says whether it is safe to reboot a host"),
+    ("snapshots,backup snapshots", "`palisade backup list NAME` lists the snapshots of a backup"),
+    (
+        "workload logs,workload reload",
+        "use `journalctl -u UNIT` or `systemctl reload UNIT` on the host that runs the workload",
+    ),
     ("vm,vms", "for virtual machines, see `palisade guest`"),
     ("vip,ip", "`palisade address list` shows the virtual IPs"),
     ("reinit,replica reinit", "to rebuild a replica, run `palisade replica rebuild NAME HOST`"),

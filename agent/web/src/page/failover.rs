@@ -55,6 +55,7 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         }
         _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
         (Some(ms), _) => (format!("Power off {name}"), false, format!("by its watchdog in {}", length(ms))),
+        (None, Some(..1000)) => (format!("Power off {name}"), false, "next attempt now".to_owned()),
         (None, Some(ms)) => (format!("Power off {name}"), false, format!("next attempt in {}", length(ms))),
         (None, None) => (format!("Power off {name}"), false, "not confirmed yet".to_owned()),
     };

@@ -52,7 +52,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id).map_err(Failure::failed)?;
     print(&format!(
-        "{} has the first replica of the data of {name}. The other hosts replicate it when the workload runs\n",
+        "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
         me.name
     ));
     Ok(ExitCode::SUCCESS)

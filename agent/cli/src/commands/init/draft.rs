@@ -98,7 +98,7 @@ impl Draft {
             "# To change the cluster, edit this file on one host and run `palisade push` there. All settings: man 5 palisade.toml\n\n\
              # The cluster's permanent name, and the key that protects the packets between the hosts.\n\
              [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n\
-             # \"shadow\": fences are only recorded, and no host is switched off. `palisade enforce` changes this to \"enforce\".\n\
+             # \"shadow\": fences are only recorded, and no host is switched off. `palisade start` changes this to \"enforce\".\n\
              [fencing]\nmode = \"shadow\"\n",
             quoted(&self.cluster),
             sites.unwrap_or_default()

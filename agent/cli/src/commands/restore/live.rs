@@ -238,6 +238,22 @@ impl<'a> LiveWorkload<'a> {
         });
     }
 
+    /// The cluster starts a service on its preferred host, which has the restored files only if they are on shared storage.
+    fn bring_here(&self) -> Result<(), Failure> {
+        let (name, here, state) = (&self.workload.name, &self.backups.host, self.state()?);
+        let is_service = state.guest.is_none() && state.copies.is_none();
+        let Some(host) = state.runs_on().filter(|host| is_service && host != here) else { return Ok(()) };
+        if !state.can_run_on.iter().flatten().any(|able| able == here) {
+            eprintln!(
+                "warning: {here} cannot run workload {name} now, and {host} has the restored files only if they are on shared storage"
+            );
+            return Ok(());
+        }
+        let moved = crate::effect::moved(name, Some(here));
+        orders::give_to(Verb::Move, name, here, &self.reason)?;
+        Waiting::default().until(moved).map(drop)
+    }
+
     /// Starts the workload, and waits until its `check` has passed.
     fn start_and_ask(&self) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
@@ -254,6 +270,7 @@ impl<'a> LiveWorkload<'a> {
         let failed_before = self.state()?.last_failure;
         self.order(Verb::Start)?;
         Waiting::default().until(Effect::Runs(name))?;
+        self.bring_here()?;
         let started = Instant::now();
         loop {
             let state = self.state()?;

@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     };
     let all: Vec<Away<'_>> = away(&cluster, &status).into_iter().filter(is_meant).collect();
     if all.is_empty() {
-        print("there is nothing to move: no such workload runs away from its first host\n");
+        print("there is nothing to move back to a preferred host\n");
         return Ok(ExitCode::SUCCESS);
     }
     for away in &all {

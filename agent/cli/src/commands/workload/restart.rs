@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use palisade_client::effect::EFFECT_TIMEOUT;
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::{OrderBody, SOCKET, home};
 use palisade_core::config::Verb;
 use palisade_os::wait;
 
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Options {
     #[command(flatten)]
     on: Order,
-    /// Do not ask for confirmation if other workloads depend on this one.
+    /// Do not ask for confirmation if other workloads depend on this one, or if it may change its host.
     #[arg(long)]
     yes: bool,
 }
@@ -49,7 +49,15 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         Failure::failed(format!("workload {name} is not known to run. To see why, run `palisade status`"))
     })?;
     let body = OrderBody::new(name, reason);
-    terminal::accept(&orders::losses(socket, Verb::Stop, &body), *yes)?;
+    let mut warnings = orders::losses(socket, Verb::Stop, &body);
+    // Replicated data keeps its primary.
+    let away = home::away(&cluster, &status)
+        .into_iter()
+        .find(|away| away.workload.name == *name && workload.copies.is_none());
+    warnings.extend(away.map(|away| {
+        format!("workload {name} runs on {host}, and may start on {}, its preferred host", away.home)
+    }));
+    terminal::accept(&warnings, *yes)?;
     let give =
         |verb| socket::give(socket, verb, &body, |_, known| orders::unknown_name("workload", name, known));
 
