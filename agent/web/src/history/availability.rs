@@ -46,29 +46,53 @@ impl View<'_> {
         let mut past = self.cluster.history.digest.pasts.get(&workload.name).cloned().unwrap_or_default();
         let ago = |ms: Option<u64>| now_ms.saturating_sub_unsigned(ms.unwrap_or(0));
         let is_down = self.down.contains(&workload.name.as_str());
-        let ended_ms = past.outages.last().map(|last| last.until_ms);
-        match (past.outages.last_mut(), ended_ms) {
-            (Some(last), Some(None)) if !is_down && workload.runs_on().is_some() => {
-                last.until_ms = Some(ago(workload.running_for_ms).max(last.from_ms));
-            }
-            (_, None | Some(Some(_))) if is_down && !workload.waits_for.is_empty() => {
-                let from_ms = ago(workload.down_for_ms).max(ended_ms.flatten().unwrap_or(0));
-                let why = format!("host {} was lost", workload.waits_for.join(", "));
-                past.outages.push(Outage { from_ms, until_ms: None, planned: false, why });
-            }
-            _ => {}
+        if is_down && !workload.waits_for.is_empty() {
+            let why = format!("host {} was lost", workload.waits_for.join(", "));
+            down_since(&mut past.outages, ago(workload.down_for_ms), why);
+        } else if let Some(last) =
+            past.outages.last_mut().filter(|_| !is_down && workload.runs_on().is_some())
+        {
+            last.until_ms.get_or_insert(ago(workload.running_for_ms).max(last.from_ms));
         }
         past
     }
+}
+
+/// A host that is lost just after a move takes the record of the start with it. The planned outage of that move then seems to go on.
+fn down_since(outages: &mut Vec<Outage>, from_ms: i64, why: String) {
+    outages.retain(|one| one.from_ms < from_ms);
+    match outages.last_mut() {
+        Some(Outage { until_ms: None, planned: false, .. }) => return,
+        Some(last) => last.until_ms = Some(last.until_ms.unwrap_or(from_ms).min(from_ms)),
+        None => {}
+    }
+    outages.push(Outage { from_ms, until_ms: None, planned: false, why });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn outage(from_ms: i64, until_ms: Option<i64>, planned: bool) -> Outage {
+        Outage { from_ms, until_ms, planned, why: String::new() }
+    }
+
+    #[test]
+    fn the_wait_for_a_lost_host_counts_from_its_loss() {
+        let after_move = || vec![outage(90, Some(100), true), outage(100, None, false)];
+        for (mut recorded, expected) in [
+            (vec![], vec![outage(100, None, false)]),
+            (vec![outage(90, None, true)], after_move()),
+            (vec![outage(90, Some(113), true), outage(113, None, false)], after_move()),
+            (vec![outage(50, None, false)], vec![outage(50, None, false)]),
+        ] {
+            down_since(&mut recorded, 100, String::new());
+            assert_eq!(recorded, expected);
+        }
+    }
+
     #[test]
     fn only_unplanned_outages_within_the_known_time_count() {
-        let outage = |from_ms, until_ms, planned| Outage { from_ms, until_ms, planned, why: String::new() };
         let outages =
             vec![outage(150, Some(250), false), outage(300, Some(500), true), outage(990, None, false)];
         let past = Past { since_ms: Some(100), outages };
