@@ -16,7 +16,8 @@ const agent = (path) => JSON.parse(shell(`curl -s --unix-socket /run/palisade/ag
 
 const browser = await require("playwright-core").chromium.launch({
   executablePath: shell("command -v chromium"),
-  args: ["--disable-gpu", "--disable-quic", "--disable-background-networking"],
+  // Without the last one, each new connection first fails on the self-signed certificate, and its request begins again.
+  args: ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--ignore-certificate-errors"],
 });
 const address = read("/srv/address");
 // Errors of the script, and violations of the content security policy.

@@ -47,6 +47,15 @@ export const overview = {
     await page.goto(address);
   },
 
+  async "lacks-a-script"() {
+    for (const script of ["time.js", "page.js"]) {
+      await page.route(`**/${script}`, (route) => route.abort(), { times: 1 });
+      await page.goto(address);
+      const first = await page.getAttribute(".top time", "datetime");
+      await page.locator(`.top time:not([datetime='${first}'])`).waitFor();
+    }
+  },
+
   async "is-asked-to-confirm"() {
     await page.setViewportSize({ width: 390, height: 660 });
     const { y, height } = await page.locator(`.verdict ${CONFIRM}`).boundingBox();

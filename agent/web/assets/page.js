@@ -58,7 +58,8 @@ function connect() {
     Object.assign(parts, changed).length = count;
     const fresh = document.createElement("template");
     fresh.innerHTML = parts.join("");
-    localise(fresh.content);
+    // The request for the other script may have failed.
+    window.localise?.(fresh.content);
     adopt(document.body, fresh.content);
     document.title = title;
     root.classList.remove("lost");

@@ -14,6 +14,8 @@ function localise(part) {
 }
 
 localise(document);
+// If the request for the other script has failed, the page renews itself as it does without scripts.
+addEventListener("load", () => document.querySelector("html:not(.live) .beat") && setTimeout(() => location.reload(), 10000));
 const typed = document.querySelector("#at");
 if (typed) {
   document.querySelector("#zone").textContent = `A date and a time without a zone are in yours, ${zones.resolvedOptions().timeZone}. `;
