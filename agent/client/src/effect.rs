@@ -59,6 +59,13 @@ pub enum Effect<'a> {
         /// Its life before the order.
         life: Option<String>,
     },
+    /// The same by an operator's word, for which it does not matter that the fence has failed.
+    Confirmed {
+        /// The host.
+        host: &'a str,
+        /// Its life before the order.
+        life: Option<String>,
+    },
     /// Automatic fencing is armed, or is not.
     Armed(bool),
     /// The hosts of this site may run workloads again.
@@ -114,7 +121,7 @@ impl<'a> Effect<'a> {
             (Verb::MaintenanceOn, Self::Out(name)),
             (Verb::MaintenanceOff, Self::Member(name)),
             (Verb::Fence, Self::Fenced { host: name, life: before.clone() }),
-            (Verb::Confirm, Self::Fenced { host: name, life: before.clone() }),
+            (Verb::Confirm, Self::Confirmed { host: name, life: before.clone() }),
             (Verb::Unfence, Self::Member(name)),
             (Verb::Arm, Self::Armed(true)),
             (Verb::Disarm, Self::Armed(false)),
@@ -167,6 +174,7 @@ impl<'a> Effect<'a> {
             | Self::Undrained(_)
             | Self::Member(_)
             | Self::Fenced { .. }
+            | Self::Confirmed { .. }
             | Self::Armed(_)
             | Self::SiteOpen(_)
             | Self::Away(_)
@@ -275,6 +283,7 @@ impl<'a> Effect<'a> {
                 Progress::Pending(format!("the state of {name} is `{state}`"))
             }
             Self::Fenced { host, life } => fenced(status, host, life.as_ref()),
+            Self::Confirmed { host, life } => off(status, host, life.as_ref()),
             Self::Armed(wanted) => {
                 let words = format!(
                     "automatic fencing is {}",
@@ -335,13 +344,16 @@ fn fenced(status: &Status, name: &str, life: Option<&String>) -> Progress {
     let failed = status
         .active_alarms()
         .find(|alarm| alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name));
-    match (status.host_named(name), failed) {
-        (_, Some(alarm)) => Progress::Failed(alarm.what.to_owned()),
-        (Some(host), _) if host.is_out() => Progress::Done(format!("{name} is confirmed off")),
-        (Some(host), _) if life.is_some() && host.incarnation.as_ref() != life => {
+    failed.map_or_else(|| off(status, name, life), |alarm| Progress::Failed(alarm.what.to_owned()))
+}
+
+fn off(status: &Status, name: &str, life: Option<&String>) -> Progress {
+    match status.host_named(name) {
+        Some(host) if host.is_out() => Progress::Done(format!("{name} is confirmed off")),
+        Some(host) if life.is_some() && host.incarnation.as_ref() != life => {
             Progress::Done(format!("{name} was off, and has started again"))
         }
-        (Some(_) | None, None) => Progress::Pending(format!("{name} is not confirmed off yet")),
+        Some(_) | None => Progress::Pending(format!("{name} is not confirmed off yet")),
     }
 }
 

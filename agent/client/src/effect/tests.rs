@@ -121,3 +121,18 @@ fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
     status.hosts[1].state = HostState::Maintenance;
     assert_eq!(Effect::Out("b").progress(&status), done("b is out of the cluster: you may switch it off"));
 }
+
+#[test]
+fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
+    let mut status = status(&[], &[]);
+    let about = Subject { host: Some("b".to_owned()), ..Subject::default() };
+    status.add_alarm_about(AlarmCode::FenceFailed, about, "no answer".to_owned());
+    assert_eq!(
+        Effect::Fenced { host: "b", life: None }.progress(&status),
+        Progress::Failed("no answer".to_owned())
+    );
+    let mut confirmed = Effect::Confirmed { host: "b", life: None };
+    assert_eq!(confirmed.progress(&status), pending("b is not confirmed off yet"));
+    status.hosts[1].state = HostState::Dead;
+    assert_eq!(confirmed.progress(&status), done("b is confirmed off"));
+}
