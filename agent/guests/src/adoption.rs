@@ -75,7 +75,7 @@ pub enum Fitness {
 /// # Errors
 /// libvirt does not answer.
 pub fn survey() -> Result<Vec<Found>, String> {
-    if palisade_os::program::find("virsh").is_none() || !Path::new(libvirt::DEFINITIONS).exists() {
+    if palisade_os::program::find("virsh").is_none() || !Path::new(palisade_libvirt::DEFINITIONS).exists() {
         return Ok(Vec::new());
     }
     let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);

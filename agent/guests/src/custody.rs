@@ -338,7 +338,12 @@ impl Custody {
         let previous = saved.state.definition()?;
         let claimed = Some(&previous).filter(|_| self.travels() && saved.state.claim.is_some());
         if let Some(lasting) = domain.as_ref().and_then(|domain| domain.lasting.as_ref())
-            && let Some(next) = rules::instead_of_outdated(lasting, running, claimed)
+            && let Some(next) = rules::instead_of_outdated(
+                lasting,
+                libvirt::is_defined_since_start(self.name()),
+                running,
+                claimed,
+            )
         {
             self.own.set_aside("definition.xml", lasting.xml.as_bytes())?;
             libvirt::define(&next.xml, &self.own.scratch())?;

@@ -7,13 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_libvirt::definition::Definition;
-use palisade_libvirt::{DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
+use palisade_libvirt::{DEFINITIONS, DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::at;
 
-pub(crate) const DEFINITIONS: &str = "/etc/libvirt/qemu";
 pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
 pub(crate) const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
 const TPMS: &str = "/var/lib/libvirt/swtpm";
@@ -67,6 +66,15 @@ pub(crate) fn list(options: &[&str]) -> Result<Vec<(DomainRef, String)>, Failure
 
 pub(crate) fn is_defined(name: &str) -> bool {
     Path::new(DEFINITIONS).join(format!("{name}.xml")).exists()
+}
+
+/// Whether libvirt has written a guest's definition since its process began on this host.
+pub(crate) fn is_defined_since_start(name: &str) -> bool {
+    let written =
+        |folder, end| Path::new(folder).join(format!("{name}.{end}")).metadata().ok()?.modified().ok();
+    written(DEFINITIONS, "xml")
+        .zip(written(RUNNING, "pid"))
+        .is_some_and(|(defined, started)| defined > started)
 }
 
 fn running_file(name: &str) -> PathBuf {

@@ -1,6 +1,5 @@
 //! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -142,15 +141,17 @@ impl Definition {
 
     /// Whether both write to the same disks.
     pub fn has_disks_of(&self, other: &Self) -> bool {
-        let written = |of: &Self| {
-            of.disks
+        self.includes_disks_of(other) && other.includes_disks_of(self)
+    }
+
+    /// Whether it writes to each disk that the other one writes to.
+    #[must_use]
+    pub fn includes_disks_of(&self, other: &Self) -> bool {
+        other.disks.iter().filter(|disk| disk.is_written).all(|disk| {
+            self.disks
                 .iter()
-                .filter(|disk| disk.is_written)
-                .map(|disk| (disk.target.clone(), disk.source.clone()))
-                .collect()
-        };
-        let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = (written(self), written(other));
-        own == others
+                .any(|own| own.is_written && own.target == disk.target && own.source == disk.source)
+        })
     }
 
     /// The devices of the host that are passed through.

@@ -16,6 +16,8 @@ pub use state::{Pause, State, has_migrated, was_never_handed_over};
 pub const SYSTEM: &str = "qemu:///system";
 /// libvirt keeps a file NAME.xml in this folder for each guest that has a process.
 pub const RUNNING: &str = "/run/libvirt/qemu";
+/// libvirt keeps a file NAME.xml in this folder for each guest that is defined.
+pub const DEFINITIONS: &str = "/etc/libvirt/qemu";
 
 /// The arguments that come before each command. `virsh` also needs `LC_ALL=C`, because it translates its answers.
 #[must_use]

@@ -6,12 +6,12 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use palisade_client::guests::Guest;
-use palisade_libvirt::RUNNING;
 use palisade_libvirt::definition::{Definition, Disk};
+use palisade_libvirt::{DEFINITIONS, RUNNING};
 
 use super::devices::{is_image_for, present};
 use crate::custody::{Custody, Saved};
-use crate::libvirt::{DEFINITIONS, Domain};
+use crate::libvirt::Domain;
 use crate::needs::Host;
 use crate::state::{LocalGuestState, OWN, State, is_standby};
 

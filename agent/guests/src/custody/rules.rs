@@ -53,12 +53,16 @@ pub(super) fn has_gone_on(
 }
 
 /// The definition for the next start of a guest that has arrived, if libvirt's `lasting` one is from its last stay here. A guest that is new
-/// to Palisade may just wait for its next boot with other disks.
+/// to Palisade may just wait for its next boot with other disks. So may one that was given a further disk since its arrival.
 pub(super) fn instead_of_outdated<'a>(
     lasting: &Definition,
+    is_written_since_arrival: bool,
     running: &'a Definition,
     claimed: Option<&'a Definition>,
 ) -> Option<&'a Definition> {
+    if is_written_since_arrival && lasting.includes_disks_of(running) {
+        return None;
+    }
     let claimed =
         claimed.filter(|claimed| !lasting.has_disks_of(running) && !lasting.has_disks_of(claimed))?;
     Some(if claimed.has_disks_of(running) { claimed } else { running })
@@ -140,9 +144,21 @@ mod tests {
             ("next", "new", None, None),
         ] {
             let (running, claimed) = (on(running), claimed.map(on));
-            let chosen = instead_of_outdated(&on(lasting), &running, claimed.as_ref());
-            assert_eq!(chosen, expected.map(on).as_ref(), "{lasting}");
+            for is_new in [false, true] {
+                let chosen = instead_of_outdated(&on(lasting), is_new, &running, claimed.as_ref());
+                assert_eq!(chosen, expected.map(on).as_ref(), "{lasting}");
+            }
         }
+    }
+
+    #[test]
+    fn a_further_disk_stays_only_if_it_was_attached_since_the_arrival() {
+        let disk =
+            "<disk type='file' device='disk'><source file='/srv/more'/><target dev='vdz'/></disk></devices>";
+        let (running, more) =
+            (on("erp.qcow2"), Definition::parse(&DUMPED.replace("</devices>", disk)).unwrap());
+        assert_eq!(instead_of_outdated(&more, true, &running, Some(&running)), None);
+        assert_eq!(instead_of_outdated(&more, false, &running, Some(&running)), Some(&running));
     }
 
     #[test]

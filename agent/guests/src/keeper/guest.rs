@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use palisade_client::guests::{FromKeeper, Start, Step, waits_in_migration};
 use palisade_core::guest::GuestReading;
-use palisade_libvirt::RUNNING;
 use palisade_libvirt::definition::Definition;
+use palisade_libvirt::{DEFINITIONS, RUNNING};
 
 use super::trial::TrialStart;
 use super::{Keeper, cluster, locked, tell};
 use crate::custody::{Custody, Saved};
 use crate::images::Stamp;
-use crate::libvirt::{self, DEFINITIONS, SNAPSHOTS};
+use crate::libvirt::{self, SNAPSHOTS};
 use crate::state::seal::Seal;
 use crate::state::{State, is_standby};
 
