@@ -138,7 +138,8 @@ pub trait Device {
     fn set_timeout_s(&self, seconds: u32) -> io::Result<u32>;
     /// How many seconds before the time-out it acts already; 0 where it cannot.
     fn pretimeout_s(&self) -> io::Result<u32>;
-    /// Feeds.
+    /// Feeds. SAFE-4: it also takes back a `V`, which `WDIOC_KEEPALIVE` does not. The kernel remembers one that was written before the device
+    /// was disabled, and would stop the device when a later agent is killed (`watchdog_write` and `watchdog_release`).
     fn keep_alive(&self) -> io::Result<()>;
     /// Stops it at once.
     fn disable(&self) -> io::Result<()>;
@@ -189,7 +190,9 @@ impl Watchdog {
 impl<D: Device> Watchdog<D> {
     fn arm(device: D, path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
         let watchdog = Self { device, path: path.to_owned() };
-        match watchdog.set_timeout(timeout) {
+        // Setting a time-out that is right would only be one more feed after the check of the quorum.
+        let set = watchdog.check_settings(timeout).or_else(|_| watchdog.set_timeout(timeout));
+        match set.and_then(|()| watchdog.feed()) {
             Ok(()) => Ok(watchdog),
             Err(error) => {
                 // It runs since it was opened: a device that is refused is stopped, as far as it can be.
@@ -217,11 +220,11 @@ impl<D: Device> Watchdog<D> {
     /// Kept whatever the check says: it runs, and nobody but its holder can feed it.
     fn take_over(device: D, path: &Path, timeout: Duration) -> (Self, Result<(), WatchdogError>) {
         let watchdog = Self { device, path: path.to_owned() };
-        let checked = watchdog.check_adopted(timeout);
+        let checked = watchdog.check_settings(timeout);
         (watchdog, checked)
     }
 
-    fn check_adopted(&self, timeout: Duration) -> Result<(), WatchdogError> {
+    fn check_settings(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
         // Read, never set: setting feeds, and this process does not know yet that it is quorate.
         let found_s = self.device.timeout_s().map_err(self.at("cannot read the watchdog's time-out"))?;
@@ -306,7 +309,6 @@ mod ioctls {
     use nix::libc::c_int;
     nix::ioctl_read!(get_support, b'W', 0, super::Info);
     nix::ioctl_read!(set_options, b'W', 4, c_int);
-    nix::ioctl_read!(keep_alive, b'W', 5, c_int);
     nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, c_int);
     #[cfg(test)]
@@ -353,7 +355,7 @@ impl Device for Kernel {
     }
 
     fn keep_alive(&self) -> io::Result<()> {
-        self.integer(0, ioctls::keep_alive).map(drop)
+        (&self.0).write_all(&[0])
     }
 
     fn disable(&self) -> io::Result<()> {

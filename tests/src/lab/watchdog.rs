@@ -127,7 +127,7 @@ impl Watchdog {
             OPEN if self.is_open => return Err(nix::libc::EBUSY),
             OPEN => {
                 self.is_open = true;
-                (self.fed, self.stops_at_close) = (Some(Instant::now()), false);
+                self.fed = Some(Instant::now());
                 padded(&[0, 0, DIRECT], 4)
             }
             WRITE => {
@@ -136,7 +136,9 @@ impl Watchdog {
             }
             RELEASE => {
                 self.is_open = false;
-                self.fed = self.fed.filter(|_| !self.stops_at_close).map(|_| Instant::now());
+                // As in the kernel, a device that is already stopped keeps its `V`.
+                self.fed =
+                    self.fed.filter(|_| !std::mem::take(&mut self.stops_at_close)).map(|_| Instant::now());
                 Vec::new()
             }
             IOCTL => {

@@ -101,7 +101,7 @@ impl WatchdogHandle {
         Some(Input::Watchdog(armed))
     }
 
-    /// Opening the device feeds it, and so does setting its time-out.
+    /// Opening the device feeds it, and so does setting its time-out. Only the last step takes back an earlier `V`.
     fn arm_short(&mut self, path: &Path, short: Duration, engine: &Engine) -> Result<(), String> {
         let late = || "the agent was held up while it armed the watchdog".to_owned();
         if self.open.is_none() {
@@ -111,7 +111,8 @@ impl WatchdogHandle {
             self.keep(open);
         }
         let open = self.open.as_ref().ok_or_else(late)?;
-        self.in_time(engine, || open.set_timeout(length(short)))?.ok_or_else(late)
+        self.in_time(engine, || open.set_timeout(length(short)))?.ok_or_else(late)?;
+        self.in_time(engine, || open.feed())?.ok_or_else(late)
     }
 
     fn keep(&mut self, open: Watchdog) {

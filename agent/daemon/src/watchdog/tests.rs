@@ -105,7 +105,7 @@ fn it_is_armed_fed_and_stopped_by_magic_close() {
     let watchdog = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap();
     watchdog.feed().unwrap();
     watchdog.disarm().map_err(|(_, error)| error).unwrap();
-    assert_eq!(*fake.done.borrow(), ["set 10", "feed", "write [86]", "disable"]);
+    assert_eq!(*fake.done.borrow(), ["set 10", "feed", "feed", "write [86]", "disable"]);
 }
 
 #[test]
@@ -301,6 +301,8 @@ mod in_a_guest {
     #[ignore = "needs a guest: cargo lab guests"]
     fn fed_until_killed() {
         crate::testing::assert_disposable_machine();
+        // SAFE-4: a planned stop earlier in this boot changes nothing.
+        Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap().disarm().unwrap();
         let watchdog = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap();
         std::fs::write("/tmp/armed", std::process::id().to_string()).unwrap();
         feed_for(&watchdog, PAST * 100);
