@@ -37,7 +37,7 @@ impl Running {
         let pid = Pid::from_raw(line(0)?.parse().ok()?);
         // The file stays after a crash, and its number may then belong to another program, or to another cluster.
         let is_elsewhere = fs::read_link(format!("/proc/{pid}/cwd"))
-            .is_ok_and(|folder| data.canonicalize().is_ok_and(|data| data != folder));
+            .is_ok_and(|folder| folder != data && data.canonicalize().is_ok_and(|data| data != folder));
         (is_postgres(pid) && !is_elsewhere).then(|| Self {
             pid,
             data: data.to_owned(),

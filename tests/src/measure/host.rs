@@ -51,15 +51,23 @@ pub fn run(turns: usize) -> Result<bool> {
     }
     let last = read()?;
     // The hosts of a lab share the pages of their programs, and real hosts do not.
+    let others = resident(lab.machine("b")?.init_pid()?)?;
     lab.machine("b")?.switch_off()?;
-    println!("{:<32} {:>8} {:>10} {:>14}", "", "KiB", "% of core", "its programs");
+    lab.wait_until(TURN, "the end of the other host", |_| {
+        others
+            .iter()
+            .all(|(_, pid)| !Path::new(&format!("/proc/{pid}")).exists())
+            .then_some(())
+            .during("its processes")
+    })?;
+    println!("{:<32} {:>8} {:>8} {:>10} {:>14}", "", "KiB", "of files", "% of core", "its programs");
     let mut memory_kib = 0;
     for (((name, pid), first), last) in processes.iter().zip(first).zip(last) {
         let (own, children) =
             (percent(last.own - first.own, turns), percent(last.children - first.children, turns));
-        let kib = proportional_kib(*pid)?;
+        let (kib, of_files) = (kib_of(*pid, "Pss:")?, kib_of(*pid, "Pss_File:")?);
         memory_kib += kib;
-        println!("{name:<32} {kib:>8} {own:>10.2} {children:>14.2}");
+        println!("{name:<32} {kib:>8} {of_files:>8} {own:>10.2} {children:>14.2}");
     }
     shares.sort_by(f64::total_cmp);
     let median = super::bench::median(&shares).during("a turn")?;
@@ -84,8 +92,8 @@ fn resident(init: i32) -> Result<Vec<(String, i32)>> {
     Ok(all.filter(|pid| host_of(*pid) == host_of(init)).filter_map(named).collect())
 }
 
-fn proportional_kib(pid: i32) -> Result<u64> {
+fn kib_of(pid: i32, field: &str) -> Result<u64> {
     let sums = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).during(format!("process {pid}"))?;
-    let line = sums.lines().find_map(|line| line.strip_prefix("Pss:")).during("Pss")?;
-    line.trim().trim_end_matches(" kB").parse().during("Pss")
+    let line = sums.lines().find_map(|line| line.strip_prefix(field)).during(field)?;
+    line.trim().trim_end_matches(" kB").parse().during(field)
 }

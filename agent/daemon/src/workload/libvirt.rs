@@ -213,6 +213,12 @@ impl Drive for Domain {
     }
 
     async fn autostart(&self) -> Autostart {
+        if self.virsh.uri == SYSTEM
+            && self.last_active.has_answered()
+            && unchanged::lacks_autostart(Path::new(palisade_libvirt::DEFINITIONS), self.name())
+        {
+            return Autostart::Off;
+        }
         match self.host.domains.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {

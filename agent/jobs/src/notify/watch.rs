@@ -265,7 +265,8 @@ fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
     let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();
     // A guest that migrates is not down. Its own host reports a guest that is paused.
     let mut known = status.clone();
-    let hosts = status.hosts_with_news_of_guests();
+    let mut hosts = status.hosts_with_news_of_guests();
+    hosts.retain(|host| status.workloads.iter().any(|one| one.not_yet_on.contains(host)));
     hosts.iter().filter_map(|name| agent::status_at(name).ok()).for_each(|there| known.add_guests_of(&there));
     let elsewhere = known.workloads.iter_mut().filter(|one| one.runs_on() != Some(&status.host));
     elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.paused = None);

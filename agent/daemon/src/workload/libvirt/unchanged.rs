@@ -37,6 +37,18 @@ impl LastActive {
         *last() = now.filter(|_| state == Ok(State::Active)).map(|now| (Instant::now(), now));
         state
     }
+
+    /// Whether libvirt's last answer was that the guest runs.
+    pub(super) fn has_answered(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+}
+
+/// SAFE-9: whether libvirt's `folder` of definitions has this guest, and no link that starts it at boot (`virDomainObjListLoadConfig`).
+pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
+    let file = format!("{name}.xml");
+    let link = fs::symlink_metadata(folder.join("autostart").join(&file));
+    folder.join(file).exists() && link.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
 }
 
 /// `None`: the guest has no process.
@@ -50,6 +62,17 @@ fn stamp(folder: &Path, name: &str) -> Option<Stamp> {
 mod tests {
     use super::*;
     use crate::testing::{TempDir, run};
+
+    #[test]
+    fn safe_9_only_a_definition_without_a_link_spares_the_question_about_autostart() {
+        let dir = TempDir::new();
+        assert!(!lacks_autostart(dir.path(), "erp"), "libvirt may keep its files elsewhere");
+        fs::write(dir.path().join("erp.xml"), "").unwrap();
+        assert!(lacks_autostart(dir.path(), "erp"));
+        fs::create_dir(dir.path().join("autostart")).unwrap();
+        std::os::unix::fs::symlink("../erp.xml", dir.path().join("autostart/erp.xml")).unwrap();
+        assert!(!lacks_autostart(dir.path(), "erp"));
+    }
 
     #[test]
     fn safe_1_libvirt_is_asked_unless_a_running_guest_has_the_same_file_and_its_process() {
