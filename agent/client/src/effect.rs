@@ -59,7 +59,7 @@ pub enum Effect<'a> {
         /// Its life before the order.
         life: Option<String>,
     },
-    /// The same by an operator's word, for which it does not matter that the fence has failed.
+    /// A host is off by an operator's word. It does not matter that its fence has failed.
     Confirmed {
         /// The host.
         host: &'a str,
