@@ -33,8 +33,8 @@ const RUNS: &str = "test -e /os/run/Dummy-log.state";
 pub fn run(times: usize) -> Result<()> {
     let disk = machines::disk(&PACKAGES)?;
     let rack = Rack::new()?;
-    let start = |id, name| host(&rack, &disk, id, name);
-    let (mut a, mut b, _c) = (start(0, "a")?, start(1, "b")?, start(2, "c")?);
+    let start = |id, name, turn| host(&rack, &disk, id, name, turn);
+    let (mut a, mut b, _c) = (start(0, "a", 0)?, start(1, "b", 0)?, start(2, "c", 0)?);
     wait(&mut a, START_LIMIT, TOGETHER)?;
     for command in CONFIGURATION {
         a.run(&format!("in-debian {command}"))?;
@@ -43,7 +43,7 @@ pub fn run(times: usize) -> Result<()> {
     for turn in 0..times {
         if turn > 0 {
             drop(a);
-            a = start(0, "a")?;
+            a = start(0, "a", turn)?;
         }
         wait(&mut a, START_LIMIT, RUNS)?;
         let (cut, bitten) = a.cut_off(RECOVERY_LIMIT)?;
@@ -61,14 +61,14 @@ pub fn run(times: usize) -> Result<()> {
 }
 
 /// A host that takes part, in a Debian of its own.
-fn host(rack: &Rack, disk: &Path, id: usize, name: &str) -> Result<Guest> {
+fn host(rack: &Rack, disk: &Path, id: usize, name: &str, turn: usize) -> Result<Guest> {
     let mut hardware = Hardware::default();
     hardware.memory_mib = 768;
     hardware.device(["-device", "i6300esb", "-action", "watchdog=poweroff"]).lan(id).disk(disk);
     for script in ["debian", "pacemaker"] {
         hardware.files.copy(&scripts().join(script), &format!("/opt/{script}"))?;
     }
-    let mut guest = Guest::start(rack, name, hardware)?;
+    let mut guest = Guest::start(rack, &format!("{name}-{turn}"), hardware)?;
     guest.connect(name, &address(id))?;
     guest.mount_disk("/os")?;
     let start = format!("pacemaker {} {} {}", address(0), address(1), address(2));
