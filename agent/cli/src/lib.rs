@@ -16,6 +16,7 @@ mod guests;
 mod hand_back;
 mod help;
 mod hosts;
+mod keepers;
 mod losses;
 mod objections;
 mod orders;
@@ -41,14 +42,19 @@ use clap::{CommandFactory, FromArgMatches};
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::keep_memory_to_ourselves();
+    let kept = keepers::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
+    kept.map_or_else(run_command, |kept| kept.map_err(command::Failure::failed)).unwrap_or_else(|failure| {
+        eprintln!("palisade: {}", failure.message);
+        ExitCode::from(failure.status)
+    })
+}
+
+fn run_command() -> command::Ended {
     let parsed = help::by_task(commands::Line::command()).try_get_matches();
     let line =
         parsed.and_then(|matches| commands::Line::from_arg_matches(&matches)).unwrap_or_else(|error| {
             let typed: Vec<String> = std::env::args().skip(1).collect();
             suggestion::suggested(error, commands::Line::command(), &typed).exit()
         });
-    line.command.run().unwrap_or_else(|failure| {
-        eprintln!("palisade: {}", failure.message);
-        ExitCode::from(failure.status)
-    })
+    line.command.run()
 }

@@ -15,6 +15,7 @@ pub mod guests;
 pub mod home;
 pub mod inventory;
 pub mod jobs;
+pub mod news;
 pub mod notes;
 pub mod notices;
 pub mod order;

@@ -4,6 +4,7 @@ mod alarms;
 mod copies;
 mod drills;
 mod guests;
+mod news;
 mod notes;
 mod prediction;
 mod restore;

@@ -183,6 +183,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             alarmed: false,
             since,
             since_seen_us: 0,
+            announced: None,
             incidents: incidents::Incidents::default(),
             past_harm: past_harm::PastHarm::open(),
             last_well: std::collections::BTreeMap::new(),
@@ -248,6 +249,8 @@ struct Agent {
     /// When alarms, drains and outages began, and when this was last looked at.
     since: SinceFile,
     since_seen_us: u64,
+    /// The status whose news other programs were last told of.
+    announced: Option<palisade_client::Status>,
     /// How long incidents took, for metrics.
     incidents: incidents::Incidents,
     past_harm: past_harm::PastHarm,

@@ -25,7 +25,7 @@ use crate::custody::Custody;
 use crate::needs::Host;
 use crate::state::{Reader, seal};
 
-/// How often the agent is asked where the guests run, and the memory is measured.
+/// How often the memory is measured, and a question is repeated that has had no answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A guest whose thread is busy for so long has a storage that hangs.
 const HANGS: Duration = Duration::from_secs(15);

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler, ms};
+use palisade_client::news::{self, News};
 use palisade_client::notes::JOBS_SOCKET;
 use palisade_client::{CONFIG, Status};
 use palisade_core::config::Cluster;
@@ -18,7 +19,7 @@ use crate::start::start;
 use crate::{Job, RunsHere, backup, configuration, drill, jobs, notes, notify, orders, time};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
 const CATCH_UP: Duration = Duration::from_secs(300);
 
@@ -28,8 +29,9 @@ pub(crate) fn run() -> Result<(), String> {
     let Some(_for_ever) = lock else {
         return Err("another process already starts the jobs of this host".to_owned());
     };
-    let (wake, news) = mpsc::sync_channel(1);
+    let (wake, woken) = mpsc::sync_channel(1);
     let mut starter = Starter::new(wake.clone());
+    let events = events(woken);
     orders::serve(wake).map_err(|error| format!("{JOBS_SOCKET}: {error}"))?;
     let (mut file, mut members, mut watch) =
         (Watched::default(), Members::default(), notify::Watch::default());
@@ -42,19 +44,43 @@ pub(crate) fn run() -> Result<(), String> {
             && let Ok(status) = members.status()
         {
             let report = |trouble: String| eprintln!("palisade-jobs: {trouble}");
-            pause = if cluster.channels.is_empty() { POLL_INTERVAL } else { notify::EVERY };
             if watch.look(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_look {
                 next_look = Instant::now() + POLL_INTERVAL;
                 drill::schedule::look(cluster, &status).unwrap_or_else(report);
                 backups.look(cluster, &status);
                 starter.look(cluster, &status);
             }
+            pause = if watch.is_at_rest {
+                next_look.saturating_duration_since(Instant::now()).max(notify::EVERY)
+            } else {
+                notify::EVERY
+            };
         }
-        // A changed note and the end of a run make the scheduler look at once.
-        if news.recv_timeout(pause).is_ok() {
+        if events.recv_timeout(pause) == Ok(Event::Work) {
             next_look = Instant::now();
         }
     }
+}
+
+/// What ends a pause.
+#[derive(PartialEq)]
+enum Event {
+    /// A note has changed, or a run has ended, so a job may have to start.
+    Work,
+    /// The status has changed, so somebody may have to be notified.
+    News,
+}
+
+fn events(woken: mpsc::Receiver<()>) -> mpsc::Receiver<Event> {
+    let (sender, events) = mpsc::sync_channel(0);
+    let (of_agent, mut news) = (sender.clone(), News::of(news::FILE));
+    std::thread::spawn(move || woken.iter().try_for_each(|()| sender.send(Event::Work)));
+    std::thread::spawn(move || {
+        while of_agent.send(Event::News).is_ok() {
+            news.wait(Duration::MAX);
+        }
+    });
+    events
 }
 
 /// The runs that this process starts.

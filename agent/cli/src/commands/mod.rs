@@ -44,9 +44,7 @@ commands! {
     Man(man),
     Version(version),
     Remote(remote),
-    KeepCopy(keep_copy),
     KeepDrbd(keep_drbd),
-    KeepGuests(keep_guests),
     DrbdFencePeer(drbd_fence_peer),
 }
 

@@ -131,10 +131,10 @@ pub(super) struct Upkeep {
 impl Upkeep {
     /// Leaves a thread for this role in `slot`, or none.
     fn assign(slot: &mut Option<Self>, site: Instance, settings: &CopySettings, role: Option<Role>) {
-        let task = role.map(|role| (site, settings.clone(), role));
-        if slot.as_ref().map(|upkeep| &upkeep.task) != task.as_ref() {
+        let present = slot.as_ref().map(|Self { task: (site, settings, role), .. }| (site, settings, *role));
+        if present != role.map(|role| (&site, settings, role)) {
             *slot = None;
-            *slot = task.map(Self::begin);
+            *slot = role.map(|role| Self::begin((site, settings.clone(), role)));
         }
     }
 

@@ -309,10 +309,13 @@ impl Agent {
         if now_us.saturating_sub(self.alarms_seen_us) >= STATE_US {
             self.tell_own_alarms(now_us);
         }
-        if now_us.saturating_sub(self.since_seen_us) >= SINCE_US {
+        if now_us / SINCE_US != self.since_seen_us / SINCE_US {
             self.since_seen_us = now_us;
             let status = self.status(Time(now_us / 1000));
             self.incidents.look(&status);
+            if self.announced.as_ref().is_none_or(|before| status.has_news_since(before)) {
+                self.announced = std::fs::File::create(palisade_client::news::FILE).is_ok().then_some(status);
+            }
         }
         if self.commands.telemetry.is_some() && now_us.saturating_sub(self.state_told_us) >= STATE_US {
             self.tell_state(now_us);

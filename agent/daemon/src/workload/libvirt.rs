@@ -31,6 +31,7 @@ pub(super) use states::States;
 mod journey;
 mod keeper;
 mod migration;
+mod ping;
 mod states;
 mod unchanged;
 mod virsh;
@@ -177,7 +178,7 @@ impl Drive for Domain {
         let state = if waits {
             Ok(State::Paused(Pause::Passing))
         } else {
-            self.last_active.or(Path::new(RUNNING), self.name(), self.state()).await
+            self.last_active.or(Path::new(RUNNING), self.name(), ping::answers(), self.state()).await
         };
         if let Ok(state) = state {
             let migration = self.journey.lock().await.follow(&self.virsh, state).await;

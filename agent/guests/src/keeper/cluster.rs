@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use palisade_client::news::{self, News};
 use palisade_client::status::{LocalState, WorkloadStatus};
 use palisade_client::{SOCKET, Status, routes};
 use palisade_core::guest::StatePlace;
-use palisade_os::wait;
 
 use super::guest::Message;
 use super::{Keeper, POLL_INTERVAL, locked};
@@ -46,7 +46,9 @@ pub(super) fn runs_here(workload: &str) -> bool {
 
 pub(super) fn follow(keeper: &Keeper) {
     let (mut asked, mut places) = (None::<Instant>, BTreeMap::new());
+    let mut news = News::of(news::FILE);
     loop {
+        let mut pause = POLL_INTERVAL;
         if let Some(status) = status() {
             let guests = || status.workloads.iter().filter(|workload| workload.guest.is_some());
             let elsewhere = guests()
@@ -64,6 +66,9 @@ pub(super) fn follow(keeper: &Keeper) {
                 (asked, places) = (Some(Instant::now()), places_of_others(&status));
                 locked(&keeper.threads).values().for_each(|thread| drop(thread.messages.send(Message::Wake)));
             }
+            if let Some(asked) = asked.filter(|_| !guests().any(is_lacking)) {
+                pause = pause.max(ASK_INTERVAL.saturating_sub(asked.elapsed()));
+            }
             let stopped = guests().filter(|one| !one.is_wanted()).map(|one| one.name.clone()).collect();
             let has_other =
                 |one: &WorkloadStatus| one.can_run_on.iter().flatten().any(|host| *host != status.host);
@@ -73,7 +78,7 @@ pub(super) fn follow(keeper: &Keeper) {
                 .collect();
             *locked(&keeper.cluster) = Cluster { elsewhere, stopped, down, places: places.clone() };
         }
-        wait::pause(POLL_INTERVAL);
+        news.wait(pause);
     }
 }
 

@@ -17,6 +17,8 @@ const OVER_MS: u64 = 10_000;
 pub(super) struct Lookout {
     /// Since when each present problem has been seen. Each workload that is down has a key of its own.
     seen: BTreeMap<String, u64>,
+    /// One of them has not lasted long enough yet.
+    has_young_problem: bool,
     /// Since when each problem of an incident has not been seen.
     missed: BTreeMap<String, u64>,
     /// For each message that is due, by its channel, its incident and its number: when this host's turn comes, and the last attempt that
@@ -46,6 +48,11 @@ impl Findings {
 }
 
 impl Lookout {
+    /// Whether time alone will begin or end a problem.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.has_young_problem || !self.missed.is_empty()
+    }
+
     /// Each problem comes with the ms for which it has to last. A problem of an incident that is not among them ends if `may_end` says so.
     pub(super) fn look(
         &mut self,
@@ -55,11 +62,14 @@ impl Lookout {
         now_ms: u64,
     ) -> Findings {
         let (mut findings, before) = (Findings::default(), std::mem::take(&mut self.seen));
+        self.has_young_problem = false;
         for (seen, hold_ms) in problems {
             let mut lasts = |key: String| {
                 let since_ms = before.get(&key).copied().unwrap_or(now_ms);
                 self.seen.insert(key, since_ms);
-                now_ms - since_ms >= *hold_ms
+                let has_lasted = now_ms - since_ms >= *hold_ms;
+                self.has_young_problem |= !has_lasted;
+                has_lasted
             };
             if seen.workloads.is_empty() {
                 findings.others.extend(lasts(seen.key.clone()).then(|| seen.clone()));

@@ -28,6 +28,17 @@ pub(super) fn sender(cluster: &str) -> message::Sender {
     }
 }
 
+#[test]
+fn a_host_rests_only_while_no_problem_is_about_to_begin_or_end() {
+    let mut bench = Bench::new("", [Sender::Works; 3]);
+    for (seconds, causes, is_waiting) in
+        [(1, &[][..], false), (1, &["db"], true), (5, &["db"], false), (5, &[], true), (10, &[], false)]
+    {
+        bench.lasts(seconds, causes);
+        assert_eq!(bench.hosts[0].0.is_waiting(), is_waiting, "at second {}", bench.second);
+    }
+}
+
 /// What becomes of a host's attempts to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sender {

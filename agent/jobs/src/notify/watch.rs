@@ -22,7 +22,7 @@ use super::{due, power};
 use crate::agent;
 use crate::time::now_ms;
 
-/// The time between two looks.
+/// The time between two looks, unless [`Watch::is_at_rest`].
 pub(crate) const EVERY: Duration = Duration::from_secs(1);
 /// A workload is seen down for so long before it is told, so no outage of more than 4 s is missed. Most takeovers are over by then, and the
 /// lost host is told instead.
@@ -45,6 +45,8 @@ const MISSING: &str = "missing ";
 /// The memory between two looks.
 #[derive(Default)]
 pub(crate) struct Watch {
+    /// Nothing is urgent until the agent has news.
+    pub(crate) is_at_rest: bool,
     lookout: Lookout,
     begun: Option<Instant>,
     /// The number of the next record of this host's journal.
@@ -78,6 +80,7 @@ struct Line {
 impl Watch {
     /// Returns whether a job was asked for.
     pub(crate) fn look(&mut self, cluster: &Cluster, status: &Status) -> Result<bool, String> {
+        self.is_at_rest = cluster.channels.is_empty();
         super::end_mute(status)?;
         if cluster.channels.is_empty() {
             return Ok(false);
@@ -128,6 +131,12 @@ impl Watch {
         let jobs: Vec<String> =
             turns.into_iter().map(Channel::job).filter(|job| !JobFiles(job).runs()).collect();
         jobs.iter().try_for_each(|job| JobFiles(job).ask()).map_err(|error| error.to_string())?;
+        let has_read_all = self.journal_read.is_some()
+            && self.hosts.as_ref().is_some_and(|(_, changed)| changed.elapsed() > JOURNAL_INTERVAL);
+        let soon_ms = now_ms() + ms(crate::scheduler::POLL_INTERVAL);
+        let sends_soon = channels.iter().any(|channel| due::all(&after, channel, soon_ms).next().is_some());
+        self.is_at_rest =
+            has_read_all && !sends_soon && !self.lookout.is_waiting() && shows_each_outage(status);
         Ok(!jobs.is_empty())
     }
 
@@ -189,6 +198,12 @@ impl Watch {
             ));
         }
     }
+}
+
+/// Whether the next outage changes this status. A host that needs attention already has no way to signal one more problem.
+fn shows_each_outage(status: &Status) -> bool {
+    let elsewhere = status.workloads.iter().flat_map(|one| &one.on).filter(|name| **name != status.host);
+    status.quorate && elsewhere.filter_map(|name| status.host_named(name)).all(|host| !host.needs_attention)
 }
 
 /// Gives the cluster the incidents that this host has had without a quorum, so that any member can resolve them.

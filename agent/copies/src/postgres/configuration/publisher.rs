@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Files that look unchanged are read so often all the same, because the time of a file is coarse, and a new one may lie anywhere.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The server's last reload, and the number and the last change of each offered file and folder.
+/// The server's last reload, and the number and the last change of each offered file and folder, and of the folder of the slots.
 type Stamps = (String, Vec<Option<(u64, i64, i64)>>);
 
 #[derive(Default)]
@@ -109,11 +109,19 @@ impl Publisher {
         self.read = None;
     }
 
+    /// Whether a standby has the offer, and the files look as they did when they were last read.
+    pub(in crate::postgres) fn is_current(&self, site: &Instance) -> bool {
+        let is_same = |(at, before): &(Instant, Stamps)| {
+            at.elapsed() <= READ_INTERVAL && *before == self.stamps(site, before.0.clone())
+        };
+        self.is_confirmed && self.read.as_ref().is_some_and(is_same) && site.data.join(sealed::PATH).exists()
+    }
+
     fn stamps(&self, site: &Instance, loaded: String) -> Stamps {
         let paths = self.offer.groups().flat_map(|group| group.files.keys().chain(&group.folders));
         let found = paths
             .map(|path| site.data.join(path))
-            .chain([site.cluster.config_folder()])
+            .chain([site.cluster.config_folder(), site.data.join("pg_replslot")])
             .map(std::fs::metadata);
         (
             loaded,

@@ -14,6 +14,8 @@ pub(super) struct OnPrimary {
     own_slots: OwnSlots,
     lost_slots: Vec<String>,
     failure: Lasting,
+    /// The last round has found no slot, and nothing to wait for.
+    is_at_rest: bool,
 }
 
 impl OnPrimary {
@@ -24,6 +26,7 @@ impl OnPrimary {
             own_slots: OwnSlots::default(),
             lost_slots: Vec::new(),
             failure: Lasting::default(),
+            is_at_rest: false,
             site,
             settings,
         }
@@ -31,13 +34,17 @@ impl OnPrimary {
 
     /// Returns whether the standbys have all changes.
     fn round(&mut self, shared: &Shared) -> Result<bool, String> {
+        self.is_at_rest = self.is_at_rest && self.publisher.is_current(&self.site);
+        if self.is_at_rest {
+            return Ok(true);
+        }
         let slots = slots::list(&mut self.here)?;
         self.lost_slots = slots::lost_by_a_move(&self.site, &slots);
         let counted = lock(&shared.counted).clone();
         let kept = self.own_slots.keep(&self.site, &mut self.here, &slots, &counted, shared);
         let names = slots::names_of_users(&slots);
         let published = self.publisher.publish(&self.site, &mut self.here, &self.settings, names, shared);
-        kept.and(published)
+        kept.and(published).inspect(|is_done| self.is_at_rest = *is_done && slots.is_empty())
     }
 }
 

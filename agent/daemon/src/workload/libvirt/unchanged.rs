@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use palisade_libvirt::State;
 
-/// libvirt is asked so often all the same, because it may hang.
-const ASK_INTERVAL: Duration = Duration::from_secs(30);
+/// libvirt is asked so often all the same, because it may hang at one guest only.
+const ASK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The number and the last change of the file.
 type Stamp = (u64, i64, i64);
@@ -22,15 +22,18 @@ type Stamp = (u64, i64, i64);
 pub(super) struct LastActive(Mutex<Option<(Instant, Stamp)>>);
 
 impl LastActive {
-    /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed.
+    /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`.
     pub(super) async fn or(
         &self,
         folder: &Path,
         name: &str,
+        answers: impl Future<Output = bool>,
         ask: impl Future<Output = Result<State, String>>,
     ) -> Result<State, String> {
         let (now, last) = (stamp(folder, name), || self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        if last().is_some_and(|(at, before)| Some(before) == now && at.elapsed() < ASK_INTERVAL) {
+        let is_unchanged =
+            last().is_some_and(|(at, before)| Some(before) == now && at.elapsed() < ASK_INTERVAL);
+        if is_unchanged && answers.await {
             return Ok(State::Active);
         }
         let state = ask.await;
@@ -86,7 +89,8 @@ mod tests {
             )
             .unwrap();
         };
-        let look = |answer| run(last.or(dir.path(), "erp", async move { Ok(answer) })).unwrap();
+        let look =
+            |answer| run(last.or(dir.path(), "erp", async { true }, async move { Ok(answer) })).unwrap();
         write("erp.pid", &std::process::id().to_string());
         write("erp.xml", "");
         assert_eq!(
@@ -95,6 +99,10 @@ mod tests {
         );
         write("erp.xml", "");
         assert_eq!([State::Crashed, State::Active].map(look), [State::Crashed, State::Active]);
+        assert!(
+            run(last.or(dir.path(), "erp", async { false }, async { Err("it hangs".to_owned()) })).is_err()
+        );
+        assert_eq!(look(State::Active), State::Active);
         write("erp.pid", "0");
         assert_eq!(look(State::Off), State::Off);
     }

@@ -1,0 +1,28 @@
+//! `palisade keep-copy STEP KIND NAME SOCKET` and `palisade keep-guests`, which only the agent starts. They stay in memory, so they do not load
+//! the parser of all other commands.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use palisade_copies::Verb;
+
+/// `None`: these arguments are those of another command.
+pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
+    let words: Vec<&str> = arguments.iter().map(|word| word.to_str()).collect::<Option<_>>()?;
+    match words[..] {
+        ["keep-guests"] => Some(palisade_guests::run().map(|()| ExitCode::SUCCESS)),
+        ["keep-copy", step, kind, name, socket] => {
+            let verb = match step {
+                "start" => Verb::Start,
+                "supervise" => Verb::Supervise,
+                "keep" => Verb::Keep,
+                "stop" => Verb::Stop,
+                "status" => Verb::Status,
+                _ => return None,
+            };
+            Some(palisade_copies::run(verb, kind, name, Path::new(socket)))
+        }
+        _ => None,
+    }
+}
