@@ -54,6 +54,8 @@ impl News {
 mod tests {
     use std::fs;
 
+    use palisade_os::destroy::{NoData, Owner as _};
+
     use super::*;
 
     #[test]
@@ -68,7 +70,7 @@ mod tests {
             assert_eq!(twice(), [true, false], "a new file");
             fs::write(&file, "").unwrap();
             assert_eq!(twice(), [true, false], "news");
-            fs::remove_file(&file).unwrap();
+            NoData.remove(&file).unwrap();
         }
     }
 }

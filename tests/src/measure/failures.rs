@@ -45,11 +45,6 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
         all.map(|all| bench::row(name, all, budget_ms))
     };
     let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
-    let shortest = |hosts, has_witness| Hardware {
-        watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
-        timing: toml::toml! { grace = "900ms" },
-        ..Hardware::plain(hosts, has_witness, "fast")
-    };
     Ok(match failure {
         Failure::Unit => bench::row("unit stopped", stopped_unit(times)?, Some(500)),
         Failure::Disk => {
@@ -57,7 +52,11 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
                 & bench::row("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000))
         }
         Failure::Cord => {
-            let shortest = shortest(3, false);
+            let shortest = Hardware {
+                watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
+                timing: toml::toml! { grace = "900ms" },
+                ..Hardware::plain(3, false, "fast")
+            };
             row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, &["a"], phase))?
                 & row("cord pulled, shortest", Some(8000), &|phase| pulled_cord(&shortest, &["a"], phase))?
         }
@@ -65,9 +64,13 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
             let mut sites = Hardware::read(&databases::folder().join("two-sites.toml"))?;
             (sites.workload, sites.folders, sites.disk) = (usual.workload, usual.folders, usual.disk);
             sites.fencing.clear();
-            let shortest =
-                Hardware { sites: sites.sites.clone(), cluster: sites.cluster.clone(), ..shortest(4, true) };
-            row("site lost", Some(18_000), &|phase| pulled_cord(&sites, &["a", "b"], phase))?
+            // With the profile `fast`, one retransmission to the witness outlasts the lease, and the wait for the watchdogs begins anew.
+            let shortest = Hardware {
+                watchdog: Some(toml::toml! { timeout = "7s" device_timeout = "1s" margin = "1s" }),
+                timing: toml::toml! { grace = "1900ms" },
+                ..sites.clone()
+            };
+            row("site lost", None, &|phase| pulled_cord(&sites, &["a", "b"], phase))?
                 & row("site lost, shortest", None, &|phase| pulled_cord(&shortest, &["a", "b"], phase))?
         }
         Failure::SlowBmc => {

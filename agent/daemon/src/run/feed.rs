@@ -236,6 +236,11 @@ impl Agent {
         self.add_loss_alarms(&mut status, now);
         self.past_harm.add_alarms(&mut status, now);
         self.since.complete(&mut status, now);
+        // Each status counts, so that a program also learns the end of a state that only it has seen.
+        if self.announced.as_ref().is_none_or(|before| status.has_news_since(before)) {
+            self.announced =
+                std::fs::File::create(palisade_client::news::FILE).is_ok().then(|| status.clone());
+        }
         status
     }
 
@@ -313,9 +318,6 @@ impl Agent {
             self.since_seen_us = now_us;
             let status = self.status(Time(now_us / 1000));
             self.incidents.look(&status);
-            if self.announced.as_ref().is_none_or(|before| status.has_news_since(before)) {
-                self.announced = std::fs::File::create(palisade_client::news::FILE).is_ok().then_some(status);
-            }
         }
         if self.commands.telemetry.is_some() && now_us.saturating_sub(self.state_told_us) >= STATE_US {
             self.tell_state(now_us);

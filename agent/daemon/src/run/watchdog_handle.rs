@@ -198,6 +198,9 @@ impl WatchdogHandle {
     /// Stops it: this life leaves.
     pub(super) fn disarm(&mut self) {
         let Some(open) = self.open.take() else { return };
+        // A later feed would take back the `V`. The first step ends a feeder that is just starting, and the second one a feeder that hangs.
+        drop(self.deadline.write(Deadline::NONE));
+        self.kill_feeder();
         if let Err((open, error)) = open.disarm() {
             tracing::error!(%error, "the watchdog cannot be stopped, and will reset this host");
             self.open = Some(open);
@@ -206,9 +209,6 @@ impl WatchdogHandle {
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
-        // The first step ends a feeder that is just starting, and the second one a feeder that hangs.
-        drop(self.deadline.write(Deadline::NONE));
-        self.kill_feeder();
     }
 
     fn kill_feeder(&self) {

@@ -413,6 +413,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_another_host_that_needs_attention_can_hide_the_outage_of_its_workload() {
+        use palisade_client::status::{HostStatus, WorkloadStatus};
+        for (on, needs_attention, is_shown) in [("a", true, true), ("b", false, true), ("b", true, false)] {
+            let host =
+                |name: &str| HostStatus { name: name.to_owned(), needs_attention, ..HostStatus::default() };
+            let status = Status {
+                host: "a".to_owned(),
+                quorate: true,
+                hosts: vec![host("a"), host("b")],
+                workloads: vec![WorkloadStatus { on: vec![on.to_owned()], ..WorkloadStatus::default() }],
+                ..Status::default()
+            };
+            assert_eq!(shows_each_outage(&status), is_shown, "on {on}");
+        }
+    }
+
+    #[test]
     fn a_split_brain_is_sent_at_once_and_once_for_both_hosts() {
         let [of_a, of_b] = ["a", "b"].map(|host| {
             let mut status = Status { host: host.to_owned(), quorate: true, ..Status::default() };

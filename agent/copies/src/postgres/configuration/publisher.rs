@@ -109,10 +109,11 @@ impl Publisher {
         self.read = None;
     }
 
-    /// Whether a standby has the offer, and the files look as they did when they were last read.
-    pub(in crate::postgres) fn is_current(&self, site: &Instance) -> bool {
+    /// Whether a standby has the offer, and neither the files have changed nor the server has reloaded since they were last read.
+    pub(in crate::postgres) fn is_current(&self, site: &Instance, here: &mut Connection) -> bool {
+        let Ok(loaded) = here.texts("select pg_conf_load_time()::text", &[]) else { return false };
         let is_same = |(at, before): &(Instant, Stamps)| {
-            at.elapsed() <= READ_INTERVAL && *before == self.stamps(site, before.0.clone())
+            at.elapsed() <= READ_INTERVAL && *before == self.stamps(site, loaded.concat())
         };
         self.is_confirmed && self.read.as_ref().is_some_and(is_same) && site.data.join(sealed::PATH).exists()
     }

@@ -34,7 +34,7 @@ impl OnPrimary {
 
     /// Returns whether the standbys have all changes.
     fn round(&mut self, shared: &Shared) -> Result<bool, String> {
-        self.is_at_rest = self.is_at_rest && self.publisher.is_current(&self.site);
+        self.is_at_rest = self.is_at_rest && self.publisher.is_current(&self.site, &mut self.here);
         if self.is_at_rest {
             return Ok(true);
         }

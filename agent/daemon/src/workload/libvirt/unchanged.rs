@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use palisade_libvirt::State;
 
 /// libvirt is asked so often all the same, because it may hang at one guest only.
-const ASK_INTERVAL: Duration = Duration::from_secs(300);
+const ASK_INTERVAL: Duration = Duration::from_secs(120);
 
 /// The number and the last change of the file.
 type Stamp = (u64, i64, i64);
