@@ -240,8 +240,9 @@ fn named_commands(path: &Path) -> usize {
         let words: Vec<&str> = command.split(' ').collect();
         let group = |line: &clap::Command, word: &str| line.find_subcommand(word).cloned();
         let named = words.iter().skip(1).try_fold(Line::command(), |line, word| group(&line, word));
-        // Its name alone says which one is meant.
+        // Its name alone says which one is meant. The keepers have a parser of their own.
         if named.is_none()
+            && !matches!(words[..], [_, "keep-copy" | "keep-guests"])
             && let Err(error) = Line::try_parse_from(&words)
         {
             panic!("{}: `{command}`: {error}", path.display());
