@@ -70,7 +70,7 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
                 timing: toml::toml! { grace = "1900ms" },
                 ..sites.clone()
             };
-            row("site lost", None, &|phase| pulled_cord(&sites, &["a", "b"], phase))?
+            row("site lost", Some(18_000), &|phase| pulled_cord(&sites, &["a", "b"], phase))?
                 & row("site lost, shortest", None, &|phase| pulled_cord(&shortest, &["a", "b"], phase))?
         }
         Failure::SlowBmc => {

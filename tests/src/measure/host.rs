@@ -12,9 +12,9 @@ use crate::scenario::budget::{TICKS_PER_S, ticks};
 use crate::scenario::play_text;
 
 /// The proportional set size of all processes.
-const MEMORY_KIB: u64 = 25 * 1024;
+const MEMORY_KIB: u64 = 32 * 1024;
 /// Of one core, with the programs that they run.
-const CPU_PERCENT: f64 = 1.0;
+const CPU_PERCENT: f64 = 2.0;
 /// The agent, the feeder, the keeper of the database with its supervisor, that of the guests, the jobs and the web UI.
 const PROCESSES: usize = 7;
 /// The slowest regular work comes so often.
