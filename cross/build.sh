@@ -62,19 +62,6 @@ if [ -z "${SOURCE_DATE_EPOCH-}" ]; then
 fi
 export SOURCE_DATE_EPOCH
 
-# A build by other settings (quicker ones, say) may be of any size.
-witness_max=1000000
-palisade_max=16100000
-agent_max=10050000
-jobs_max=6400000
-web_max=6000000
-tls_max=800000
-measured=yes
-if env | grep '^CARGO_PROFILE_' | grep -qv '^CARGO_PROFILE_DEV_'; then
-    echo "cross: CARGO_PROFILE_... is set, so sizes are not checked, and the programs differ from a release"
-    measured=
-fi
-
 # The one puts the list of all libraries into each program, where `cargo audit bin` reads it; the other writes it beside.
 sh tests/tool.sh ${release:+cargo-auditable} ${sbom:+cargo-cyclonedx}
 sh tests/packages.sh cross jq=jq readelf=binutils
@@ -84,13 +71,12 @@ wanted() {
 }
 
 made=
-# One program: package, profile, file, the most bytes, and a feature, if any.
+# One program: package, profile, file, and a feature, if any.
 program() {
     package=$1
     profile=$2
     file=$out/$triple/$profile/$3
-    bytes_max=${measured:+$4}
-    feature=${5-}
+    feature=${4-}
     flags=$common
     case $triple in
         # Their places packed as bits: 2 KB instead of 40 in the witness. The linker for armv7 cannot.
@@ -115,7 +101,7 @@ program() {
         ${feature:+--features "$feature"}
     built=$out/$triple/$profile/$package
     [ "$built" = "$file" ] || cp -p "$built" "$file"
-    sh cross/elf.sh "$file" "$machine" "${bytes_max:-0}"
+    sh cross/elf.sh "$file" "$machine"
     if [ -n "$sbom" ] && [ -z "$(find "$file.cdx.json" -newer "$file" 2>/dev/null)" ]; then
         sh cross/sbom.sh "$package" "$triple" "$file.cdx.json" "$feature"
     fi
@@ -132,7 +118,6 @@ for target; do
             sh tests/packages.sh cross aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/include/stdio.h=libc6-dev-arm64-cross
             export CC_aarch64_unknown_linux_musl=aarch64-linux-gnu-gcc
             export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER=rust-lld
-            witness=$witness_max
             ;;
         armv7)
             # Rust has no ready-made musl for it: glibc, linked statically.
@@ -141,7 +126,6 @@ for target; do
             sh tests/packages.sh cross arm-linux-gnueabihf-gcc=gcc-arm-linux-gnueabihf /usr/arm-linux-gnueabihf/include/stdio.h=libc6-dev-armhf-cross
             export CC_armv7_unknown_linux_gnueabihf=arm-linux-gnueabihf-gcc
             export CARGO_TARGET_ARMV7_UNKNOWN_LINUX_GNUEABIHF_LINKER=arm-linux-gnueabihf-gcc
-            witness=1200000
             ;;
         x86_64)
             triple=x86_64-unknown-linux-musl
@@ -149,7 +133,6 @@ for target; do
             sh tests/packages.sh cross cc=gcc
             export CC_x86_64_unknown_linux_musl=cc
             export CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER=rust-lld
-            witness=$witness_max
             ;;
     esac
     if [ ! -d "$sysroot/lib/rustlib/$triple/lib" ]; then
@@ -158,18 +141,17 @@ for target; do
     fi
     # TLS first, since both come out of cargo under one name.
     if wanted witness-tls; then
-        program palisade-witness board palisade-witness-tls $((witness + tls_max)) tls
+        program palisade-witness board palisade-witness-tls tls
     fi
     if wanted witness; then
-        program palisade-witness board palisade-witness "$witness"
+        program palisade-witness board palisade-witness
     fi
     if wanted palisade; then
-        program palisade dist palisade "$palisade_max"
+        program palisade dist palisade
         # Built by the same call.
-        for built in "palisade-agent $agent_max" "palisade-jobs $jobs_max" "palisade-web $web_max"; do
-            bytes_max=${measured:+${built#* }}
-            built=$out/$triple/dist/${built% *}
-            sh cross/elf.sh "$built" "$machine" "${bytes_max:-0}"
+        for name in palisade-agent palisade-jobs palisade-web; do
+            built=$out/$triple/dist/$name
+            sh cross/elf.sh "$built" "$machine"
             made="$made$built
 "
         done

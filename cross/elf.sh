@@ -1,12 +1,11 @@
 #!/bin/sh
 # Checks that a program is what a host or a board can run with nothing else installed, and as hardened as it was meant to be.
-#   elf.sh FILE MACHINE BYTES_MAX     MACHINE as `readelf -h` names it; BYTES_MAX 0: any size
+#   elf.sh FILE MACHINE     MACHINE as `readelf -h` names it
 # Says everything that is wrong with it, and ends with 1 if anything is.
 set -eu
-[ $# -eq 3 ] || { echo "usage: elf.sh FILE MACHINE BYTES_MAX" >&2; exit 2; }
+[ $# -eq 2 ] || { echo "usage: elf.sh FILE MACHINE" >&2; exit 2; }
 file=$1
 machine=$2
-bytes_max=$3
 export LC_ALL=C
 
 wrong=0
@@ -35,8 +34,4 @@ case $stack in
     '') wrong "does not mark its stack as not executable (no GNU_STACK)" ;;
     *E*) wrong "needs an executable stack" ;;
 esac
-bytes=$(stat -c %s "$file")
-if [ "$bytes_max" -ne 0 ] && [ "$bytes" -gt "$bytes_max" ]; then
-    wrong "has $bytes bytes, but may have at most $bytes_max"
-fi
 exit "$wrong"

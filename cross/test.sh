@@ -2,22 +2,23 @@
 # Tests what cross/build.sh builds, on this machine: foreign programs under QEMU, a board that boots, the same bytes twice.
 #   sh cross/test.sh [CHECK...]     all unless some are named:
 #     refuses    the checks of the files see what is wrong
+#     sizes      per target: the sizes of the programs, and their budgets
 #     units      the unit tests of the pure crates, as code for each foreign machine
 #     lab        per target: two hosts and the witness in the lab; one host dies, the witness breaks the tie
 #     board      the same with the witness on an emulated board that boots into it
 #     same       another folder gives the same bytes
-# For less of it: UNITS="armv7 aarch64", LABS="x86_64 armv7 aarch64", SAME="witness palisade". Root; installs what is missing and says so.
+# For less of it: UNITS="armv7 aarch64", TARGETS="x86_64 armv7 aarch64", SAME="witness palisade". Root; installs what is missing and says so.
 set -u
 cd "$(dirname "$0")/.." || exit 1
-[ $# -gt 0 ] || set -- refuses units lab board same
+[ $# -gt 0 ] || set -- refuses sizes units lab board same
 for check; do
     case $check in
-        refuses | units | lab | board | same) ;;
+        refuses | sizes | units | lab | board | same) ;;
         *) echo "cross: \"$check\" is not a valid check" >&2; exit 2 ;;
     esac
 done
 { sh tests/setup.sh demo && sh tests/packages.sh cross mosquitto=mosquitto; } || { echo "0 passed, 1 failed (setup)"; exit 1; }
-: "${UNITS=armv7 aarch64}" "${LABS=x86_64 armv7 aarch64}" "${SAME=witness palisade}"
+: "${UNITS=armv7 aarch64}" "${TARGETS=x86_64 armv7 aarch64}" "${SAME=witness palisade}"
 out=${CARGO_TARGET_DIR:-$PWD/target}
 temporary=$(mktemp -d)
 trap 'rm -rf "$temporary"' EXIT
@@ -31,6 +32,7 @@ check() {
     start=$(date +%s)
     if "$@" >"$temporary/log" 2>&1; then
         passed=$((passed + 1))
+        grep '^figure: ' "$temporary/log"
         echo "PASS $name ($(($(date +%s) - start)) s)"
     else
         failed=$((failed + 1))
@@ -106,13 +108,33 @@ units() {
 
 refuses() {
     # This machine's own `true` is for one machine, and not static.
-    if sh cross/elf.sh /bin/true "no such machine" 1 >"$temporary/refused" 2>&1; then
+    if sh cross/elf.sh /bin/true "no such machine" >"$temporary/refused" 2>&1; then
         echo "elf.sh accepted a program that is not static"
         return 1
     fi
     cat "$temporary/refused"
     grep -q "not for no such machine" "$temporary/refused" && grep -q "needs the interpreter" "$temporary/refused" &&
-        grep -q "may have at most 1$" "$temporary/refused" && ! sh cross/elf.sh README.md ARM 0
+        ! sh cross/elf.sh README.md ARM
+}
+
+# fits TARGET FILE [BYTES_MAX]: prints the size for the record, and fails if it is above the budget.
+fits() {
+    bytes=$(stat -c %s "$out/$(triple "$1")/$2") || return 1
+    echo "figure: ${2#*/} $bytes bytes"
+    [ "$bytes" -le "${3:-$bytes}" ] || { echo "$2 may have at most $3 bytes"; return 1; }
+}
+
+# Only the witness, which runs on a small board, and the agent, which is locked in memory, have a budget.
+sizes() {
+    sh cross/build.sh --no-sbom "$1" || return 1
+    [ "$1" = armv7 ] && witness_max=1200000 || witness_max=1000000
+    status=0
+    for file in "board/palisade-witness $witness_max" "board/palisade-witness-tls $((witness_max + 800000))" \
+        "dist/palisade-agent 10050000" dist/palisade dist/palisade-jobs dist/palisade-web; do
+        # shellcheck disable=SC2086 # a file, and its budget if it has one
+        fits "$1" $file || status=1
+    done
+    return $status
 }
 
 # Another folder, with a target folder of its own.
@@ -140,6 +162,11 @@ checks=$*
 if wanted refuses; then
     check "elf.sh rejects unsuitable programs" refuses
 fi
+if wanted sizes; then
+    for target in $TARGETS; do
+        check "$target: the witness and the agent are within their sizes" sizes "$target"
+    done
+fi
 if wanted units; then
     need qemu-aarch64-static qemu-user-static
     for target in $UNITS; do
@@ -152,7 +179,7 @@ if { wanted lab || wanted board; } && [ -z "${PALISADE_TESTS_BUILT-}" ]; then
 fi
 if wanted lab; then
     need qemu-aarch64-static qemu-user-static
-    for target in $LABS; do
+    for target in $TARGETS; do
         check "$target: build of the agent" sh cross/build.sh --no-sbom --only palisade "$target" &&
             check "$target: build of the witness" sh cross/build.sh --no-sbom --only witness "$target" &&
             check "$target: a host dies, the witness breaks the tie" in_lab "$target"
