@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that this machine lacks, and checks afterwards that nothing is missing.
-#   packages.sh NAME NEED=PACKAGE...    NAME begins each message. NEED is a command, or the absolute path of a file that the package brings
+#   packages.sh NAME NEED=PACKAGE...    NAME begins each message. NEED is a command, or the absolute path of a file that the package brings.
+#                                       A `*` in the path stands for a version
 set -eu
 name=$1
 shift
@@ -19,8 +20,9 @@ find_missing() {
     missing= lacking=
     for pair; do
         need=${pair%=*} package=${pair##*=}
+        # shellcheck disable=SC2086 # a pattern
         case $need in
-            /*) [ ! -e "$need" ] || continue ;;
+            /*) ! ls -d $need >/dev/null 2>&1 || continue ;;
             *) ! command -v "$need" >/dev/null 2>&1 || continue ;;
         esac
         lacking="$lacking${lacking:+,} $need (package $package)"
@@ -30,6 +32,8 @@ find_missing() {
 
 find_missing "$@"
 [ -n "$missing" ] || exit 0
+command -v apt-get >/dev/null 2>&1 ||
+    fail "this system has no apt-get, so nothing can be installed. Use Debian 12 or 13, or install what is missing:$lacking"
 [ "$(id -u)" = 0 ] || fail "only root can install packages. As root, run: apt-get install$missing"
 # The programs are wanted, not their services.
 policy=/usr/sbin/policy-rc.d

@@ -1,13 +1,18 @@
 #!/bin/sh
 # Builds the programs of an earlier release, for the scenarios that upgrade a cluster from it, or read what it has stored.
-#   previous.sh [COMMIT]    by default the commit in tests/previous
+#   previous.sh [COMMIT]    by default, or with `previous`, the commit in tests/previous
 # They are kept in .lab/previous. If they are there already, it does nothing.
 set -eu
 cd "$(dirname "$0")/.."
 previous=$(grep -v '^#' tests/previous | sed -n 1p)
-commit=${1:-$previous}
+commit=${1:-previous}
+[ "$commit" != previous ] || commit=$previous
 dir=$PWD/.lab/previous
 programs="palisade palisade-agent palisade-jobs palisade-web"
+# One at a time: two checkouts share the folder.
+mkdir -p "$dir"
+exec 9<"$dir"
+flock 9
 missing=
 for program in $programs; do
     [ -x "$dir/$commit/$program" ] || missing=yes

@@ -1,8 +1,9 @@
 #!/bin/sh
 # Installs what the lab and the tests need and this machine lacks; prints what it installs, and nothing when nothing is missing.
 #   setup.sh demo     what the demonstration needs
-#   setup.sh tests    that, and what `all.sh` needs
-#   setup.sh system   that, and what `all.sh --system` needs (the default)
+#   setup.sh texts    what the first checks of `all.sh` need, and its compiler
+#   setup.sh tests    all that `all.sh` needs
+#   setup.sh system   that, and what its other tiers need (the default)
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 what=${1:-system}
@@ -12,13 +13,13 @@ if [ "$(id -u)" != 0 ]; then
     exit 1
 fi
 
-# It is built while packages are installed, if there is something to build with: the one takes processors, the other the disk.
-tools=cargo-nextest
-building=
-if [ "$what" != demo ] && command -v cargo >/dev/null 2>&1 && command -v cc >/dev/null 2>&1; then
-    # shellcheck disable=SC2086 # a list of names
-    sh "$here/tool.sh" $tools &
-    building=$!
+if ! command -v cargo >/dev/null 2>&1; then
+    if [ -x "$HOME/.cargo/bin/cargo" ]; then
+        echo "setup: cargo is in ~/.cargo/bin but not in PATH" >&2
+    else
+        echo "setup: Rust is missing. Install it from https://rustup.rs" >&2
+    fi
+    exit 1
 fi
 
 # A command or a file, and the Debian package that brings it.
@@ -27,20 +28,23 @@ need() {
     needs="$needs $1=$2"
 }
 need cc gcc
-need ip iproute2
-need nft nftables
-need unshare util-linux
-need nsenter util-linux
-need fsfreeze util-linux
-need mkfs.ext4 e2fsprogs
-need ipmi_sim openipmi
-if [ "$what" != demo ]; then
+need /usr/include/stdio.h libc6-dev
+[ "$what" = demo ] || need /usr/bin/python3 python3
+if [ "$what" != texts ]; then
+    need ip iproute2
+    need nft nftables
+    need unshare util-linux
+    need nsenter util-linux
+    need fsfreeze util-linux
+    need mkfs.ext4 e2fsprogs
+    need ipmi_sim openipmi
+fi
+if [ "$what" = tests ] || [ "$what" = system ]; then
     need mosquitto mosquitto
     need ipmitool ipmitool
     need fence_ipmilan fence-agents
     need /usr/lib/ocf/resource.d/heartbeat/Dummy resource-agents
-    need /usr/bin/python3 python3
-    need /usr/lib/python3.11/ensurepip python3-venv
+    need '/usr/lib/python3.*/ensurepip' python3-venv
     need git git
     need jq jq
     need pgrep procps
@@ -57,7 +61,7 @@ if [ "$what" != demo ]; then
     need rclone rclone
     need qemu-img qemu-utils
     # Not by pg_createcluster, which comes with pgbackrest too.
-    need /usr/lib/postgresql/15/bin/postgres postgresql
+    need '/usr/lib/postgresql/*/bin/postgres' postgresql
     need iscsi-inq libiscsi-bin
     need snmpd snmpd
     need snmpset snmp
@@ -111,18 +115,25 @@ if [ "$what" = system ]; then
     need node nodejs
     need npm npm
 fi
-# shellcheck disable=SC2086 # a list of pairs
-sh "$here/packages.sh" setup $needs
 
-if ! command -v cargo >/dev/null 2>&1; then
-    if [ -x "$HOME/.cargo/bin/cargo" ]; then
-        echo "setup: cargo is in ~/.cargo/bin but not in PATH" >&2
-    else
-        echo "setup: Rust is missing. Install it from https://rustup.rs" >&2
-    fi
-    exit 1
+# It is built while packages are installed, if there is something to build with: the one takes processors, the other the disk.
+building=
+if [ "$what" != demo ] && [ "$what" != texts ] && command -v cc >/dev/null 2>&1 && command -v apt-get >/dev/null 2>&1; then
+    sh "$here/tool.sh" cargo-nextest &
+    building=$!
 fi
+# shellcheck disable=SC2086 # a list of pairs
+(set -f && sh "$here/packages.sh" setup $needs)
 [ "$what" != demo ] || exit 0
+
+for component in clippy rustfmt; do
+    case $component in clippy) command=cargo-clippy ;; *) command=rustfmt ;; esac
+    if ! $command --version >/dev/null 2>&1; then
+        echo "setup: adding the Rust component $component"
+        rustup component add "$component"
+    fi
+done
+[ "$what" != texts ] || exit 0
 
 target() {
     [ -d "$(rustc --print sysroot)/lib/rustlib/$1/lib" ] && return
@@ -132,17 +143,9 @@ target() {
 target "$(uname -m)-unknown-linux-musl"
 [ "$what" = tests ] || target thumbv7em-none-eabihf
 
-for component in clippy rustfmt; do
-    case $component in clippy) command=cargo-clippy ;; *) command=rustfmt ;; esac
-    if ! $command --version >/dev/null 2>&1; then
-        echo "setup: adding the Rust component $component"
-        rustup component add "$component"
-    fi
-done
-
-[ -z "$building" ] || wait "$building"
-# shellcheck disable=SC2086 # a list of names
-sh "$here/tool.sh" $tools
-
+sh "$here/cache.sh" link
 "$here/peers/install.sh"
 [ "$what" = tests ] || sh "$here/page/install.sh"
+
+[ -z "$building" ] || wait "$building"
+sh "$here/tool.sh" cargo-nextest

@@ -2,6 +2,7 @@
 began=$(date +%s)
 work=$(mktemp -d)
 mkdir "$work/running"
+: >"$work/tests"
 
 # What an interrupted run has started ends with it. Each process is stopped before its children are listed: else it would begin its next
 # step meanwhile.
@@ -27,7 +28,7 @@ show_progress() {
     while sleep 30; do
         for running in "$work/running"/*; do
             [ -e "$running" ] || continue
-            counts=$(awk '/^ *(Compiling|Checking) / { crates++ } /^ *PASS / { passed++ } /^ *FAIL / { failed++ }
+            counts=$(awk '/^ *(Compiling|Checking) / { crates++ } /^ *PASS / { passed++ } /^ *(FAIL|TIMEOUT) / { failed++ }
                 END { printf "%s%s%s", crates ? ", " crates " crates" : "", passed ? ", " passed " passed" : "", failed ? ", " failed " FAILED" : "" }' \
                 "$work/${running##*/}")
             say "  ... $(cat "$running" 2>/dev/null)$counts"
@@ -63,22 +64,35 @@ step() {
     passed=${passed:-0} failed=${failed:-0}
     [ $status -eq 0 ] || [ "$failed" -gt 0 ] || failed=1
     echo "$passed $failed $seconds $(($(processor "$log.after") - $(processor "$log.before"))) $name" >>"$work/steps"
-    grep -hE '^ *(PASS |late: )' "$log" >>"$work/tests"
+    grep -hE '^ *PASS ' "$log" >>"$work/tests"
     if [ "$failed" -gt 0 ]; then
         # In one piece, beside the other steps.
         printf '%s\n---- FAIL %s: %s passed, %s failed (%s s)\n' "$(grep -vE '^ *(PASS|Compiling|Checking) ' "$log" | tail -n 200)" \
             "$name" "$passed" "$failed" "$seconds"
         # For the end of the run, which is all that some readers get.
-        { echo "$name:" && grep -E -A 4 '^ *(FAIL|error)' "$log" | grep -v '^ *PASS ' | head -n 20 | cut -c -300; } >>"$work/failures"
+        { echo "$name:" && grep -E -A 16 '^ *(FAIL|TIMEOUT|error)' "$log" | grep -vE '^ *(PASS |running 1 test|failures:|$)' |
+            head -n 40 | cut -c -300; } >>"$work/failures"
         return 1
     fi
     say "PASS $name: $passed ($seconds s)"
 }
 
+# Installs what is missing, or ends the run.
+set_up() {
+    sh tests/setup.sh "$1" </dev/null || { echo "0 passed, 1 failed"; exit 1; }
+}
+
+# Ends the run if a step has failed.
+end_stage() {
+    [ -e "$work/failures" ] || return 0
+    echo "not run: the stages after this failure" >>"$work/notes"
+    sum_up
+}
+
 # Ends the run. The last line counts, and the exit status is 0 only when nothing has failed.
 sum_up() {
     echo
-    # Every test with its time, and each lab with its processor time.
+    # Every test with its time.
     mkdir -p .lab && cp "$work/tests" ".lab/times-$tier" 2>/dev/null
     echo "seconds of each step, total and CPU (without the hosts of labs):"
     sort -k 3nr "$work/steps" | awk '{ all = $3; busy = $4; $1 = $2 = $3 = $4 = ""; printf "%6d%6d%s\n", all, busy, $0 }'
@@ -86,11 +100,9 @@ sum_up() {
     # `PASS [ 1.234s] (1/9) NAME`, and `PASS NAME (1.2 s)`.
     sed -nE -e 's/^ *PASS \[ *([0-9.]+)s\] (\([ 0-9/]+\) )?(.*)/\1 \3/p' -e 's/^ *PASS (.*) \(([0-9.]+) s\).*/\2 \1/p' "$work/tests" |
         sort -nr | head -n 10 | awk '{ seconds = $1; $1 = ""; printf "%6.1f%s\n", seconds, $0 }'
-    awk '/^PASS / { name = $2 } /^ *late: / { if (!said++) print "steps that were slower than they expect, which fails only with --deep:"
-        sub(/^ *late:/, "    " name ":"); print substr($0, 1, 160) }' "$work/tests"
     [ ! -e "$work/failures" ] || printf 'what failed:\n%s\n' "$(cat "$work/failures")"
     [ ! -e "$work/notes" ] || cat "$work/notes"
-    [ ! -e "$work/failures" ] || grep -E '^ *FAIL' "$work/failures" | head -n 5
+    [ ! -e "$work/failures" ] || grep -E '^ *(FAIL|TIMEOUT)' "$work/failures" | head -n 5
     echo "all in $((($(date +%s) - began + 30) / 60)) minutes"
     awk '{ passed += $1; failed += $2 } END { printf "%d passed, %d failed\n", passed, failed; exit failed > 0 }' "$work/steps"
     exit

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds what the guests boot: one of Debian's kernels as it is, and an initramfs with busybox, the modules below and init.
 #   build.sh [DIR [KERNEL]]    DIR defaults to .lab/guests; makes DIR/KERNEL/vmlinux and DIR/KERNEL/initrd
-# KERNEL is `stable` (the default), that of this Debian 12, or `backport`, the newest one in Debian 13's backports, for what came
+# KERNEL is `stable` (the default), that of Debian 12, or `backport`, the newest one in Debian 13's backports, for what came
 # later.
 # Packages are downloaded once and unpacked here, nothing of them is installed. Without a change it does nothing.
 set -eu
@@ -54,21 +54,10 @@ newest_of() {
     apt-cache search --names-only "$1" | cut -d ' ' -f 1 | sort -V | tail -n 1
 }
 
-stable_kernel() {
-    pattern='^linux-image-6\.1\.0-[0-9]+-amd64$'
-    newest=$(newest_of "$pattern")
-    if [ -z "$newest" ]; then
-        apt-get update -qq
-        newest=$(newest_of "$pattern")
-    fi
-    [ -n "$newest" ] || fail "no package linux-image-6.1.0-*-amd64 in the package index: this is made for Debian 12"
-    unpack content "$newest"
-}
-
 # The suite's index has a folder of its own here: sources and lists of this machine stay as they are. It is signed with Debian's
 # keys (package debian-archive-keyring), and names the digest of each package.
-backport_kernel() {
-    suite=trixie-backports
+unpack_kernel() {
+    suite=$1 pattern=$2
     mkdir -p apt/lists/partial apt/cache/archives/partial
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian $suite main" >apt/sources.list
     cat >apt/apt.conf <<END
@@ -83,9 +72,9 @@ END
     apt-get update -qq --error-on=any >apt/log 2>&1 ||
         fail "apt-get update for $suite: $(grep -m 1 '^[EW]:' apt/log);" \
             "without network put the content of a kernel's .deb into $PWD/content"
-    newest=$(newest_of '^linux-image-[0-9.]+\+deb13-cloud-amd64$')
-    [ -n "$newest" ] || fail "no package linux-image-*-cloud-amd64 in $suite"
-    # It is made of several packages with its version in their names.
+    newest=$(newest_of "$pattern")
+    [ -n "$newest" ] || fail "no package $pattern in $suite"
+    # It may be made of several packages with its version in their names.
     version=${newest#linux-image-}
     # shellcheck disable=SC2046 # a list of packages
     unpack content "$newest" $(apt-cache depends "$newest" | grep -o "linux-[a-z]*-$version" | sort -u)
@@ -93,9 +82,14 @@ END
     rm -rf apt
 }
 
-[ -d content ] || "${kernel}_kernel"
+[ -d content ] || case $kernel in
+    stable) unpack_kernel bookworm '^linux-image-6\.1\.0-[0-9]+-amd64$' ;;
+    backport) unpack_kernel trixie-backports '^linux-image-[0-9.]+\+deb13-cloud-amd64$' ;;
+esac
 unpack ../busybox busybox-static
 unpack ../drbd-utils drbd-utils
+# Debian 13 has it below /usr.
+[ -e ../busybox/bin ] || ln -s usr/bin ../busybox/bin
 busybox=$(cd ../busybox && pwd)/bin/busybox
 
 stamp=$(cat "$here/build.sh" "$here/init" "$here/lio" "$here/nvmet" | sha256sum)

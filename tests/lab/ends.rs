@@ -4,11 +4,12 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use palisade_tests::lab::{power, wait};
 
@@ -32,7 +33,8 @@ fn belongings(pid: u32) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).filter(is_its).collect()
 }
 
-fn ends_without_a_trace(mut lab: Child, its: u32, signal: Signal) {
+fn ends_without_a_trace(mut lab: Child, signal: Signal) {
+    let its = lab.id();
     kill(Pid::from_raw(lab.id().try_into().unwrap()), signal).unwrap();
     lab.wait().unwrap();
     let gone = wait::until_quick(Instant::now() + LIMIT, || belongings(its).is_empty());
@@ -49,24 +51,20 @@ fn a_lab_whose_process_is_ended_is_removed() {
         assert!(said.lines().map_while(Result::ok).any(|line| line.trim().starts_with("c: ")));
         let id = lab.id();
         assert!(belongings(id).len() >= 3, "{:?}", belongings(id));
-        ends_without_a_trace(lab, id, signal);
+        ends_without_a_trace(lab, signal);
     }
 }
 
+/// nextest ends a test that hangs by a signal to its group of processes.
 #[test]
 #[ignore = "needs root and the packages of the lab"]
-fn a_scenario_ends_with_the_process_that_plays_several() {
-    let lab = lab(&["scenario", "silent-death-three"]);
-    let children = Path::new("/proc").join(lab.id().to_string()).join("task");
-    let player = || {
-        let threads = fs::read_dir(&children).ok()?.flatten();
-        let children = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
-        children.collect::<String>().split_whitespace().next()?.parse::<u32>().ok()
-    };
-    let built = wait::until_quick(Instant::now() + LIMIT, || {
-        player().is_some_and(|player| belongings(player).len() >= 3)
-    });
-    assert!(built, "no lab was built");
-    let player = player().unwrap();
-    ends_without_a_trace(lab, player, Signal::SIGTERM);
+fn a_scenario_ends_with_its_group_of_processes() {
+    let mut lab = Command::new(env!("CARGO_BIN_EXE_lab"));
+    let mut lab = lab.args(["play", "silent-death-three"]).process_group(0).spawn().unwrap();
+    let id = lab.id();
+    assert!(wait::until_quick(Instant::now() + LIMIT, || belongings(id).len() >= 3), "no lab was built");
+    killpg(Pid::from_raw(id.try_into().unwrap()), Signal::SIGKILL).unwrap();
+    lab.wait().unwrap();
+    let gone = wait::until_quick(Instant::now() + LIMIT, || belongings(id).is_empty());
+    assert!(gone, "{:?}", belongings(id));
 }

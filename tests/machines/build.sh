@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds what the machines boot: a small Debian 12 with systemd, as debootstrap makes it, or another release.
+# Builds what the machines boot: a small Debian 13 with systemd, as debootstrap makes it, or another release.
 #   build.sh [DIR [--suite NAME] [PACKAGE...]]    DIR defaults to .lab/machines. The last line that it prints is the image's folder. With
 #                                                 packages, none of their units is enabled
 # Each release, list of packages and version of this script has an image of its own, which never changes: a machine runs on it through an
@@ -20,7 +20,7 @@ exec 9>lock
 flock 9
 
 [ $# -eq 0 ] || shift
-suite=bookworm
+suite=trixie
 if [ "${1-}" = --suite ]; then
     suite=$2
     shift 2

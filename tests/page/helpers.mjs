@@ -1,4 +1,4 @@
-// The browser, and what the acts of browser.mjs and work.mjs do with it. Times are never asserted. They are appended to .lab/page/figures.txt.
+// The browser, and what the acts of browser.mjs and work.mjs do with it. Times are never asserted. They are appended to .lab/page-figures.
 import assert from "node:assert/strict";
 import { execFile, execFileSync } from "node:child_process";
 import fs from "node:fs";
@@ -9,7 +9,7 @@ const repository = new URL("../..", import.meta.url).pathname;
 const require = createRequire(`${repository}.lab/page/`);
 const shell = (command) => execFileSync("sh", ["-c", command], { encoding: "utf8" }).trim();
 const read = (path) => fs.readFileSync(path, "utf8").trim();
-const figure = (text) => fs.appendFileSync(`${repository}.lab/page/figures.txt`, `${text}\n`);
+const figure = (text) => fs.appendFileSync(`${repository}.lab/page-figures`, `${text}\n`);
 const serverPid = () => Number(read("/run/web.pid"));
 const serverMemory = () => read(`/proc/${serverPid()}/status`).match(/VmHWM:\s*(\d+ kB)/)[1];
 const agent = (path) => JSON.parse(shell(`curl -s --unix-socket /run/palisade/agent.sock 'http://agent${path}'`));

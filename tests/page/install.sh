@@ -3,9 +3,13 @@
 set -eu
 place=$(cd "$(dirname "$0")/../.." && pwd)/.lab/page
 mkdir -p "$place"
-[ -d "$place/node_modules/axe-core" ] && [ -d "$place/node_modules/playwright-core" ] ||
-    npm install --prefix "$place" --silent --no-audit --no-fund --ignore-scripts axe-core@4.14.1 playwright-core@1.66.1
-if [ ! -x "$place/venv/bin/schemathesis" ]; then
-    /usr/bin/python3 -m venv "$place/venv"
-    "$place/venv/bin/pip" install --quiet --disable-pip-version-check schemathesis==4.32.5
-fi
+# Its programs name this path, which has to outlive the checkout.
+place=$(cd "$place" && pwd -P)
+stamp="$(sha256sum <"$0"), $(/usr/bin/python3 --version)"
+exec 9<"$place"
+flock 9
+[ "$(cat "$place/stamp" 2>/dev/null)" != "$stamp" ] || exit 0
+npm install --prefix "$place" --silent --no-audit --no-fund --ignore-scripts axe-core@4.14.1 playwright-core@1.66.1
+/usr/bin/python3 -m venv --clear "$place/venv"
+"$place/venv/bin/pip" install --quiet --disable-pip-version-check schemathesis==4.32.5
+echo "$stamp" >"$place/stamp"

@@ -9,9 +9,17 @@ venv=${1:-$here/../../.lab/venv}
 sh "$here/../packages.sh" peers ipmi_sim=openipmi ipmitool=ipmitool fence_ipmilan=fence-agents openssl=openssl /usr/bin/python3=python3
 sh "$here/../packages.sh" peers "$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')/ensurepip=python3-venv"
 
-if ! "$venv/bin/python3" -c 'import pyghmi, sushy_tools' 2>/dev/null; then
+# Its programs name this path, which has to outlive the checkout.
+mkdir -p "$venv"
+venv=$(cd "$venv" && pwd -P)
+wanted="pyghmi==1.6.19 sushy-tools==2.2.0"
+stamp="$wanted, $(/usr/bin/python3 --version)"
+exec 9<"$venv"
+flock 9
+if [ "$(cat "$venv/stamp" 2>/dev/null)" != "$stamp" ]; then
     echo "peers: installing pyghmi and sushy-tools from PyPI into $venv"
-    mkdir -p "$(dirname "$venv")"
-    /usr/bin/python3 -m venv "$venv"
-    "$venv/bin/pip" install --quiet --disable-pip-version-check pyghmi==1.6.19 sushy-tools==2.2.0
+    /usr/bin/python3 -m venv --clear "$venv"
+    # shellcheck disable=SC2086 # a list of packages
+    "$venv/bin/pip" install --quiet --disable-pip-version-check $wanted
+    echo "$stamp" >"$venv/stamp"
 fi

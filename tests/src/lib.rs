@@ -13,9 +13,9 @@ pub mod measure;
 #[cfg(test)]
 mod packages;
 pub mod scenario;
-pub mod side_by_side;
+pub mod suite;
 
-/// What is kept between runs, beside the packages: images, the previous agent, the logs of failures.
+/// What is kept between runs: the logs, and links to the images and earlier releases in the user's cache (`tests/cache.sh`).
 fn kept() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(".lab")
 }

@@ -15,7 +15,6 @@ use crate::lab::inside::SHARED;
 use crate::lab::services::WitnessCluster;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, earlier_palisade, shell};
-use crate::scenario;
 
 /// Building the image downloads some 60 MB when it is done for the first time.
 const BUILD_LIMIT: Duration = Duration::from_secs(1800);
@@ -39,17 +38,6 @@ pub(crate) fn boot() -> PathBuf {
     folder().join("boot")
 }
 
-/// Plays these scenarios of machines (all of them when there is none), `jobs` at a time, and says whether all passed.
-///
-/// # Errors
-/// There are none, or the image cannot be built.
-pub fn run(names: &[String], jobs: usize) -> Result<bool> {
-    let names = if names.is_empty() { scenario::names(&folder())? } else { names.to_vec() };
-    // Once, and not within the time of the first scenario.
-    image(&Systemd::default(), "")?;
-    Ok(scenario::play_all(&names, jobs))
-}
-
 /// Builds the images that these scenarios boot.
 ///
 /// # Errors
@@ -58,7 +46,10 @@ pub fn prepare(names: &[String]) -> Result<()> {
     for name in names {
         let hardware = Hardware::read(&folder().join(name).join("hardware.toml"))?;
         let Some(systemd) = &hardware.systemd else { continue };
-        hardware.hosts.iter().try_for_each(|host| image(systemd, host).map(drop))?;
+        let hosts = hardware.hosts.iter().map(String::as_str).chain(hardware.witness.then_some(WITNESS));
+        for host in hosts {
+            image(systemd, host)?;
+        }
     }
     Ok(())
 }
@@ -80,10 +71,11 @@ pub(crate) fn image(systemd: &Systemd, host: &str) -> Result<PathBuf> {
     }
 }
 
-/// A disk with Debian and these packages, for a guest. It is kept beside the folder that it is made from.
+/// A disk with these packages for a guest, of Debian 12 like the guest's kernel. It is kept beside the folder that it is made from.
 pub(crate) fn disk(packages: &[&str]) -> Result<PathBuf> {
     let packages = packages.iter().map(|&name| name.to_owned()).collect();
-    let root = image(&Systemd { packages, ..Systemd::default() }, "")?;
+    let suite = [(String::new(), "bookworm".to_owned())].into();
+    let root = image(&Systemd { packages, suite, ..Systemd::default() }, "")?;
     let disk = root.with_extension("ext4");
     if !disk.exists() {
         // Another lab may make the same one now.
@@ -254,8 +246,8 @@ mod tests {
         let mut images = BTreeSet::new();
         for (script, wanted) in [
             (&script, &["rpm"][..]),
-            (&script, &["--suite", "trixie"]),
-            (&script, &["--suite", "trixie", "rpm"]),
+            (&script, &["--suite", "bookworm"]),
+            (&script, &["--suite", "bookworm", "rpm"]),
             (&script, &[]),
             (&later, &["rpm"]),
         ] {

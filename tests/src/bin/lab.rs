@@ -1,12 +1,13 @@
 //! The lab's command: `lab --help`.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use palisade_tests::lab::hardware::Hardware;
-use palisade_tests::lab::trouble::Result;
+use palisade_tests::lab::trouble::{Context, Result};
 use palisade_tests::lab::{
     Lab, bmc, cleanup, inside, port, postgres, power, shell, wait, watchdog, workload,
 };
@@ -15,17 +16,16 @@ use palisade_tests::measure::{
     quiet, scsi, sites, throughput, ups, verdicts,
 };
 use palisade_tests::scenario::{self, parse};
-use palisade_tests::side_by_side::per_processor;
-use palisade_tests::{guests, machines};
+use palisade_tests::suite::choice::Choice;
+use palisade_tests::suite::label::Label;
+use palisade_tests::suite::record::Record;
+use palisade_tests::{guests, machines, suite};
 
 /// A lab of real agents, BMCs, broker and witness on this machine.
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
-    /// Ends with this process, which began it. The last line then says how much processor time it has used.
-    #[arg(long, hide = true)]
-    part_of: Option<i32>,
 }
 
 #[derive(Subcommand)]
@@ -42,6 +42,9 @@ enum Command {
         /// Deaths per row.
         #[arg(long, default_value_t = 10)]
         deaths: usize,
+        /// Only the recovery from the death of a host.
+        #[arg(long)]
+        recovery: bool,
         /// Only the clients of an address, beside keepalived and Pacemaker.
         #[arg(long)]
         clients: bool,
@@ -186,44 +189,35 @@ enum Command {
         #[arg(long, default_value = "fast")]
         profile: String,
     },
-    /// Plays scenarios and says which passed.
-    Scenario {
-        /// Their names, or `all`.
-        #[arg(required = true)]
-        names: Vec<String>,
-        /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(4))]
-        jobs: usize,
+    /// Lists the tests with their tiers, weights, areas and last results. `sh tests/all.sh NAME...` runs some.
+    List {
+        #[command(flatten)]
+        choice: Choice,
+        /// Prints only their names for nextest.
+        #[arg(long)]
+        for_nextest: bool,
     },
-    /// Runs commands of the lab side by side, as the processors have time, and says which passed.
-    Together {
-        /// Each command is one argument, such as "play ups" or "drills --count 3".
-        #[arg(required = true)]
-        commands: Vec<String>,
-        /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(4))]
-        jobs: usize,
+    /// Downloads and builds what these tests need.
+    Prepare(Choice),
+    /// Names the tests that are red in the record, or have never run.
+    Record {
+        /// Prints the commit that new results get instead.
+        #[arg(long)]
+        commit: bool,
     },
-    /// Boots virtual machines and checks what needs a kernel of its own, and says which checks passed.
+    /// Boots virtual machines, and checks what needs a kernel of its own.
     Guests {
-        /// Their names; all when there is none.
+        /// The names of the checks.
+        #[arg(required = true)]
         names: Vec<String>,
-        /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(1))]
-        jobs: usize,
     },
-    /// Boots machines with a real systemd, installs the Debian packages there, plays scenarios, and says which passed.
-    Machines {
-        /// Their names; all when there is none.
-        names: Vec<String>,
-        /// How many at a time, at most.
-        #[arg(long, default_value_t = per_processor(1))]
-        jobs: usize,
-    },
-    /// Downloads and builds what the guests and these machines boot, so that they need not wait for it later.
+    /// Downloads and builds what these machines boot, so that they need not wait for it later.
     Images {
         /// Scenarios of machines.
         machines: Vec<String>,
+        /// Also what guests boot.
+        #[arg(long)]
+        guests: bool,
     },
     /// Plays one scenario aloud.
     Play {
@@ -286,18 +280,12 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Arguments { command, part_of } = Arguments::parse();
+    let Arguments { command } = Arguments::parse();
     match shell::own_program()
-        .and_then(|_| part_of.map_or(Ok(()), cleanup::end_with))
-        .and_then(|()| postgres::provide(&postgres::version()))
+        .and_then(|_| postgres::wanted().map_or(Ok(()), |version| postgres::provide(&version)))
         .and_then(|()| run(command))
     {
-        Ok(code) => {
-            if part_of.is_some() {
-                println!("{:.1} s CPU", cleanup::processor_time().as_secs_f64());
-            }
-            code
-        }
+        Ok(code) => code,
         Err(trouble) => {
             eprintln!("lab: {trouble}");
             ExitCode::FAILURE
@@ -330,6 +318,7 @@ fn run(command: Command) -> Result<ExitCode> {
             plans::interrupted(&steps.into_iter().map(usize::from).collect::<Vec<_>>())?
         }
         Command::Disasters { only } => disasters::run(&only)?,
+        Command::Bench { recovery: true, deaths, .. } => return bench::run(deaths).map(code),
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
         Command::Bench { failures: Some(only), deaths, .. } => return failures::run(deaths, &only).map(code),
@@ -354,21 +343,20 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Quiet { time, profile } => {
             return quiet::run(&profile, time).map(code);
         }
-        Command::Scenario { names, jobs } => {
-            let all = names.iter().any(|name| name == "all");
-            let names = if all { scenario::names(&scenario::folder())? } else { names };
-            return Ok(code(scenario::play_all(&names, jobs)));
+        Command::List { choice, for_nextest } => list(&choice, for_nextest)?,
+        Command::Prepare(choice) => suite::run::prepare(&suite::chosen(&choice)?)?,
+        Command::Record { commit: true } => {
+            println!("{}", suite::record::commits()?.first().during("a commit")?)
         }
-        Command::Guests { names, jobs } => {
-            return guests::checks::run(&names, jobs).map(code);
-        }
-        Command::Machines { names, jobs } => return machines::run(&names, jobs).map(code),
-        Command::Images { machines: names } => {
+        Command::Record { .. } => print!("{}", Record::read(&Record::path())?.summary(&suite::list()?)),
+        Command::Guests { names } => guests::checks::run(&names)?,
+        Command::Images { machines: names, guests } => {
             machines::prepare(&names)?;
-            guests::checks::prepare()?;
+            if guests {
+                guests::checks::prepare()?;
+            }
         }
         Command::Play { name } => scenario::play(&name)?,
-        Command::Together { commands, jobs } => return Ok(code(scenario::run_together(&commands, jobs))),
         Command::Up { hardware } => up(&hardware)?,
         Command::Janitor { id } => cleanup::janitor(&id)?,
         Command::Host { dir } => inside::main(&dir)?,
@@ -388,6 +376,23 @@ fn run(command: Command) -> Result<ExitCode> {
 
 fn code(well: bool) -> ExitCode {
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn list(choice: &Choice, for_nextest: bool) -> Result<()> {
+    let record = Record::read(&Record::path())?;
+    let mut out = std::io::stdout().lock();
+    for test in suite::chosen(choice)? {
+        let Label { tier, areas, weight, .. } = &test.label;
+        let areas = areas.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let last = record.0.get(&test.name).map(ToString::to_string).unwrap_or_default();
+        let line = format!("{:<40} {tier:<8} {weight:<7} {areas:<30} {last}", test.name);
+        let line = if for_nextest { test.weighed_name() } else { line };
+        // The reader, such as `head`, has enough.
+        if writeln!(out, "{}", line.trim_end()).is_err() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn up(hardware: &std::path::Path) -> Result<()> {

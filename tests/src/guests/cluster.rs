@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::{Bmc, Guest, Hardware, Lio, Lun, Rack, bmc};
@@ -47,11 +46,7 @@ pub struct Cluster<'a> {
     guests: Vec<Option<Guest>>,
     /// How many guests were started: each needs a name of its own in the rack.
     started: usize,
-    /// Beside another cluster, three emulated machines would miss their heartbeats. It ends last.
-    _alone: MutexGuard<'static, ()>,
 }
-
-static ALONE: Mutex<()> = Mutex::new(());
 
 impl<'a> Cluster<'a> {
     /// Starts all of it, and waits until the hosts stand together and may act.
@@ -59,14 +54,12 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// A part does not come up.
     pub fn start(rack: &'a Rack, plan: Plan) -> Result<Self> {
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         let array = Lio::start(rack, "array", &[LUN])?;
         let bmcs = HOSTS.iter().enumerate();
         let bmcs = bmcs.map(|(id, name)| Bmc::start_unwired(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let guests = HOSTS.iter().map(|_| None).collect();
-        let mut cluster =
-            Self { rack, array, plan, keys: Keys::fresh()?, bmcs, guests, started: 0, _alone: alone };
+        let mut cluster = Self { rack, array, plan, keys: Keys::fresh()?, bmcs, guests, started: 0 };
         for name in HOSTS {
             cluster.switch_on(name)?;
             // The first host forms the cluster alone, so the workloads start there.

@@ -8,14 +8,10 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use nix::sys::prctl;
-use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{SigSet, Signal};
-use nix::sys::time::TimeValLike as _;
-use nix::unistd::getppid;
 
 use super::disk;
 use super::network;
@@ -24,6 +20,10 @@ use super::shell;
 use super::trouble::{Context, Result};
 use super::wait;
 
+/// With this variable set, a lab prints the processor time of its hosts when it ends.
+pub(crate) const TELL_TIME: &str = "PALISADE_TELL_TIME";
+/// Begins that line.
+pub(crate) const HOSTS_USED_MS: &str = "processor time of the hosts in ms: ";
 /// Prefix of the cgroup and of the directory in the temporary directory; namespaces use the id alone.
 const PREFIX: &str = "palisade-";
 /// A program that a lab had just started when its process was killed (`ip`, say) is done within this time.
@@ -34,8 +34,6 @@ const IN_ORDER: &[u8] = b".";
 const KILL_LIMIT: Duration = Duration::from_secs(30);
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
-/// The processor time of the labs that this process has removed.
-static HOSTS_USED_US: AtomicU64 = AtomicU64::new(0);
 /// The janitors of this process's labs. Each reads a pipe that ends with this process.
 static JANITORS: Mutex<BTreeMap<String, Child>> = Mutex::new(BTreeMap::new());
 
@@ -61,9 +59,11 @@ pub fn claim() -> Result<String> {
 
 /// Has the janitor remove a lab now, and waits until it has.
 pub fn release(id: &str) {
-    let used = cgroup(id).and_then(|cgroup| shell::read(&cgroup.join("cpu.stat"))).unwrap_or_default();
-    let used = used.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
-    HOSTS_USED_US.fetch_add(used.unwrap_or(0), Ordering::Relaxed);
+    if std::env::var_os(TELL_TIME).is_some()
+        && let Ok(used) = cgroup(id).and_then(|cgroup| processor_time(&cgroup))
+    {
+        println!("{HOSTS_USED_MS}{}", used.as_millis());
+    }
     let janitor = JANITORS.lock().ok().and_then(|mut janitors| janitors.remove(id));
     if let Some(mut janitor) = janitor {
         let _ = janitor.stdin.take().map(|mut pipe| pipe.write_all(IN_ORDER));
@@ -71,13 +71,14 @@ pub fn release(id: &str) {
     }
 }
 
-/// The processor time of this process, of the programs that it has run, and of the labs that it has removed.
-#[must_use]
-pub fn processor_time() -> Duration {
-    let usages =
-        [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].into_iter().filter_map(|who| getrusage(who).ok());
-    let own: i64 = usages.map(|usage| (usage.user_time() + usage.system_time()).num_microseconds()).sum();
-    Duration::from_micros(own.unsigned_abs() + HOSTS_USED_US.load(Ordering::Relaxed))
+/// The processor time of all processes that have been in a cgroup.
+///
+/// # Errors
+/// The cgroup does not exist.
+pub fn processor_time(cgroup: &Path) -> Result<Duration> {
+    let counters = shell::read(&cgroup.join("cpu.stat"))?;
+    let used_us = counters.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+    used_us.map(Duration::from_micros).during("usage_usec in cpu.stat")
 }
 
 /// The janitor's whole life: waits until the other end of its standard input is closed, then removes the lab.
@@ -97,15 +98,6 @@ pub fn janitor(id: &str) -> Result<()> {
         remove(id);
     }
     read.map(drop).during("standard input")
-}
-
-/// Has the kernel kill this process once the one that began it is gone; its labs go with it.
-///
-/// # Errors
-/// The kernel refuses, or that process is gone already.
-pub fn end_with(parent: i32) -> Result<()> {
-    prctl::set_pdeathsig(Signal::SIGKILL).during("ending with the process that began this one")?;
-    (getppid().as_raw() == parent).then_some(()).during(format!("process {parent} is gone"))
 }
 
 /// A lab's directory.

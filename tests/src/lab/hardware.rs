@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::postgres;
 use super::trouble::{Context, Result, Trouble};
+use crate::suite::label::Label;
 
 /// Host ids on the wire go up to 31; a lab address is 10.77.x.(id + 1).
 const HOSTS_LIMIT: usize = 32;
@@ -20,6 +21,8 @@ const NO_ADDRESS: &str = "none";
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hardware {
+    /// When the scenario runs as a test.
+    pub test: Option<Label>,
     /// Hosts by name; the position is the host's id.
     pub hosts: Vec<String>,
     /// Addresses of workloads that the steps of a scenario add to the configuration. No two hosts may have one at the same time.
@@ -168,7 +171,7 @@ pub struct Systemd {
     /// Packages of Debian that are installed there, with nothing of them enabled.
     #[serde(default)]
     pub packages: Vec<String>,
-    /// Hosts with another release of Debian than 12, and its name.
+    /// Hosts with another release of Debian than 13, and its name.
     #[serde(default)]
     pub suite: BTreeMap<String, String>,
 }
@@ -285,6 +288,7 @@ impl Hardware {
             settings: toml::Table::new(),
         };
         Self {
+            test: None,
             hosts,
             addresses: Vec::new(),
             folders: Vec::new(),

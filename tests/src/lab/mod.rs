@@ -258,7 +258,11 @@ impl Lab {
         let pid = machine.init_pid()?.to_string();
         // The command line of a host without packages lies in the host's folder.
         let tests = env!("CARGO_MANIFEST_DIR");
-        let found = format!("PATH=$PATH:{}; LAB_TESTS='{tests}'; {command}", machine.dir.display());
+        let found = format!(
+            "PATH=$PATH:{}; LAB_TESTS='{tests}'; export PG={}; {command}",
+            machine.dir.display(),
+            postgres::version()
+        );
         let inside = [&INSIDE[..], &["--target", &pid], &FORK, &["sh", "-c", &found]].concat();
         shell::call_within(COMMAND_LIMIT, "nsenter", &inside)
     }

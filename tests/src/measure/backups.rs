@@ -8,7 +8,7 @@ use super::databases::WELL;
 use crate::lab::hardware::Hardware;
 use crate::lab::random::Random;
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, shell, wait};
+use crate::lab::{Lab, postgres, shell, wait};
 use crate::scenario::check;
 
 /// The words for the script `host` that begin a run.
@@ -117,8 +117,12 @@ pub(super) fn begin(sizes: &str) -> Result<Lab> {
     let lab = Lab::build(&Hardware::read(&folder.join("hardware.toml"))?)?;
     for host in &lab.hardware.hosts {
         let etc = lab.configuration_of(host)?;
-        shell::write(&etc.join("host"), &shell::read(&folder.join("host"))?, 0o755)?;
-        shell::write(&etc.join("backups.toml"), &shell::read(&folder.join("cluster.toml"))?, 0o644)?;
+        shell::write(&etc.join("host"), &postgres::read_with_version(&folder.join("host"))?, 0o755)?;
+        shell::write(
+            &etc.join("backups.toml"),
+            &postgres::read_with_version(&folder.join("cluster.toml"))?,
+            0o644,
+        )?;
         lab.shell(host, "/etc/palisade/host install")?;
     }
     for host in &lab.hardware.hosts {

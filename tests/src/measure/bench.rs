@@ -9,6 +9,7 @@ use crate::lab::hardware::{Hardware, Workload};
 use crate::lab::trouble::{Context, Result};
 use crate::lab::wait;
 use crate::scenario::budget::{self, AGENT_CPU_PERCENT, AGENT_RSS_KIB, Usage};
+use crate::suite::run::print_figure;
 
 /// One row: how many hosts, with the witness or not, which profile, and the budget for the median.
 pub(super) struct Row {
@@ -74,6 +75,7 @@ pub(super) fn row(name: &str, mut totals: Vec<u64>, budget_ms: Option<u64>) -> b
     let (best, worst) = (totals.first().copied().unwrap_or(0), totals.last().copied().unwrap_or(0));
     let budget = budget_ms.map_or_else(String::new, |budget_ms| budget_ms.to_string());
     println!("{name:<28} {median:>8} {best:>8} {worst:>8} {budget:>8}");
+    print_figure(name, format_args!("{median} ms"));
     budget_ms.is_none_or(|budget_ms| median <= budget_ms)
 }
 
@@ -93,6 +95,7 @@ pub fn eight() -> Result<bool> {
     shares.sort_by(f64::total_cmp);
     let median = median(&shares).unwrap_or(f64::INFINITY);
     println!("median of the agents: {median:.2} % of a core, at most {AGENT_CPU_PERCENT}");
+    print_figure("an agent of eight", format_args!("{median:.2} %"));
     Ok(median <= AGENT_CPU_PERCENT)
 }
 

@@ -173,7 +173,9 @@ fn beside(other: &Other, times: usize) -> Result<(Vec<u64>, Vec<u64>)> {
 fn cluster(other: &Other, packages: &[&str]) -> Result<Lab> {
     let mut hardware = Hardware::plain(3, false, "default");
     let packages = other.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
-    hardware.systemd = Some(Systemd { bare: hardware.hosts.clone(), packages, ..Systemd::default() });
+    // The manual names the versions of Pacemaker and keepalived that Debian 12 has.
+    let suite = hardware.hosts.iter().map(|host| (host.clone(), "bookworm".to_owned())).collect();
+    hardware.systemd = Some(Systemd { bare: hardware.hosts.clone(), packages, suite, ..Systemd::default() });
     for workload in &mut hardware.workload {
         (workload.unit, workload.address) = (true, Some(ADDRESS.to_owned()));
     }

@@ -96,8 +96,8 @@ pub fn deaths(times: usize) -> Result<()> {
 
 /// What the databases say, for the person who reads about a failure.
 pub(super) fn story(lab: &Lab) -> String {
-    let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/${PG:-15}/main/palisade-copy.json; echo; \
-        tail -n 2 /etc/postgresql/${PG:-15}/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
+    let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/${PG}/main/palisade-copy.json; echo; \
+        tail -n 2 /etc/postgresql/${PG}/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
     let mut story = lab.dump();
     for host in &lab.hardware.hosts {
         let words = lab.told(host, ask).map_or_else(|trouble| trouble.to_string(), |told| told.text);
@@ -204,15 +204,15 @@ pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) ->
         Fault::StandbyHangs => lab.machine(other)?.freeze(true),
         Fault::HostsPart => lab.network.part(&[primary.to_owned()], &[other.to_owned()]),
         Fault::PostmasterStops => {
-            lab.shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)")
+            lab.shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
         }
         Fault::PostmasterIsKilled => {
-            lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)")
+            lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
         }
         Fault::PrimaryServerFreezes => lab.shell(primary, "pkill -STOP -x postgres"),
         Fault::StandbyServerFreezes => lab.shell(other, "pkill -STOP -x postgres"),
         Fault::DiskFills => lab.shell(primary, FILL),
-        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster ${PG:-15} main promote"),
+        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster ${PG} main promote"),
         Fault::PromotedInTakeover => {
             let begun = clock_ms();
             // The other host then claims the database well before the proof.

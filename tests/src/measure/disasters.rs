@@ -15,7 +15,7 @@ use crate::scenario::check;
 
 /// The client is watched for so long after each fault, because the outage of some begins late.
 const WATCHED: Duration = Duration::from_secs(8);
-const DATA: &str = "/var/lib/postgresql/${PG:-15}/main";
+const DATA: &str = "/var/lib/postgresql/${PG}/main";
 /// The second workload, for "active-active".
 const OTHER: &str = "web";
 
@@ -232,7 +232,7 @@ fn measure(lab: &mut Lab, writers: &Writers, harm: Harm, kinds: &[&str]) -> Resu
     lab.load_whole_file()?;
     // An operator replaces a damaged copy.
     let damaged = format!(
-        "/usr/lib/postgresql/${{PG:-15}}/bin/pg_controldata {DATA} 2>&1 | grep -q 'CRC checksum does not match'"
+        "/usr/lib/postgresql/${{PG}}/bin/pg_controldata {DATA} 2>&1 | grep -q 'CRC checksum does not match'"
     );
     if lab.shell(&primary, &damaged).is_ok() {
         lab.shell(&primary, &format!("palisade copy rebuild db {primary} --reason damaged --yes"))?;

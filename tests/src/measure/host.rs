@@ -10,6 +10,7 @@ use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, wait};
 use crate::scenario::budget::{TICKS_PER_S, ticks};
 use crate::scenario::play_text;
+use crate::suite::run::print_figure;
 
 /// The proportional set size of all processes.
 const MEMORY_KIB: u64 = 32 * 1024;
@@ -74,6 +75,7 @@ pub fn run(turns: usize) -> Result<bool> {
     println!(
         "together {memory_kib} KiB, at most {MEMORY_KIB}; {median:.2} % of a core, at most {CPU_PERCENT}; each turn: {shares:.2?}"
     );
+    print_figure("an idle host", format_args!("{memory_kib} KiB, {median:.2} %"));
     Ok(memory_kib <= MEMORY_KIB && median <= CPU_PERCENT)
 }
 

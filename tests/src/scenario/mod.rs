@@ -9,15 +9,14 @@ pub mod step;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use self::check::Mark;
 use self::step::{Action, Condition, Kind, Step};
 use crate::lab::hardware::{Disk, Hardware};
 use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, postgres, shell};
-use crate::{machines, side_by_side};
+use crate::lab::{Lab, postgres};
+use crate::machines;
 
 /// A look may take that long on a busy machine.
 const ALWAYS_SLACK: Duration = Duration::from_secs(5);
@@ -56,7 +55,12 @@ pub fn play(name: &str) -> Result<()> {
     let dir = [folder(), machines::folder()].map(|folder| folder.join(name));
     let dir = dir.into_iter().find(|dir| dir.join("steps").exists());
     let dir = dir.during(format!("scenario {name}"))?;
+    let hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    if let Some((systemd, host)) = hardware.systemd.as_ref().zip(hardware.hosts.first()) {
+        postgres::use_version_of(&machines::image(systemd, host)?)?;
+    }
     let steps = parse::parse(&postgres::read_with_version(&dir.join("steps"))?)?;
+    // Again, because it can name the version of PostgreSQL.
     let mut hardware = Hardware::read(&dir.join("hardware.toml"))?;
     // An agent whose journal waits for 2 s starts and fences nothing, and the steps would see another story.
     if hardware.folders.is_empty() && hardware.systemd.is_none() {
@@ -153,70 +157,4 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
         }
     }
     Ok(())
-}
-
-/// Of the reason and of the journals, said with a failure.
-const LAST_LINES: usize = 25;
-
-/// Plays scenarios, each in a process of its own, at most `jobs` at a time; prints one line each and a closing line.
-/// Says whether all passed.
-#[must_use]
-pub fn play_all(names: &[String], jobs: usize) -> bool {
-    side_by_side::run(names, jobs, |name| run_apart(name, &["play", name]))
-}
-
-/// Runs commands of the lab as [`play_all`] plays scenarios. Each is one text, such as `play ups` or `drills --count 3`.
-#[must_use]
-pub fn run_together(commands: &[String], jobs: usize) -> bool {
-    side_by_side::run(commands, jobs, |command| {
-        run_apart(command.trim_start_matches("play "), &command.split_whitespace().collect::<Vec<_>>())
-    })
-}
-
-fn run_apart(name: &str, arguments: &[&str]) -> bool {
-    let start = Instant::now();
-    let ran = shell::own_program().and_then(|lab| {
-        let mut play = Command::new(lab);
-        play.args(["--part-of", &std::process::id().to_string()])
-            .args(arguments)
-            .stdin(Stdio::null())
-            .output()
-            .during(name)
-    });
-    let took = start.elapsed().as_secs_f64();
-    match ran {
-        Ok(output) if output.status.success() => {
-            let steps = String::from_utf8_lossy(&output.stdout);
-            let late: String =
-                steps.lines().filter(|line| line.starts_with(LATE)).flat_map(|line| ["\n", line]).collect();
-            println!("PASS {name} ({took:.1} s): {}{late}", steps.lines().last().unwrap_or_default());
-            true
-        }
-        Ok(output) => {
-            let words = String::from_utf8_lossy(&output.stderr);
-            // The journals follow the reason, each below such a line.
-            let (reason, journals) = words.split_once("\n--- ").unwrap_or((&words, ""));
-            let reason = reason.trim().lines().take(LAST_LINES).collect::<Vec<_>>().join("\n       ");
-            let kept = keep(name, &words);
-            // A reader of the log of CI may have no other output.
-            let last: Vec<&str> = journals.lines().collect();
-            let last = last.split_at(last.len().saturating_sub(LAST_LINES)).1.join("\n       ");
-            println!("FAIL {name} ({took:.1} s): {reason}{kept}\n       {last}");
-            false
-        }
-        Err(error) => {
-            println!("FAIL {name}: {error}");
-            false
-        }
-    }
-}
-
-/// Keeps what a failed scenario left to read.
-fn keep(name: &str, words: &str) -> String {
-    let dir = crate::kept();
-    let path = dir.join(format!("{}.log", name.replace([' ', '/'], "_")));
-    match shell::make_dir(&dir).and_then(|()| shell::write(&path, words, 0o644)) {
-        Ok(()) => format!("\n     journals: {}", path.display()),
-        Err(_) => String::new(),
-    }
 }

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_client::notices::{Mute, NOTICES, Notices, NotifyEvent, notices_of};
 use palisade_core::config::Channel;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use serde_json::Value;
 
 use super::due::{self, Fault};
@@ -269,7 +268,7 @@ fn phase() -> impl Strategy<Value = Phase> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(75), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn an_outage_has_an_open_alert_while_it_lasts_and_none_is_open_when_all_is_well(

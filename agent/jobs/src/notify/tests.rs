@@ -4,7 +4,6 @@ use palisade_client::notes::NOTE_MAX;
 use palisade_client::notices::{Mute, NoticeState, Notices, NotifyEvent};
 use palisade_core::config::{Channel, Cluster};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::incidents::{self, Observation};
 use super::lookout::Lookout;
@@ -311,7 +310,7 @@ fn senders() -> impl Strategy<Value = [Sender; 3]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(56), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     /// An outage needs no message of its own while the last one calls the workload down.
     #[test]

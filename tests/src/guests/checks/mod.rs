@@ -15,178 +15,222 @@ mod scsi;
 mod storage;
 mod watchdog;
 
-use std::time::Instant;
-
 use super::{Kernel, Rack};
-use crate::lab::trouble::{Result, Trouble};
-use crate::side_by_side;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::suite::label::Area::{self, Backups, Drbd, Fencing, Guests, Health, Workloads};
+use crate::suite::label::Label;
+use crate::suite::label::Tier::{self, Release, System};
+use crate::suite::label::Weight::{self, Alone, Heavy};
 
-/// A check: its name, what it shows, and how.
-type Check = (&'static str, &'static str, fn(&Rack) -> Result<()>);
+struct Check {
+    name: &'static str,
+    /// A whole cluster runs alone: beside another test, its three emulated machines would miss their heartbeats.
+    label: (Tier, &'static [Area], Weight),
+    shows: &'static str,
+    run: fn(&Rack) -> Result<()>,
+}
 
-/// Several run at a time, but only one cluster: the longest ones first, and others between the clusters.
 const CHECKS: &[Check] = &[
-    (
-        "storage-race",
-        "the disk's cut releases before a silent BMC answers; hosts that come back open their paths and clear their old keys",
-        storage::race,
-    ),
-    (
-        "lun",
-        "an initiator that writes is cut off at its target over ssh, and nothing less than its end there is taken for one",
-        lun::check,
-    ),
-    (
-        "drbd",
-        "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
-        drbd::once,
-    ),
-    (
-        "nvme",
-        "the driver cuts a host from a namespace of an NVMe target, on every path of it, and takes two hosts with one identifier for no cut",
-        nvme::check,
-    ),
-    (
-        "watchdog-bites",
-        "an armed watchdog ends its host when the agent is killed or hangs, and when the kernel hangs",
-        watchdog::bites,
-    ),
-    (
-        "power",
-        "a host and its BMC are silent: its watchdog resets it, and its workload runs elsewhere once that is sure",
-        power::check,
-    ),
-    (
-        "watchdog",
-        "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
-        watchdog::obeys,
-    ),
-    (
-        "feeder",
-        "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
-        feeder::once,
-    ),
-    (
-        "initiators",
-        "a host that is preempted while it is frozen writes nothing any more once it goes on",
-        initiators::check,
-    ),
-    (
-        "files",
-        "resource agents serve files by NFS from a volume group, which need a kernel of their own",
-        files::check,
-    ),
-    (
-        "bmc",
-        "a BMC is one and the same from its host, its agent's probe too, and from the network, and its off ends the whole machine",
-        bmc::check,
-    ),
-    (
-        "scsi",
-        "the driver cuts a host on every path of every disk, and takes nothing less for a proof",
-        scsi::check,
-    ),
-    (
-        "clock",
-        "the agent tells a clock that something disciplines from one that nothing does, or that may be far off",
-        clock::check,
-    ),
-    (
-        "array",
-        "the array keeps persistent reservations as the standard says, and has the names that we expect",
-        array::check,
-    ),
+    Check {
+        name: "storage-race",
+        label: (System, &[Fencing], Alone),
+        shows: "the disk's cut releases before a silent BMC answers; hosts that come back open their paths and clear their old keys",
+        run: storage::race,
+    },
+    Check {
+        name: "lun",
+        label: (System, &[Fencing], Heavy),
+        shows: "an initiator that writes is cut off at its target over ssh, and nothing less than its end there is taken for one",
+        run: lun::check,
+    },
+    Check {
+        name: "drbd",
+        label: (System, &[Drbd], Heavy),
+        shows: "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
+        run: drbd::once,
+    },
+    Check {
+        name: "nvme",
+        label: (System, &[Fencing], Heavy),
+        shows: "the driver cuts a host from a namespace of an NVMe target, on every path of it, and takes two hosts with one identifier for no cut",
+        run: nvme::check,
+    },
+    Check {
+        name: "watchdog-bites",
+        label: (System, &[Fencing], Heavy),
+        shows: "an armed watchdog ends its host when the agent is killed or hangs, and when the kernel hangs",
+        run: watchdog::bites,
+    },
+    Check {
+        name: "power",
+        label: (System, &[Fencing], Alone),
+        shows: "a host and its BMC are silent: its watchdog resets it, and its workload runs elsewhere once that is sure",
+        run: power::check,
+    },
+    Check {
+        name: "watchdog",
+        label: (System, &[Fencing], Heavy),
+        shows: "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
+        run: watchdog::obeys,
+    },
+    Check {
+        name: "feeder",
+        label: (System, &[Fencing], Heavy),
+        shows: "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
+        run: feeder::once,
+    },
+    Check {
+        name: "initiators",
+        label: (System, &[Fencing], Heavy),
+        shows: "a host that is preempted while it is frozen writes nothing any more once it goes on",
+        run: initiators::check,
+    },
+    Check {
+        name: "files",
+        label: (System, &[Workloads], Heavy),
+        shows: "resource agents serve files by NFS from a volume group, which need a kernel of their own",
+        run: files::check,
+    },
+    Check {
+        name: "bmc",
+        label: (System, &[Fencing, Health], Heavy),
+        shows: "a BMC is one and the same from its host, its agent's probe too, and from the network, and its off ends the whole machine",
+        run: bmc::check,
+    },
+    Check {
+        name: "scsi",
+        label: (System, &[Fencing], Heavy),
+        shows: "the driver cuts a host on every path of every disk, and takes nothing less for a proof",
+        run: scsi::check,
+    },
+    Check {
+        name: "clock",
+        label: (System, &[Health], Heavy),
+        shows: "the agent tells a clock that something disciplines from one that nothing does, or that may be far off",
+        run: clock::check,
+    },
+    Check {
+        name: "array",
+        label: (System, &[Fencing], Heavy),
+        shows: "the array keeps persistent reservations as the standard says, and has the names that we expect",
+        run: array::check,
+    },
+    Check {
+        name: "feeder-rounds",
+        label: (Release, &[Fencing], Alone),
+        shows: "the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
+        run: feeder::often,
+    },
+    Check {
+        name: "storage-frozen",
+        label: (Release, &[Fencing], Alone),
+        shows: "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
+        run: storage::frozen,
+    },
+    Check {
+        name: "fences-itself",
+        label: (Release, &[Fencing, Health], Alone),
+        shows: "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
+        run: itself::check,
+    },
+    Check {
+        name: "drbd-rounds",
+        label: (Release, &[Drbd], Heavy),
+        shows: "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
+        run: drbd::often,
+    },
+    Check {
+        name: "drbd-disks",
+        label: (Release, &[Drbd], Heavy),
+        shows: "the disks of a DRBD resource fail or are replaced, also just before a power failure, and no acknowledged write is lost silently",
+        run: drbd::disks::check,
+    },
+    Check {
+        name: "drbd-keeper",
+        label: (Release, &[Drbd], Heavy),
+        shows: "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
+        run: drbd::keeper::check,
+    },
+    Check {
+        name: "drbd-scrub",
+        label: (Release, &[Drbd], Heavy),
+        shows: "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
+        run: drbd::scrub,
+    },
+    Check {
+        name: "drbd-guest",
+        label: (Release, &[Drbd, Guests], Heavy),
+        shows: "a guest on local disks is protected by one command, migrates live, loses its host, is backed up and restored, and no acknowledged write is lost",
+        run: drbd::guest::check,
+    },
+    Check {
+        name: "drbd-guest-disks",
+        label: (Release, &[Drbd, Guests], Heavy),
+        shows: "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
+        run: drbd::guest::with_other_disks,
+    },
+    Check {
+        name: "drbd-second-day",
+        label: (Release, &[Drbd, Guests, Backups], Heavy),
+        shows: "on hosts as Debian installs them, a copied guest is backed up, gets a new second host, loses the first one, and is restored in place",
+        run: drbd::second_day::check,
+    },
+    Check {
+        name: "drbd-rebuilt",
+        label: (Release, &[Drbd, Guests, Backups], Heavy),
+        shows: "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
+        run: drbd::second_day::on_rebuilt_cluster,
+    },
+    Check {
+        name: "drbd-migrations",
+        label: (Release, &[Drbd, Guests], Heavy),
+        shows: "a host, an agent or the link fails at a random moment of a migration on DRBD, 40 times: the guest runs at the end, and no acknowledged write is lost",
+        run: drbd::guest::with_faults,
+    },
+    Check {
+        name: "drbd-adding",
+        label: (Release, &[Drbd, Guests], Heavy),
+        shows: "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
+        run: drbd::adding::check,
+    },
+    Check {
+        name: "drbd-many",
+        label: (Release, &[Drbd], Alone),
+        shows: "benchmark: memory and takeovers with 64 DRBD resources, against one",
+        run: drbd::many::measure,
+    },
+    Check {
+        name: "drbd-speed",
+        label: (Release, &[Drbd], Alone),
+        shows: "benchmark: writes and the pause of a live migration, against DRBD and `virsh migrate` by hand",
+        run: drbd::speed::measure,
+    },
 ];
 
-/// Run only by their names, because they take too long for every change, or repeat a decision that a cheaper test covers.
-const LONG: &[Check] = &[
-    (
-        "feeder-rounds",
-        "the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
-        feeder::often,
-    ),
-    (
-        "storage-frozen",
-        "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
-        storage::frozen,
-    ),
-    (
-        "fences-itself",
-        "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
-        itself::check,
-    ),
-    (
-        "drbd-rounds",
-        "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
-        drbd::often,
-    ),
-    (
-        "drbd-disks",
-        "the disks of a DRBD resource fail or are replaced, also just before a power failure, and no acknowledged write is lost silently",
-        drbd::disks::check,
-    ),
-    (
-        "drbd-keeper",
-        "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
-        drbd::keeper::check,
-    ),
-    (
-        "drbd-scrub",
-        "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
-        drbd::scrub,
-    ),
-    (
-        "drbd-guest",
-        "a guest on local disks is protected by one command, migrates live, loses its host, is backed up and restored, and no acknowledged write is lost",
-        drbd::guest::check,
-    ),
-    (
-        "drbd-guest-disks",
-        "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
-        drbd::guest::with_other_disks,
-    ),
-    (
-        "drbd-second-day",
-        "on hosts as Debian installs them, a copied guest is backed up, gets a new second host, loses the first one, and is restored in place",
-        drbd::second_day::check,
-    ),
-    (
-        "drbd-rebuilt",
-        "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
-        drbd::second_day::on_rebuilt_cluster,
-    ),
-    (
-        "drbd-migrations",
-        "a host, an agent or the link fails at a random moment of a migration on DRBD, 40 times: the guest runs at the end, and no acknowledged write is lost",
-        drbd::guest::with_faults,
-    ),
-    (
-        "drbd-adding",
-        "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
-        drbd::adding::check,
-    ),
-    ("drbd-many", "benchmark: memory and takeovers with 64 DRBD resources, against one", drbd::many::measure),
-    (
-        "drbd-speed",
-        "benchmark: writes and the pause of a live migration, against DRBD and `virsh migrate` by hand",
-        drbd::speed::measure,
-    ),
-];
+/// The name and the label of each check.
+pub fn labels() -> impl Iterator<Item = (&'static str, Label)> {
+    CHECKS.iter().map(|&Check { name, label: (tier, areas, weight), .. }| {
+        (
+            name,
+            Label { tier, areas: areas.to_vec(), weight, prepare: vec!["$LAB images --guests".to_owned()] },
+        )
+    })
+}
 
-/// Runs the checks of these names (all of `CHECKS` when there is none), `jobs` at a time, each in a rack of its own. Prints one line
-/// each and a closing line; says whether all passed.
+/// Runs these checks one after the other, each in a rack of its own.
 ///
 /// # Errors
-/// There is no check of one of these names.
-pub fn run(names: &[String], jobs: usize) -> Result<bool> {
-    let known = || CHECKS.iter().chain(LONG).map(|(name, ..)| *name);
-    if let Some(unknown) = names.iter().find(|name| known().all(|known| known != *name)) {
-        let known: Vec<&str> = known().collect();
-        return Err(Trouble::new(format!("no check {unknown}; there are: {}", known.join(", "))));
+/// There is no check of one of these names, or a check does not hold.
+pub fn run(names: &[String]) -> Result<()> {
+    for name in names {
+        let Some(check) = CHECKS.iter().find(|check| check.name == name) else {
+            let known: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
+            return Err(Trouble::new(format!("no check {name}; there are: {}", known.join(", "))));
+        };
+        (check.run)(&Rack::new()?).during(name)?;
+        println!("PASS {name}: {}", check.shows);
     }
-    let named = CHECKS.iter().chain(LONG).filter(|(name, ..)| names.iter().any(|wanted| wanted == name));
-    let wanted: Vec<&Check> = if names.is_empty() { CHECKS.iter().collect() } else { named.collect() };
-    Ok(side_by_side::run(&wanted, jobs, |check| run_one(check)))
+    Ok(())
 }
 
 /// Builds the images that the checks boot.
@@ -196,17 +240,6 @@ pub fn run(names: &[String], jobs: usize) -> Result<bool> {
 pub fn prepare() -> Result<()> {
     [Kernel::Stable, Kernel::Backport].into_iter().try_for_each(|kernel| Rack::image(kernel).map(drop))?;
     crate::machines::disk(&files::PACKAGES).map(drop)
-}
-
-fn run_one((name, shows, check): &Check) -> bool {
-    let start = Instant::now();
-    let outcome = Rack::new().and_then(|rack| check(&rack));
-    let took = start.elapsed().as_secs_f64();
-    match outcome {
-        Ok(()) => println!("PASS {name} ({took:.1} s): {shows}"),
-        Err(ref trouble) => println!("FAIL {name} ({took:.1} s): {trouble}"),
-    }
-    outcome.is_ok()
 }
 
 /// What a check says when it does not hold.

@@ -6,8 +6,8 @@ use crate::lab::trouble::{Context, Result};
 use crate::lab::writers::Writers;
 
 const PSQL: &str = "runuser -u postgres -- psql -XAtq -v ON_ERROR_STOP=1";
-const CONFIG: &str = "/etc/postgresql/${PG:-15}/main";
-const PROGRAMS: &str = "/usr/lib/postgresql/${PG:-15}/bin";
+const CONFIG: &str = "/etc/postgresql/${PG}/main";
+const PROGRAMS: &str = "/usr/lib/postgresql/${PG}/bin";
 /// The end of a command for which the administrator does not wait.
 pub(super) const IN_BACKGROUND: &str = ">/dev/null 2>&1 </dev/null &";
 /// A load writes about 1 KiB of WAL for each row.
@@ -211,7 +211,7 @@ pub(super) fn upgrade(lab: &Lab, host: &str) -> Result<()> {
     let replace = format!("cd {PROGRAMS} && cp -p postgres postgres.new && mv postgres.new postgres");
     lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &replace))?;
     restart(lab, host)?;
-    let server = "$(head -n 1 /var/lib/postgresql/${PG:-15}/main/postmaster.pid)";
+    let server = "$(head -n 1 /var/lib/postgresql/${PG}/main/postmaster.pid)";
     let is_new = format!("test \"$(readlink /proc/{server}/exe)\" = {PROGRAMS}/postgres");
     lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &is_new))
 }

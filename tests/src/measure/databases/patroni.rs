@@ -77,7 +77,7 @@ impl System {
             Self::Palisade => {
                 lab.shell(host, &shell::read(&folder().join(SET_UP))?)?;
                 let table = format!(
-                    "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = '${{PG:-15}}/main'"
+                    "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = '${{PG}}/main'"
                 );
                 lab.wait_until(WELL, "a quorum", |lab| {
                     lab.shell(host, "palisade status --json | grep -q '\"quorate\": *true'")

@@ -20,7 +20,7 @@ const AFTER_WORK_MS: u64 = 1500;
 const AFTER_FAULT_MS: u64 = 6000;
 
 /// PostgreSQL writes changed settings to its log, which more people can read than its configuration.
-const LOGS_NO_PASSWORD: &str = "cut -d : -f 5 /etc/postgresql/${PG:-15}/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
+const LOGS_NO_PASSWORD: &str = "cut -d : -f 5 /etc/postgresql/${PG}/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
 
 const FAULTS: [Fault; 19] = [
     Fault::PrimaryServerFreezes,

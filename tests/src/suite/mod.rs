@@ -1,0 +1,192 @@
+//! The one list of the tests that need a lab or many minutes: scenarios, machines, checks of guests, and the commands in `suite.toml`.
+//!
+//! Each test has a [`Label`] beside itself. [`choice`] says which tests a run takes, nextest runs them by [`run`], and the [`record`]
+//! keeps the last result of each test outside the gate.
+
+pub mod choice;
+pub mod label;
+pub mod record;
+pub mod run;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde::Deserialize;
+
+use self::choice::Choice;
+use self::label::{Label, Tier, Weight};
+use self::record::Record;
+use crate::lab::hardware::Hardware;
+use crate::lab::shell;
+use crate::lab::trouble::{Context, Result, Trouble};
+use crate::{guests, machines, scenario};
+
+/// A test of the list.
+#[derive(Clone, Debug)]
+pub struct Test {
+    /// Unique in the list.
+    pub name: String,
+    /// Its tier, areas and weight.
+    pub label: Label,
+    /// A command of the shell that fails if the test does. `suite.toml` lists the variables that it can use.
+    pub command: String,
+}
+
+impl Test {
+    /// Its name for nextest, which reads the weight there (`tests/nextest.toml`).
+    #[must_use]
+    pub fn weighed_name(&self) -> String {
+        format!("{}::{}", self.label.weight, self.name)
+    }
+
+    /// A test of the release tier that runs this one with a variable set.
+    fn variant(&self, suffix: &str, variable: &str, weight: Weight) -> Self {
+        Self {
+            name: format!("{}.{suffix}", self.name),
+            label: Label { tier: Tier::Release, weight, ..self.label.clone() },
+            command: format!("{variable} {}", self.command),
+        }
+    }
+
+    /// The variant that fails at each time that a step names.
+    fn timed(&self, weight: Weight) -> Option<Self> {
+        (self.label.tier != Tier::Release).then(|| self.variant("timed", "PALISADE_TIMED=1", weight))
+    }
+}
+
+/// All tests, sorted by name.
+///
+/// # Errors
+/// A test has no label or a wrong one, or two tests have the same name.
+pub fn list() -> Result<Vec<Test>> {
+    let mut tests = commands(&Path::new(env!("CARGO_MANIFEST_DIR")).join("suite.toml"))?;
+    for folder in [scenario::folder(), machines::folder()] {
+        for name in scenario::names(&folder)? {
+            tests.extend(scenario_and_variants(&folder, name)?);
+        }
+    }
+    for (name, label) in guests::checks::labels() {
+        let test = Test { name: name.to_owned(), label, command: format!("$LAB guests {name}") };
+        tests.extend(test.timed(Weight::Alone));
+        tests.push(test);
+    }
+    tests.sort_by(|one, other| one.name.cmp(&other.name));
+    let mut names = BTreeSet::new();
+    if let Some(twice) = tests.iter().find(|test| !names.insert(&test.name)) {
+        return Err(Trouble::new(format!("two tests have the name {}. Rename one", twice.name)));
+    }
+    Ok(tests)
+}
+
+/// The tests that a run with these options takes in this checkout, on this machine.
+///
+/// # Errors
+/// The list or the record cannot be read, or a name is not that of a test.
+pub fn chosen(choice: &Choice) -> Result<Vec<Test>> {
+    // The gate also runs in a folder that git does not know.
+    let commits = if choice.due { record::commits()? } else { Vec::new() };
+    let processors = std::thread::available_parallelism().during("the number of processors")?;
+    let processors = u32::try_from(processors.get()).unwrap_or(u32::MAX);
+    choice.take(list()?, &Record::read(&Record::path())?, &commits, processors)
+}
+
+fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<Test>> {
+    let path = folder.join(&name).join("hardware.toml");
+    let hardware = Hardware::read(&path)?;
+    let Some(mut label) = hardware.test.clone() else {
+        return Err(Trouble::new(format!(
+            "{}: the scenario has no label. Begin the file with a line such as: test = {{ areas = [\"fencing\"] }}",
+            path.display()
+        )));
+    };
+    if hardware.systemd.is_some() {
+        label.prepare.push(format!("$LAB images {name}"));
+    }
+    for release in hardware.agent.values() {
+        label.prepare.push(format!("sh tests/previous.sh {release}"));
+    }
+    // A library gives a host its wrong clock, and the agent of a release is static.
+    let lab = if hardware.clock.is_empty() { "$LAB" } else { "$TARGET/debug/lab" };
+    let test = Test { command: format!("{lab} play {name}"), name, label };
+    let mut tests = Vec::new();
+    if hardware.clock.is_empty() {
+        tests.extend(test.timed(Weight::Heavy));
+    }
+    if test.name.starts_with("copy-") {
+        let mut variant = test.variant("postgres-17", "PG=17", test.label.weight);
+        variant.label.prepare.push("sh tests/postgres.sh".to_owned());
+        tests.push(variant);
+    }
+    tests.push(test);
+    Ok(tests)
+}
+
+/// A table of `suite.toml`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    test: Label,
+    run: String,
+    #[serde(default)]
+    pieces: Vec<toml::Value>,
+}
+
+fn commands(path: &Path) -> Result<Vec<Test>> {
+    let entries: BTreeMap<String, Entry> = toml::from_str(&shell::read(path)?).during(path.display())?;
+    let mut tests = Vec::new();
+    for (name, Entry { test: label, run, pieces }) in entries {
+        for piece in &pieces {
+            let piece = piece.as_str().map_or_else(|| piece.to_string(), str::to_owned);
+            let command = format!("PIECE={piece}; {run}");
+            tests.push(Test { name: format!("{name}.{piece}"), label: label.clone(), command });
+        }
+        if pieces.is_empty() {
+            tests.push(Test { name, label, command: run });
+        }
+    }
+    Ok(tests)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum as _;
+
+    use super::label::Area;
+    use super::*;
+
+    #[test]
+    fn every_scenario_is_listed_and_every_area_has_a_test() {
+        let tests = list().unwrap();
+        for folder in [scenario::folder(), machines::folder()] {
+            for name in scenario::names(&folder).unwrap() {
+                assert!(tests.iter().any(|test| test.name == name), "{name}");
+            }
+        }
+        for area in Area::value_variants() {
+            assert!(tests.iter().any(|test| test.label.areas.contains(area)), "{area:?}");
+        }
+        let without_area: Vec<_> = tests.iter().filter(|test| test.label.areas.is_empty()).collect();
+        assert!(without_area.is_empty(), "{without_area:?}");
+    }
+
+    /// Most of them are played only outside the gate.
+    #[test]
+    fn the_steps_of_every_scenario_are_in_the_language() {
+        for folder in [scenario::folder(), machines::folder(), guests::scripts()] {
+            for name in scenario::names(&folder).unwrap() {
+                let steps = shell::read(&folder.join(&name).join("steps")).unwrap();
+                scenario::parse::parse(&steps).during(name).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn each_target_of_the_fuzzer_is_in_one_piece() {
+        let tests = list().unwrap();
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
+        for target in std::fs::read_dir(corpus).unwrap() {
+            let name = format!("fuzzing.{}", target.unwrap().file_name().display());
+            assert!(tests.iter().any(|test| test.name == name), "add {name} to suite.toml");
+        }
+    }
+}
