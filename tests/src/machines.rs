@@ -20,6 +20,8 @@ use crate::lab::{Lab, earlier_palisade, shell};
 const BUILD_LIMIT: Duration = Duration::from_secs(1800);
 /// Up within a second, alone.
 const BOOT_LIMIT: Duration = Duration::from_secs(60);
+/// The release before the default one.
+pub(crate) const DEBIAN_12: &str = "bookworm";
 /// The board that the witness runs on.
 pub const WITNESS: &str = "witness";
 /// The witness's folder on it.
@@ -59,7 +61,8 @@ pub(crate) fn image(systemd: &Systemd, host: &str) -> Result<PathBuf> {
     let dir = crate::kept().join("machines");
     let script = folder().join("build.sh").display().to_string();
     let dir = dir.display().to_string();
-    let suite = systemd.suite.get(host).into_iter().flat_map(|suite| ["--suite", suite.as_str()]);
+    let suite = systemd.suite.get(host).or(systemd.default_suite.as_ref());
+    let suite = suite.into_iter().flat_map(|suite| ["--suite", suite.as_str()]);
     let packages = systemd.packages.iter().map(String::as_str);
     let arguments = [script.as_str(), &dir].into_iter().chain(suite).chain(packages);
     let built = shell::call_within(BUILD_LIMIT, "sh", &arguments.collect::<Vec<_>>())?;
@@ -74,8 +77,7 @@ pub(crate) fn image(systemd: &Systemd, host: &str) -> Result<PathBuf> {
 /// A disk with these packages for a guest, of Debian 12 like the guest's kernel. It is kept beside the folder that it is made from.
 pub(crate) fn disk(packages: &[&str]) -> Result<PathBuf> {
     let packages = packages.iter().map(|&name| name.to_owned()).collect();
-    let suite = [(String::new(), "bookworm".to_owned())].into();
-    let root = image(&Systemd { packages, suite, ..Systemd::default() }, "")?;
+    let root = image(&Systemd { packages, default_suite: Some(DEBIAN_12.into()), ..Systemd::default() }, "")?;
     let disk = root.with_extension("ext4");
     if !disk.exists() {
         // Another lab may make the same one now.

@@ -171,7 +171,9 @@ pub struct Systemd {
     /// Packages of Debian that are installed there, with nothing of them enabled.
     #[serde(default)]
     pub packages: Vec<String>,
-    /// Hosts with another release of Debian than 13, and its name.
+    /// The release of Debian, if it is not 13.
+    pub default_suite: Option<String>,
+    /// Hosts with yet another release, and its name.
     #[serde(default)]
     pub suite: BTreeMap<String, String>,
 }

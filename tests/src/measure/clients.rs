@@ -174,8 +174,9 @@ fn cluster(other: &Other, packages: &[&str]) -> Result<Lab> {
     let mut hardware = Hardware::plain(3, false, "default");
     let packages = other.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
     // The manual names the versions of Pacemaker and keepalived that Debian 12 has.
-    let suite = hardware.hosts.iter().map(|host| (host.clone(), "bookworm".to_owned())).collect();
-    hardware.systemd = Some(Systemd { bare: hardware.hosts.clone(), packages, suite, ..Systemd::default() });
+    let default_suite = Some(crate::machines::DEBIAN_12.to_owned());
+    hardware.systemd =
+        Some(Systemd { bare: hardware.hosts.clone(), packages, default_suite, ..Systemd::default() });
     for workload in &mut hardware.workload {
         (workload.unit, workload.address) = (true, Some(ADDRESS.to_owned()));
     }

@@ -66,7 +66,7 @@ pub fn list() -> Result<Vec<Test>> {
         }
     }
     for (name, label) in guests::checks::labels() {
-        let test = Test { name: name.to_owned(), label, command: format!("$LAB guests {name}") };
+        let test = Test { name: format!("guests.{name}"), label, command: format!("$LAB guests {name}") };
         tests.extend(test.timed(Weight::Alone));
         tests.push(test);
     }
