@@ -1,4 +1,4 @@
-//! What is shown with guests: `cargo lab guests`.
+//! What is shown with guests: `cargo lab guests NAME`.
 
 mod array;
 mod bmc;
