@@ -16,7 +16,7 @@ BEGIN {
     for (number = 1; number <= rounds; number++) {
         change = changes[1 + int(rand() * 5)]
         if (change == "disk" && ++disks > 7) change = "edit"
-        printf "wait armed a b within 60s\nwait palisade guest list on a exits 0 with \"vm     running  %s   %s\" within 60s\n", on, other[on]
+        printf "wait armed a b within 60s\nwait guest vm running on %s with failover to %s as seen by a within 60s\n", on, other[on]
         way = rand()
         round(on, change (way < 0.6 ? " key" : " saved key"))
         if (way < 0.4) {
@@ -30,7 +30,7 @@ BEGIN {
             if (way >= 0.9) round(on, "unsaved")
             printf "kill %s\n", on
             if (way >= 0.9) round(other[on], "repair")
-            printf "wait palisade guest list on %s exits 0 with \"vm     running  %s\" within 60s\nboot %s\n", other[on], other[on], on
+            printf "wait guest vm running on %s within 60s\nboot %s\n", other[on], on
             run(on, "$LAB_TESTS/guests/libvirt start")
             on = other[on]
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::step::Condition;
+use super::states;
+use super::step::{Alarm, Condition};
 use crate::lab::hardware::host_address;
 use crate::lab::journal::Line;
 use crate::lab::trouble::{Result, Trouble};
@@ -166,6 +167,10 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
                 lines.iter().any(|line| line.kind == *kind && unquoted(line).contains(words.as_str()));
             demand(found, || format!("{host} wrote {:?}", kinds(&lines)))
         }
+        Condition::Raises(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm", alarm),
+        Condition::Clears(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm_cleared", alarm),
+        Condition::Reports(observer, state) => states::check(lab, observer, state),
+        Condition::Succeeds(host, command) => lab.shell(host, command),
         Condition::Shows(host, words) => {
             let shown = shell::read(&lab.machine(host)?.dir.join("kmsg"))?;
             demand(shown.contains(words.as_str()), || format!("{host}'s console: {shown:?}"))
@@ -228,6 +233,16 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
             demand(!on, || format!("{host} is on"))
         }),
     }
+}
+
+fn records_alarm(lines: &[Line], kind: &str, alarm: &Alarm) -> Result<()> {
+    let records: Vec<&Line> = lines.iter().filter(|line| line.kind == kind).collect();
+    let found =
+        records.iter().any(|line| states::is_alarm(alarm, &line.event, &text(line.event.get("what"))));
+    demand(found, || {
+        let records: Vec<String> = records.iter().map(|line| line.text()).collect();
+        format!("the records of kind {kind}: [{}]", records.join(", "))
+    })
 }
 
 /// A lab's kernel may know no sysrq, and obeys none that its hosts give: what is said right before is seen.

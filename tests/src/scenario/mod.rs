@@ -5,6 +5,7 @@ pub mod budget;
 pub mod check;
 pub mod parse;
 pub mod replays;
+pub mod states;
 pub mod step;
 
 use std::fs;
@@ -121,6 +122,8 @@ fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<
         // A thread of its own writes the journal, after what it tells.
         Kind::Expect(
             condition @ (Condition::Says(..)
+            | Condition::Raises(..)
+            | Condition::Clears(..)
             | Condition::Fenced(_)
             | Condition::OneFenced(_)
             | Condition::Dead(..)

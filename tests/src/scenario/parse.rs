@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::step::{Action, AgentAct, BmcKnob, Condition, DiskAct, Kind, Service, ServiceAct, Step};
+use super::step::{
+    Action, AgentAct, Alarm, BmcKnob, Condition, DiskAct, Kind, Placement, Replica, ReplicaState, Service,
+    ServiceAct, State, Step,
+};
 use crate::lab::trouble::{Context, Result, Trouble};
 
 /// Reads a whole `steps` file.
@@ -201,8 +204,83 @@ fn condition(words: &[&str]) -> Result<Condition> {
         }
         ["on", hosts @ ..] if !hosts.is_empty() => Condition::On(names(hosts)),
         ["off", hosts @ ..] if !hosts.is_empty() => Condition::Off(names(hosts)),
+        [host, "succeeds", command] => Condition::Succeeds(name(host), name(command)),
+        [host, "raises", rest @ ..] => Condition::Raises(name(host), alarm(rest)?),
+        [host, "clears", rest @ ..] => Condition::Clears(name(host), alarm(rest)?),
+        [host, "has", "alarm", rest @ ..] => Condition::Reports(name(host), State::Alarm(alarm(rest)?)),
+        [host, "has", "no", "alarm", rest @ ..] => {
+            Condition::Reports(name(host), State::NoAlarm(alarm(rest)?))
+        }
+        ["workload", workload, "locally", state, "on", host] => {
+            Condition::Reports(name(host), State::LocalWorkload(name(workload), name(state)))
+        }
+        [rest @ .., "as", "seen", "by", observer] => Condition::Reports(name(observer), state(rest)?),
+        _ => {
+            let state = state(words)?;
+            let mut after_on = words.iter().skip_while(|word| **word != "on").skip(1);
+            let host = after_on.next().ok_or_else(|| Trouble::new("name a host: as seen by HOST"))?;
+            Condition::Reports(name(host), state)
+        }
+    })
+}
+
+fn state(words: &[&str]) -> Result<State> {
+    let name = |word: &&str| (*word).to_owned();
+    Ok(match words {
+        ["workload", workload, state, rest @ ..] => State::Workload(placement(workload, state, rest)?),
+        ["guest", guest, state, rest @ ..] => State::Guest(placement(guest, state, rest)?),
+        ["host", host, state] => State::Host(name(host), name(state)),
+        [workload, role @ ("primary" | "standby"), rest @ ..] => {
+            State::Replica(replica(workload, role, rest)?)
+        }
         _ => return Err(Trouble::new("not a condition")),
     })
+}
+
+fn replica(workload: &str, role: &str, words: &[&str]) -> Result<Replica> {
+    let (state, place) = match words {
+        ["in", "sync", place @ ..] => (ReplicaState::InSync, place),
+        ["blocked", place @ ..] => (ReplicaState::Blocked, place),
+        ["promoted", place @ ..] => (ReplicaState::Promoted, place),
+        place => (ReplicaState::Any, place),
+    };
+    let host = match place {
+        ["on", host] => Some((*host).to_owned()),
+        ["anywhere"] => None,
+        _ => return Err(Trouble::new("a replica: [in sync, blocked or promoted] on HOST or anywhere")),
+    };
+    Ok(Replica { workload: workload.to_owned(), host, role: role.to_owned(), state })
+}
+
+fn placement(name: &str, state: &str, words: &[&str]) -> Result<Placement> {
+    let (host, failover) = match words {
+        ["on", host, failover @ ..] => (Some((*host).to_owned()), failover),
+        failover => (None, failover),
+    };
+    let failover_targets = match failover {
+        [] => None,
+        ["without", "failover"] => Some(Vec::new()),
+        ["with", "failover", "to", hosts @ ..] if !hosts.is_empty() => Some(names(hosts)),
+        _ => {
+            return Err(Trouble::new(
+                "after the state: [on HOST] [with failover to HOSTS, or without failover]",
+            ));
+        }
+    };
+    Ok(Placement { name: name.to_owned(), state: state.to_owned(), host, failover_targets })
+}
+
+fn alarm(words: &[&str]) -> Result<Alarm> {
+    let (words, text) = match words {
+        [words @ .., "with", text] => (words, *text),
+        words => (words, ""),
+    };
+    let (code, about) = match words {
+        [code] => (code, Vec::new()),
+        [code, "about", about @ ..] if !about.is_empty() => (code, names(about)),
+        _ => return Err(Trouble::new("an alarm: CODE [about NAMES] [with TEXT]")),
+    };
+    Ok(Alarm { code: (*code).to_owned(), about, text: text.to_owned() })
 }
 
 fn names(words: &[&str]) -> Vec<String> {
@@ -262,6 +340,45 @@ mod tests {
         assert_eq!(one("expect a finds gateway failed"), Kind::Expect(finds));
         let said = Condition::Says("b".into(), "alarm".into(), String::new());
         assert_eq!(one("always b says alarm for 2min"), Kind::Always(said, Duration::from_secs(120)));
+    }
+
+    #[test]
+    fn a_state_is_asked_on_its_own_host_unless_the_step_names_another() {
+        let reports = |host: &str, state| Kind::Expect(Condition::Reports(host.into(), state));
+        let replica = State::Replica(Replica {
+            workload: "shop".into(),
+            host: Some("b".into()),
+            role: "standby".into(),
+            state: ReplicaState::InSync,
+        });
+        assert_eq!(one("expect shop standby in sync on b"), reports("b", replica.clone()));
+        assert_eq!(one("expect shop standby in sync on b as seen by a"), reports("a", replica));
+        let guest = State::Guest(Placement {
+            name: "vm".into(),
+            state: "stopped".into(),
+            host: None,
+            failover_targets: Some(vec!["a".into(), "b".into()]),
+        });
+        assert_eq!(one("expect guest vm stopped with failover to a b as seen by c"), reports("c", guest));
+        let member = State::Host("a".into(), "member".into());
+        assert_eq!(one("expect host a member as seen by b"), reports("b", member));
+        for wrong in
+            ["guest vm stopped", "shop standby anywhere", "shop standby near b", "a raises", "a raises x y"]
+        {
+            assert!(parse(&format!("expect {wrong}")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_alarm_is_named_by_its_code_and_a_command_is_one_word() {
+        let alarm = Alarm { code: "link_silent".into(), about: vec!["a".into()], text: "link 1".into() };
+        let cleared = Condition::Clears("b".into(), alarm);
+        assert_eq!(one("expect b clears link_silent about a with \"link 1\""), Kind::Expect(cleared));
+        let command = Condition::Succeeds("a".into(), "! grep '#' x".into());
+        assert_eq!(
+            one("wait a succeeds \"! grep '#' x\" within 5s"),
+            Kind::Wait(command, Duration::from_secs(5))
+        );
     }
 
     #[test]

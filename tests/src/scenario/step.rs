@@ -209,6 +209,14 @@ pub enum Condition {
     NotDead(String),
     /// The host wrote such a record, containing these words.
     Says(String, String, String),
+    /// The host's journal records the beginning of this alarm.
+    Raises(String, Alarm),
+    /// The host's journal records the end of this alarm.
+    Clears(String, Alarm),
+    /// The host reports this state in JSON.
+    Reports(String, State),
+    /// This shell command ends with status 0 on the host.
+    Succeeds(String, String),
     /// The host finds its probe so: `healthy`, `degraded`, `failed` or `unknown`.
     Finds(String, String, String),
     /// The host has told its kernel to reboot at once.
@@ -239,4 +247,73 @@ pub enum Condition {
     On(Vec<String>),
     /// It has none.
     Off(Vec<String>),
+}
+
+/// A state that `palisade` reports with `--json`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// A row of `palisade replica list`.
+    Replica(Replica),
+    /// A row of `palisade workload list`.
+    Workload(Placement),
+    /// The name of a workload, and its state on the reporting host.
+    LocalWorkload(String, String),
+    /// A row of `palisade guest list`.
+    Guest(Placement),
+    /// The name of a host, and its state.
+    Host(String, String),
+    /// The reporting host has this alarm.
+    Alarm(Alarm),
+    /// The reporting host does not have this alarm.
+    NoAlarm(Alarm),
+}
+
+/// One replica of a workload's data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replica {
+    /// The name of the workload.
+    pub workload: String,
+    /// The host of the replica. `None` accepts every host.
+    pub host: Option<String>,
+    /// `primary` or `standby`.
+    pub role: String,
+    /// What must be true beside the role.
+    pub state: ReplicaState,
+}
+
+/// What a step demands of a replica beside its role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaState {
+    /// Only the role counts.
+    Any,
+    /// It has every acknowledged write, and its host reports that it can take over.
+    InSync,
+    /// It has every acknowledged write, and its host reports that it cannot take over.
+    Blocked,
+    /// Its keeper reports that it is the primary. The role alone only says that the workload runs on its host.
+    Promoted,
+}
+
+/// Where a workload or a guest runs, and where else it could.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The name of the workload.
+    pub name: String,
+    /// Its state, such as `running`.
+    pub state: String,
+    /// The host that runs it. `None` if no host does.
+    pub host: Option<String>,
+    /// The other hosts that could run it, in their order. `None` accepts every list.
+    pub failover_targets: Option<Vec<String>>,
+}
+
+/// An alarm, as programs identify it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alarm {
+    /// Its code, such as `fence_failed`.
+    pub code: String,
+    /// Names that its subject must have: of a host, a workload, a fence device or a probe.
+    pub about: Vec<String>,
+    /// A part of its sentence, for a cause that the code does not tell. Empty accepts every sentence.
+    pub text: String,
 }

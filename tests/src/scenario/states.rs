@@ -1,0 +1,229 @@
+//! Whether a replica, a workload, a guest, a host or an alarm is in the state that a step names.
+//!
+//! The state is read from JSON, whose fields never change, so these conditions do not depend on a table's layout or an alarm's sentence.
+
+use serde_json::Value;
+
+use super::step::{Alarm, Placement, Replica, ReplicaState, State};
+use crate::lab::Lab;
+use crate::lab::trouble::{Context, Result, Trouble};
+
+/// JSON has the role that a keeper has given its data only as the beginning of `does`.
+const KEEPER_OF_PRIMARY: &str = "is the primary";
+
+/// `Ok` if `observer` reports this state.
+///
+/// # Errors
+/// The command has failed, or reports another state.
+pub fn check(lab: &Lab, observer: &str, state: &State) -> Result<()> {
+    let arguments: &[&str] = match state {
+        // Earlier releases do not know the command by the name `replica`.
+        State::Replica(replica) => &["copy", "list", &replica.workload, "--json"],
+        State::Workload(_) | State::LocalWorkload(..) => &["workload", "list", "--json"],
+        State::Guest(_) => &["guest", "list", "--json"],
+        State::Host(..) => &["host", "list", "--json"],
+        State::Alarm(_) | State::NoAlarm(_) => &["status", "--json"],
+    };
+    let done = lab.cli(observer, arguments)?;
+    let output = format!("palisade {} on {observer}: {}", arguments.join(" "), done.text.trim());
+    if done.code != Some(0) {
+        return Err(Trouble::new(format!("exit {:?}: {output}", done.code)));
+    }
+    // Warnings may follow the JSON.
+    let report = serde_json::Deserializer::from_str(&done.text).into_iter().next();
+    let report: Value = report.during(&output)?.during(&output)?;
+    if holds(state, observer, &report) { Ok(()) } else { Err(Trouble::new(output)) }
+}
+
+/// Whether a record of the journal, or an entry of `alarm_codes`, is this alarm. `sentence` is its text for people.
+#[must_use]
+pub fn is_alarm(alarm: &Alarm, coded: &Value, sentence: &str) -> bool {
+    let subject = field(coded, "about").as_object();
+    let is_named = |name: &String| subject.is_some_and(|subject| subject.values().any(|part| part == name));
+    field(coded, "code") == &alarm.code && alarm.about.iter().all(is_named) && sentence.contains(&alarm.text)
+}
+
+fn holds(state: &State, observer: &str, report: &Value) -> bool {
+    match state {
+        State::Replica(replica) => row(report, "workload", &replica.workload)
+            .is_some_and(|row| list(row, "hosts").iter().any(|reported| is_replica(replica, reported))),
+        State::Workload(workload) => {
+            row(report, "name", &workload.name).is_some_and(|row| is_workload(workload, observer, row))
+        }
+        State::LocalWorkload(name, state) => {
+            row(report, "name", name).is_some_and(|row| field(row, "here") == state)
+        }
+        State::Guest(guest) => row(report, "workload", &guest.name).is_some_and(|row| is_guest(guest, row)),
+        State::Host(name, state) => row(report, "name", name).is_some_and(|row| field(row, "state") == state),
+        State::Alarm(alarm) => has_alarm(alarm, report) == Some(true),
+        State::NoAlarm(alarm) => has_alarm(alarm, report) == Some(false),
+    }
+}
+
+/// The same rules as in `CopyStatus::takeover`, from which `palisade replica list` takes its column `IN SYNC`.
+fn is_replica(replica: &Replica, reported: &Value) -> bool {
+    let is_current = field(reported, "complete") == true && field(reported, "answered") == true;
+    let can_take_over = field(reported, "cannot_take_over").is_null();
+    let is_in_state = match replica.state {
+        ReplicaState::Any => true,
+        ReplicaState::InSync => is_current && can_take_over,
+        ReplicaState::Blocked => is_current && !can_take_over,
+        ReplicaState::Promoted => {
+            field(reported, "does").as_str().is_some_and(|does| does.starts_with(KEEPER_OF_PRIMARY))
+        }
+    };
+    is_in_state
+        && field(reported, "state") == &replica.role
+        && replica.host.as_ref().is_none_or(|host| field(reported, "host") == host)
+}
+
+/// `on` also names the hosts that start or stop the workload, and only its own host knows that a guest is paused.
+fn is_workload(workload: &Placement, observer: &str, row: &Value) -> bool {
+    let runs_here = workload.host.as_deref() == Some(observer);
+    field(row, "desired") == &workload.state
+        && list(row, "on") == workload.host.as_slice()
+        && list(row, "not_yet_on").is_empty()
+        && list(row, "waits_for").is_empty()
+        && (!runs_here || field(row, "here") == "running")
+        && has_failover_targets(workload, row)
+}
+
+fn is_guest(guest: &Placement, row: &Value) -> bool {
+    field(row, "state") == &guest.state
+        && field(row, "runs_on").as_str() == guest.host.as_deref()
+        && has_failover_targets(guest, row)
+}
+
+/// A host without a quorum reports no list, which is not an empty one.
+fn has_failover_targets(placement: &Placement, row: &Value) -> bool {
+    let reported = field(row, "can_run_on").as_array();
+    placement.failover_targets.as_ref().is_none_or(|wanted| reported.is_some_and(|hosts| hosts == wanted))
+}
+
+/// `None` if the status has no codes.
+fn has_alarm(alarm: &Alarm, status: &Value) -> Option<bool> {
+    let mut alarms = field(status, "alarm_codes").as_array()?.iter().zip(list(status, "alarms"));
+    Some(alarms.any(|(coded, sentence)| is_alarm(alarm, coded, sentence.as_str().unwrap_or_default())))
+}
+
+fn row<'a>(rows: &'a Value, key: &str, name: &str) -> Option<&'a Value> {
+    rows.as_array()?.iter().find(|row| field(row, key) == name)
+}
+
+/// Palisade leaves out many fields that are false or empty.
+fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    object.get(name).unwrap_or(&Value::Null)
+}
+
+fn list<'a>(object: &'a Value, name: &str) -> &'a [Value] {
+    field(object, name).as_array().map_or(&[], Vec::as_slice)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::scenario::parse::parse;
+    use crate::scenario::step::{Condition, Kind};
+
+    fn is_true(condition: &str, report: &Value) -> bool {
+        let kind = parse(&format!("expect {condition}")).unwrap().remove(0).kind;
+        let Kind::Expect(Condition::Reports(observer, state)) = kind else { panic!("{condition}: {kind:?}") };
+        holds(&state, &observer, report)
+    }
+
+    fn with(row: &Value, name: &str, value: Value) -> Value {
+        let mut row = row.clone();
+        row[name] = value;
+        row
+    }
+
+    #[test]
+    fn a_replica_is_in_sync_only_if_it_can_take_over() {
+        let primary = json!({ "host": "a", "state": "primary", "complete": true, "answered": true });
+        let standby = json!({ "host": "b", "state": "standby", "complete": true, "answered": true });
+        let report = |replica: &Value| json!([{ "workload": "shop", "hosts": [primary, replica] }]);
+        for (condition, expected) in [
+            ("shop standby in sync on b", true),
+            ("shop standby in sync anywhere as seen by a", true),
+            ("shop primary in sync on a", true),
+            ("shop primary on a as seen by b", true),
+            ("shop standby in sync on a", false),
+            ("shop primary on b", false),
+            ("shop standby blocked on b", false),
+            ("shop primary promoted on a", false),
+            ("mail standby on b", false),
+        ] {
+            assert_eq!(is_true(condition, &report(&standby)), expected, "{condition}");
+        }
+        let paused = with(&standby, "cannot_take_over", json!("its replay is paused"));
+        assert!(is_true("shop standby blocked on b", &report(&paused)));
+        for replica in [
+            paused,
+            with(&standby, "complete", json!(false)),
+            with(&standby, "answered", Value::Null),
+            with(&standby, "state", json!("unknown")),
+        ] {
+            assert!(!is_true("shop standby in sync anywhere as seen by a", &report(&replica)), "{replica}");
+        }
+        let promoted = with(&primary, "does", json!("is the primary"));
+        assert!(is_true("shop primary promoted on a", &report(&promoted)));
+    }
+
+    #[test]
+    fn a_workload_runs_only_if_one_host_has_started_it() {
+        let running = json!({ "name": "vm", "desired": "running", "on": ["a"], "can_run_on": ["b"], "here": "running" });
+        let condition = "workload vm running on a with failover to b";
+        assert!(is_true(condition, &json!([running])));
+        for (name, value) in [
+            ("name", json!("db")),
+            ("desired", json!("stopped")),
+            ("on", json!(["a", "b"])),
+            ("not_yet_on", json!(["a"])),
+            ("waits_for", json!(["c"])),
+            ("can_run_on", json!([])),
+            ("here", json!("paused")),
+        ] {
+            assert!(!is_true(condition, &json!([with(&running, name, value)])), "{name}");
+        }
+        let stopping = json!([with(&running, "here", json!("stopping"))]);
+        assert!(is_true("workload vm running on a as seen by b", &stopping));
+        assert!(is_true("workload vm locally stopping on a", &stopping));
+        assert!(!is_true("workload vm locally stopping on a", &json!([running])));
+    }
+
+    #[test]
+    fn unknown_failover_targets_are_not_none() {
+        let guest = json!({ "workload": "vm", "state": "running", "runs_on": "a", "can_run_on": [] });
+        let condition = "guest vm running on a without failover";
+        assert!(is_true(condition, &json!([guest])));
+        for (name, value) in
+            [("can_run_on", Value::Null), ("state", json!("paused")), ("runs_on", json!("b"))]
+        {
+            assert!(!is_true(condition, &json!([with(&guest, name, value)])), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_alarm_has_its_own_code_subject_and_text() {
+        let status = json!({
+            "alarms": ["bmc-b: login refused", "c is drained"],
+            "alarm_codes": [
+                { "code": "fence_path_failed", "about": { "host": "b", "device": "bmc-b" } },
+                { "code": "host_drained", "about": { "host": "c" } },
+            ],
+        });
+        for (alarm, expected) in [
+            ("host_drained", true),
+            ("fence_path_failed about bmc-b b with \"login refused\"", true),
+            ("host_drained about b", false),
+            ("host_drained with \"login refused\"", false),
+            ("fence_failed", false),
+        ] {
+            assert_eq!(is_true(&format!("a has alarm {alarm}"), &status), expected, "{alarm}");
+            assert_eq!(is_true(&format!("a has no alarm {alarm}"), &status), !expected, "{alarm}");
+        }
+        assert!(!is_true("a has no alarm fence_failed", &json!({ "alarms": ["b cannot be fenced"] })));
+    }
+}
