@@ -157,7 +157,7 @@ impl Sites {
             disk::release(&self.lab.machine(host)?.dir);
             self.lab.machine(host)?.switch_on()?;
         }
-        self.wait("all hosts", |lab| lab.shell("d", "test $(palisade site status | grep -c '2 of 2') = 2 && palisade site check south | grep 'quorum  *yes'"))?;
+        self.wait("all hosts", |lab| lab.shell("d", "test $(palisade site status | grep -c '2 of 2') = 2 && palisade site check south --json | jq -e 'any(.findings[]; .about == \"quorum\" and .holds)'"))?;
         // The old primary's copy is rewound only after the new one's first checkpoint, which PostgreSQL spreads over a minute.
         self.lab.shell("c", "runuser -u postgres -- psql -c checkpoint")?;
         let begun_ms = clock_ms();

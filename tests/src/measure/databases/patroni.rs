@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::administrator::IN_BACKGROUND;
-use super::{SET_UP, TABLE, WELL, WORKLOAD, folder, story};
+use super::{SET_UP, TABLE, WELL, WORKLOAD, folder, promise, story};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::writers::Writers;
@@ -129,14 +129,17 @@ impl System {
 
     /// The primary and its synchronous standby.
     fn await_roles(self, lab: &Lab) -> Result<(&'static str, &'static str)> {
-        let counts = match self {
-            Self::Palisade => "palisade copy list | grep 'standby  *yes'",
-            Self::Patroni => "patronictl -c /var/lib/postgresql/patroni.yml list | grep 'Sync Standby'",
+        let counts = |primary: &str, standby: &str| match self {
+            Self::Palisade => promise::promised(lab, primary, standby).is_ok_and(|time| time.is_some()),
+            Self::Patroni => lab
+                .shell(primary, "patronictl -c /var/lib/postgresql/patroni.yml list | grep 'Sync Standby'")
+                .is_ok(),
         };
         let mut roles = None;
         wait::until_slow(Instant::now() + WELL, || {
-            let is_primary = |host| lab.shell(host, &format!("{HAS_STANDBY} && {counts}")).is_ok();
-            roles = [("a", "b"), ("b", "a")].into_iter().find(|(host, _)| is_primary(*host));
+            roles = [("a", "b"), ("b", "a")].into_iter().find(|(primary, standby)| {
+                lab.shell(primary, HAS_STANDBY).is_ok() && counts(primary, standby)
+            });
             roles.is_some()
         });
         roles.during("a primary with a synchronous standby")

@@ -9,6 +9,8 @@ use crate::guests::Rack;
 use crate::guests::checks::expect;
 use crate::lab::trouble::{Context, Result};
 
+const CAN_FAIL_OVER: &str =
+    r#"palisade guest list --json | grep -qF '"shop","state":"running","runs_on":"a","can_run_on":["b"]'"#;
 const ADD: &str = "palisade guest add shop --copy --yes";
 /// How the end of each step shows on the host of the guest.
 const STEPS: [&str; 7] = [
@@ -62,7 +64,7 @@ fn interrupt(pair: &mut Pair<'_>) -> Result<()> {
         println!("killed after: {step}");
     }
     run(pair, 0, &format!("{ADD} && grep -q :7801 /os/etc/drbd.d/shop.res"))?;
-    pair.wait(1, "palisade guest list | grep -q 'shop *running *a *b'")?;
+    pair.wait(1, CAN_FAIL_OVER)?;
     settle(pair)?;
     expect(run(pair, 0, PROCESS)? == before, || "the guest was restarted".to_owned())
 }

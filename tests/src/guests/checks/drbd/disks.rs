@@ -8,6 +8,9 @@ use crate::lab::trouble::{Context, Result};
 
 /// DRBD logs this for each request that it answers with an error.
 const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
+/// DRBD has refused the standby, and the keeper has not discarded its data. Of the causes of `copy_failed`, this one names a rebuild.
+const AWAITS_REBUILD: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
+    grep -q 'palisade replica rebuild' /tmp/status && grep -q cs:StandAlone /proc/drbd";
 
 pub(super) fn says(words: &str) -> String {
     format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{words}'")
@@ -99,7 +102,7 @@ fn lose_power_at_once(pair: &mut Pair<'_>) -> Result<()> {
     pair.wait(primary, "grep -q ds:Diskless/ /proc/drbd")?;
     pair.goes_on()?;
     lose_power(pair, primary)?;
-    pair.wait(1 - primary, &says("this disk has acknowledged writes"))?;
+    pair.wait(1 - primary, AWAITS_REBUILD)?;
     pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason saved --yes"))?;
     pair.repair().map(drop)
 }
