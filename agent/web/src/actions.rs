@@ -9,7 +9,7 @@ use palisade_core::config::order::Names;
 use crate::view::{Backup, Part, View};
 
 /// A host that was heard more recently may only be joining.
-const SILENT_MS: u64 = 1000;
+pub(crate) const SILENT_MS: u64 = 1000;
 /// The commands that have an order of the same effect, with the words of its button.
 const COMMANDS: [(&str, Verb, &str); 18] = [
     ("fence", Verb::Fence, "Fence {}"),

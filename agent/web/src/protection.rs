@@ -9,6 +9,7 @@ use palisade_client::status::{
 use palisade_client::{all_of, span};
 use palisade_core::record::AlarmCode;
 
+use crate::actions::SILENT_MS;
 use crate::view::{State, View};
 
 /// A few words, and how heavy they look.
@@ -58,6 +59,19 @@ impl View<'_> {
         alarms
             .find(|alarm| alarm.code == code && alarm.about.host.as_deref() == Some(host))
             .map(|alarm| alarm.what)
+    }
+
+    /// Whether only an operator can say that `name` is off: its fence has failed, no watchdog is about to reset it, and it is silent.
+    pub(crate) fn needs_confirmation(&self, name: &str) -> bool {
+        self.fresh_statuses().any(|status| {
+            let has_failed = status.active_alarms().any(|alarm| {
+                alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name)
+            });
+            has_failed
+                && status.host_named(name).is_some_and(|host| {
+                    host.watchdog_ms.is_none() && host.heard_ms.is_none_or(|ms| ms > SILENT_MS)
+                })
+        })
     }
 
     fn fresh_statuses(&self) -> impl Iterator<Item = &Status> {

@@ -62,10 +62,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             .iter()
             .flat_map(|status| &status.workloads)
             .any(|one| one.is_down() && one.waits_for.contains(name));
-        is_awaited
-            && view
-                .alarm(AlarmCode::FenceFailed, name)
-                .is_some_and(|words| words.contains("`palisade confirm"))
+        is_awaited && view.needs_confirmation(name)
     });
     buttons.extend(is_unacknowledged.then(|| Action::new(Verb::Acknowledge, "", "Acknowledge")));
     html! {

@@ -121,3 +121,27 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
         assert_eq!(View::of("edge", &cluster, now + Duration::from_secs(30)).state, State::Unknown, "{case}");
     }
 }
+
+#[test]
+fn an_operator_is_asked_to_confirm_only_a_silent_host_that_nothing_else_proves_off() {
+    let now = Instant::now();
+    for (code, heard_ms, watchdog_ms, expected) in [
+        (AlarmCode::FenceFailed, 20_000, None, true),
+        (AlarmCode::FenceFailed, 20_000, Some(5000), false),
+        (AlarmCode::FenceFailed, 90, None, false),
+        (AlarmCode::FencePathFailed, 20_000, None, false),
+    ] {
+        let mut status = without_a("b");
+        (status.hosts[0].heard_ms, status.hosts[0].watchdog_ms) = (Some(heard_ms), watchdog_ms);
+        status.add_alarm_about(
+            code,
+            Subject { host: Some("a".to_owned()), ..Subject::default() },
+            String::new(),
+        );
+        let mut cluster = Cluster::default();
+        cluster.reports.insert("b".to_owned(), Report::new(status, Duration::from_secs(10), now));
+        let view = View::of("edge", &cluster, now);
+        assert_eq!(view.needs_confirmation("a"), expected, "{code:?} {heard_ms} {watchdog_ms:?}");
+        assert!(!view.needs_confirmation("c"));
+    }
+}
