@@ -42,6 +42,7 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::{Status, size};
 use palisade_core::config::{Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubBy, SecretRef, files};
 use tool::Tool;
+pub(crate) use tool::restic::{LOCK_NOTE, LeftLock};
 pub use tool::{Fetched, Snapshot};
 pub(crate) use watch::Watch;
 

@@ -6,6 +6,7 @@ use palisade_client::Status;
 use palisade_client::jobs::interrupted;
 use palisade_core::config::{CLEAN_UP, Cluster};
 
+use crate::backup::LOCK_NOTE;
 use crate::job::{Job, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
 
@@ -43,7 +44,9 @@ impl Job for CleanUp {
     }
 
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let (jobs, mut notes, mut failures) = (interrupted(), Vec::new(), Vec::new());
+        let (mut jobs, mut notes, mut failures) = (interrupted(), Vec::new(), Vec::new());
+        // A frozen guest or a half-done restore must not wait for a repository.
+        jobs.sort_by_key(|job| job.starts_with(LOCK_NOTE));
         for job in &jobs {
             // A new run of the job cleans up by itself.
             match Run::begin(job)?.map(|run| run.clean_up()) {

@@ -9,9 +9,9 @@ use palisade_os::destroy::{Made, Owner as _, Private};
 use palisade_postgres::files::Generated;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::guest;
 use crate::backup::hooks::After;
 use crate::backup::swap::Swap;
+use crate::backup::{LeftLock, guest};
 use crate::layout::{Layout, exists};
 use crate::{any_path, at, time};
 
@@ -37,6 +37,8 @@ pub(crate) enum Leftover {
     DrillRules,
     /// The program `after` of a backup, which undoes what `before` has done.
     After(After),
+    /// The lock of a command of restic, which prevents a prune and a new tag.
+    ResticLock(LeftLock),
     /// The folder into which a restore writes, on a file system that may be unmounted meanwhile.
     Stage {
         #[serde(with = "any_path")]
@@ -67,6 +69,7 @@ impl Leftover {
             Self::Guest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::release(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
+            Self::ResticLock(lock) => lock.remove(),
             Self::After(after) => return Ok(after.run("interrupted")),
             Self::Swap(swap) => return swap.undo(),
             Self::Stage { path, mount, since_ms } => {

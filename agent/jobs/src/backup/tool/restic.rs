@@ -4,6 +4,7 @@ mod cache;
 mod failure;
 mod forget;
 mod guest;
+mod left_lock;
 mod locks;
 mod read_lock;
 mod restore;
@@ -32,6 +33,7 @@ use crate::trouble::Trouble;
 use failure::Failure;
 pub(crate) use forget::command_for_server;
 pub(super) use guest::ResticGuest;
+pub(crate) use left_lock::{LeftLock, NOTE as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;
 
 /// `restic repair snapshots` leaves out what is damaged. It sets this tag only without `--forget`.
@@ -303,7 +305,8 @@ impl Tool for Restic<'_> {
     }
 
     fn lock_for_reading(&self) -> Option<ReadLock> {
-        self.command(&["cat", "config", "--quiet", "--no-cache"]).ok().map(ReadLock::take)
+        let command = self.command(&["cat", "config", "--quiet", "--no-cache"]).ok()?;
+        Some(ReadLock::take(command, self.left_lock()))
     }
 
     fn has_file(&self, snapshot: &Snapshot, file: &Path, run: &Run<'_>) -> Result<bool, Stopped> {

@@ -95,7 +95,7 @@ impl Restic<'_> {
     /// Marks a snapshot. The cluster also notes it by itself, since an append-only server or a lock may refuse the mark.
     pub(super) fn incomplete(&self, id: &str, why: &str) -> Stopped {
         if let Ok(mut tag) = self.command(&["tag", "--add", INCOMPLETE, "--remove", EXPIRES, id]) {
-            drop(Run::for_quick_questions().ask(&mut tag));
+            drop(self.locking(|| Ok(Run::for_quick_questions().ask_repository(&mut tag)?.0)));
         }
         format!("the backup is incomplete: {why}").into()
     }

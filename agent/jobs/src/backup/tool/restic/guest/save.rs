@@ -109,6 +109,8 @@ impl ResticGuest<'_> {
         let (input, pipe) = io::pipe().map_err(|error| format!("cannot make a pipe for restic: {error}"))?;
         let (sent, failure) = (AtomicU64::new(0), OnceLock::new());
         let (total, mut seen, mut summary) = (export.sizes.values().sum(), 0, None);
+        let note = self.restic.left_lock().note();
+        // The intent is on the disk.
         let ended = std::thread::scope(|threads| {
             let writing = threads.spawn(|| {
                 let written = head.write(disks, BufWriter::with_capacity(BUFFER, Counted(&pipe, &sent)));
@@ -140,6 +142,7 @@ impl ResticGuest<'_> {
             drop(writing.join());
             ended
         })?;
+        note.end(ended.status.code(), &ended.errors);
         self.restic.succeeded(&ended)?;
         Ok((Summary::given(summary)?, sent.into_inner()))
     }
