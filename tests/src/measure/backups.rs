@@ -1,5 +1,6 @@
 //! Backups with real restic and pgBackRest: restores and proofs that are broken off at random moments, and their speed beside the tools alone.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -26,16 +27,18 @@ const SCHEDULER: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
 pub fn broken(count: usize, seed: u64) -> Result<()> {
     let lab = begin("8 1")?;
     let mut lengths = Vec::new();
-    for run in RUNS.into_iter().take(count) {
-        does(&lab, "note")?;
-        lengths.push(timed(&lab, run)?);
+    // The first proof marks its backup. After these runs, the scheduler has no proof to make, and no run has a reason to write a mark.
+    for run in RUNS {
+        does(&lab, &format!("note {run}"))?;
+        lengths.push(Cell::new(timed(&lab, run)?));
+        does(&lab, &format!("is-unchanged {run}"))?;
     }
     lab.shell("a", SCHEDULER)?;
     let (mut random, mut done) = (Random::new(seed), 0);
     // A run that has ended before its moment does not count.
-    for (run, length) in RUNS.iter().zip(&lengths).cycle().take(count * 4) {
+    for (run, length) in RUNS.iter().zip(&lengths).cycle().take((count + RUNS.len()) * 4) {
         does(&lab, "note")?;
-        let moment = length.mul_f64(random.below(1000) as f64 / 1000.0);
+        let moment = length.get().mul_f64(random.below(1000) as f64 / 1000.0);
         let end = ENDS.get(random.below(ENDS.len() as u64) as usize).copied().flatten();
         lab.shell(
             "a",
@@ -45,7 +48,10 @@ pub fn broken(count: usize, seed: u64) -> Result<()> {
         )?;
         wait::pause(moment);
         let was_running = lab.shell("a", &format!("kill -{} $(cat /run/broken)", end.unwrap_or("0"))).is_ok();
-        if end.is_none() && was_running {
+        if !was_running {
+            // The measured run has written a mark, or the machine was busier.
+            length.set(moment);
+        } else if end.is_none() {
             lab.machine("a")?.switch_off()?;
             lab.machine("a")?.switch_on()?;
             lab.wait_until(WELL, "the boot", |lab| lab.shell("a", "palisade status"))?;
