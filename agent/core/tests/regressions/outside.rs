@@ -98,6 +98,24 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     assert!(bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::Look), "{:?}", bench.acts);
 }
 
+/// Otherwise this host goes on reporting the guest, and the other host kills the only copy as a second one.
+#[test]
+fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
+    let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &others());
+    live(&mut bench, 2_500, &others(), Reading::On, |_| ());
+    report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(Condition::Arrived)));
+    report(&mut bench, WorkloadReport::Seen(RunState::Running));
+    live(&mut bench, 500, &others(), Reading::On, |_| ());
+    assert!(bench.told().runs(VM));
+    bench.acts.clear();
+    live(&mut bench, 500, &others(), Reading::On, |word| {
+        if word.from == others()[0] {
+            word.busy.insert(VM);
+        }
+    });
+    assert_eq!(bench.acts, [(VM, WorkloadAction::Look)]);
+}
+
 /// libvirt is slow after a power failure, and its log ends with the last migration.
 #[test]
 fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {

@@ -59,7 +59,7 @@ impl Engine {
         }
         left.into_iter().for_each(|id| self.look_for(id));
         let new = now.busy.iter().filter(|id| now.runs(*id) && !before.runs(*id));
-        let new: Vec<WorkloadId> = new.filter(|id| self.may_arrive(*id)).collect();
+        let new: Vec<WorkloadId> = new.filter(|id| self.takes_arrival(*id)).collect();
         for id in new {
             // Has it left this host?
             if self.workloads.here.get(&id) == Some(&LocalWorkload::Running) {
