@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that this machine lacks, and checks afterwards that nothing is missing.
 #   packages.sh NAME NEED=PACKAGE...    NAME begins each message. NEED is a command, or the absolute path of a file that the package brings.
-#                                       A `*` in the path stands for a version
+#                                       A `*` in the path stands for a version. With `ONE|OTHER` as PACKAGE, it takes ONE if apt knows it
 set -eu
 name=$1
 shift
@@ -25,6 +25,9 @@ find_missing() {
             /*) ! ls -d $need >/dev/null 2>&1 || continue ;;
             *) ! command -v "$need" >/dev/null 2>&1 || continue ;;
         esac
+        case $package in
+            *'|'*) apt-cache show "${package%|*}" >/dev/null 2>&1 && package=${package%|*} || package=${package#*|} ;;
+        esac
         lacking="$lacking${lacking:+,} $need (package $package)"
         case "$missing " in *" $package "*) ;; *) missing="$missing $package" ;; esac
     done
@@ -43,11 +46,12 @@ if [ ! -e "$policy" ]; then
     printf '#!/bin/sh\nexit 101\n' >"$policy"
     chmod 755 "$policy"
 fi
-echo "$name: installing$missing"
 # A source that is unreachable need not be the one that has the packages.
 apt-get update -qq || echo "$name: apt-get update has failed. Trying the previous index" >&2
-for round in $(seq $rounds); do
-    [ "$round" = 1 ] || echo "$name: installing$missing"
+# The index may have been empty.
+find_missing "$@"
+for _ in $(seq $rounds); do
+    echo "$name: installing$missing"
     # shellcheck disable=SC2086 # a list of packages
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >/dev/null ||
         fail "apt-get has failed. To see why, run: apt-get install$missing"

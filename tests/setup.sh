@@ -42,7 +42,10 @@ fi
 if [ "$what" = tests ] || [ "$what" = system ]; then
     need mosquitto mosquitto
     need ipmitool ipmitool
-    need fence_ipmilan fence-agents
+    # Debian 13 has a package for each agent. All of them together need many minutes.
+    for agent in ipmilan dummy kdump scsi; do
+        need fence_$agent "fence-agents-$agent|fence-agents"
+    done
     need /usr/lib/ocf/resource.d/heartbeat/Dummy resource-agents
     need '/usr/lib/python3.*/ensurepip' python3-venv
     need git git

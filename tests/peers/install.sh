@@ -6,7 +6,8 @@ set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 venv=${1:-$here/../../.lab/venv}
 
-sh "$here/../packages.sh" peers ipmi_sim=openipmi ipmitool=ipmitool fence_ipmilan=fence-agents openssl=openssl /usr/bin/python3=python3
+sh "$here/../packages.sh" peers ipmi_sim=openipmi ipmitool=ipmitool 'fence_ipmilan=fence-agents-ipmilan|fence-agents' \
+    openssl=openssl /usr/bin/python3=python3
 sh "$here/../packages.sh" peers "$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')/ensurepip=python3-venv"
 
 # Its programs name this path, which has to outlive the checkout.

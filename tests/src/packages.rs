@@ -37,3 +37,18 @@ fn a_package_that_apt_removes_comes_back_and_one_that_stays_missing_is_named() {
     assert!(!succeeded && said.contains("still missing after 3 installations: /no/such/file"), "{said}");
     fs::remove_dir_all(dir).unwrap();
 }
+
+#[test]
+fn a_system_without_apt_is_told_all_that_it_lacks() {
+    let dir = std::env::temp_dir().join(format!("palisade-no-apt-{}", std::process::id()));
+    shell::make_dir(&dir.join("17")).unwrap();
+    // The script appends the folders of root's programs, and apt is in none of them.
+    std::os::unix::fs::symlink("/bin/ls", dir.join("ls")).unwrap();
+    let mut script = Command::new("/bin/sh");
+    script.args([concat!(env!("CARGO_MANIFEST_DIR"), "/packages.sh"), "test", "one=new|old", "two=second"]);
+    let ended = script.arg(format!("{}/1*=versioned", dir.display())).env("PATH", &dir).output().unwrap();
+    let error = String::from_utf8(ended.stderr).unwrap();
+    assert!(!ended.status.success() && error.contains("has no apt-get"), "{error}");
+    assert!(error.ends_with("missing: one (package old), two (package second)\n"), "{error}");
+    fs::remove_dir_all(dir).unwrap();
+}

@@ -97,14 +97,18 @@ fn fence_scsi(hardware: &mut Hardware) -> Result<()> {
         .copy(Path::new("/usr/sbin/fence_scsi"), "/opt/fence_scsi")
         .during("fence_scsi (package fence-agents)")?;
     files.tree(Path::new("/usr/share/fence"), &[])?;
-    let heavy =
-        ["config-3.11-x86_64-linux-gnu", "test", "lib2to3", "pydoc_data", "distutils", "unittest", "tkinter"];
-    files.tree(Path::new("/usr/lib/python3.11"), &heavy)?;
+    let ask = "import os, pycurl, sysconfig
+print(sysconfig.get_path('stdlib'), os.path.basename(sysconfig.get_config_var('LIBPL')), pycurl.__file__)";
+    let places = shell::run("/usr/bin/python3", &["-c", ask])?;
+    let [library, config, curl] = places.split_whitespace().collect::<Vec<_>>()[..] else {
+        return Err(Trouble::new(format!("expected three places from python3, and got: {places}")));
+    };
+    let heavy = [config, "test", "lib2to3", "pydoc_data", "distutils", "unittest", "tkinter"];
+    files.tree(Path::new(library), &heavy)?;
     let packages = Path::new("/usr/lib/python3/dist-packages");
     for package in ["pexpect", "ptyprocess"] {
         files.tree(&packages.join(package), &[])?;
     }
-    let curl = packages.join("pycurl.cpython-311-x86_64-linux-gnu.so");
-    files.program(&curl, &curl.display().to_string())?;
+    files.program(Path::new(curl), curl)?;
     Ok(())
 }
