@@ -83,13 +83,11 @@ pub(crate) fn run(
         Stream::Stderr if text.trim().is_empty() => {}
         Stream::Stderr => {
             line(stream, text);
-            // In a stack trace of Go, each function is followed by its place. The reason comes before them.
-            if text.starts_with('\t') && (text.contains(".go:") || text.contains(".s:")) {
-                errors.pop();
-                return;
-            }
-            errors.push(text.trim().chars().filter(|letter| !letter.is_control()).take(ERROR_MAX).collect());
-            errors.drain(..errors.len().saturating_sub(ERRORS_MAX));
+            last_words(text)
+                .as_deref()
+                .unwrap_or(text)
+                .lines()
+                .for_each(|text| keep_error(&mut errors, text));
         }
     };
     let time = match limit {
@@ -101,6 +99,25 @@ pub(crate) fn run(
         Ok(status) => Ok(Ended { status, errors, begun, name }),
         Err(Interrupted::Program(error)) => Err(trouble(&error, limit).into()),
         Err(Interrupted::Run(stopped)) => Err(stopped),
+    }
+}
+
+/// From version 0.17 on, restic with `--json` prints its last error as one line of JSON, also if that has a stack trace.
+fn last_words(line: &str) -> Option<String> {
+    let json: serde_json::Value = serde_json::from_str(line).ok()?;
+    if json.get("message_type")? != "exit_error" {
+        return None;
+    }
+    Some(json.get("message")?.as_str()?.to_owned())
+}
+
+fn keep_error(errors: &mut Vec<String>, line: &str) {
+    // In a stack trace of Go, each function is followed by its place. The reason comes before them.
+    if line.starts_with('\t') && (line.contains(".go:") || line.contains(".s:")) {
+        errors.pop();
+    } else if !line.trim().is_empty() {
+        errors.push(line.trim().chars().filter(|letter| !letter.is_control()).take(ERROR_MAX).collect());
+        errors.drain(..errors.len().saturating_sub(ERRORS_MAX));
     }
 }
 
@@ -151,6 +168,16 @@ mod tests {
         let (ended, answer) = shell("echo one; seq 10 >&2; echo >&2; exit 3", Limit::OfRun).unwrap();
         assert_eq!(answer, "one\n");
         assert_eq!(ended.succeeded().unwrap_err(), "/bin/sh: 3 4 5 6 7 8 9 10");
+    }
+
+    #[test]
+    fn a_stack_trace_is_left_out_also_within_json() {
+        let error = format!("id 1 not found{}", "\nrestic.LoadTree\n\trestic/tree.go:115".repeat(20));
+        let json = serde_json::json!({ "message_type": "exit_error", "code": 1, "message": error });
+        for printed in [json.to_string(), error] {
+            let (ended, _) = shell(&format!("printf '%s\\n' '{printed}' >&2; exit 1"), Limit::OfRun).unwrap();
+            assert_eq!(ended.errors, ["id 1 not found"]);
+        }
     }
 
     #[test]

@@ -63,7 +63,10 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), Objection> {
     let metadata = asked("meta-data", without_options(ocf, name))?;
     let metadata = String::from_utf8_lossy(&metadata.stdout).into_owned();
     understood(&metadata, ocf).map_err(|why| Objection::Wrong(format!("{agent}: {why}")))?;
-    let valid = asked("validate-all", environment(ocf, name))?;
+    // OCF 1.1: below level 10, an agent checks only its options, and not whether this host can run the resource.
+    let mut on_this_host = environment(ocf, name);
+    on_this_host.push(("OCF_CHECK_LEVEL".into(), "10".to_owned()));
+    let valid = asked("validate-all", on_this_host)?;
     match valid.status.code() {
         // OCF_ERR_UNIMPLEMENTED: some have nothing to check.
         Some(0 | 3) => Ok(()),
