@@ -33,12 +33,13 @@ impl Ca {
         ));
     }
 
-    /// Signs a certificate by the commands of mosquitto's own manual: of version 1, without extensions.
+    /// Signs a certificate of version 1, without extensions, as the commands of mosquitto's own manual do before OpenSSL 3.2.
     pub fn sign_old(&self, name: &str) {
         self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
-        self.openssl(&format!(
-            "x509 -req -in {name}.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out {name}.pem"
-        ));
+        let sign = format!("-in {name}.csr -CA ca.pem -CAkey ca.key -days 2 -out {name}.pem");
+        let script = format!("openssl req -config /dev/null -x509v1 {sign} || openssl x509 -req {sign}");
+        let output = Command::new("sh").args(["-c", &script]).current_dir(self.dir.path()).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
     /// The path of a file of it.

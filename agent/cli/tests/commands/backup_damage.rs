@@ -175,9 +175,11 @@ fn a_damaged_cache_is_repaired_and_costs_no_proof() {
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     host.shell("for file in DIR/cache/*/index/*/*; do head -c $(stat -c %s $file) /dev/zero >/run/zeros; cat /run/zeros >$file; done");
-    for (succeeds, words) in
-        [(false, "cache on this host was damaged"), (true, "This backup has passed a restore test")]
-    {
+    let attempts =
+        [(false, "cache on this host was damaged"), (true, "This backup has passed a restore test")];
+    // From version 0.17 on, restic fetches a damaged file of its cache again by itself.
+    let minor: u32 = host.shell("restic version").split('.').nth(1).unwrap().parse().unwrap();
+    for (succeeds, words) in attempts.into_iter().skip(usize::from(minor >= 17)) {
         let (has_succeeded, said) = restore();
         assert!(has_succeeded == succeeds && said.contains(words), "{said}");
     }

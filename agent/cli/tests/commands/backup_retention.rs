@@ -128,6 +128,8 @@ fn a_repository_is_known_by_its_id() {
     let said = host.shell(&ready);
     has(&said, "/first, which has the earlier backups, is not there on this host");
     has(&said, "belong to nobody with uid 65534, but nobody has uid 165534 here");
+    // Each backup notes the owners again, and not every machine has a name for the old uid.
+    host.shell("umount /etc/passwd");
     has(&host.refused("backup run shop"), "If it is on a share or a disk, mount it");
     has(&host.refused("backup run shop --init"), "nothing was created");
     host.shell("! test -e DIR/first; restic -r DIR/first init");
@@ -136,6 +138,7 @@ fn a_repository_is_known_by_its_id() {
     }
     assert_eq!(listed(&host, "first", ""), "own own");
     has(&host.palisade("backup adopt shop --yes"), "This repository is not one that was here before");
+    host.shell("mount --bind /run/passwd /etc/passwd");
     has(&host.shell(&ready), "backup shop: the saved files belong to nobody");
 
     host.shell("rm -r DIR/first; mv DIR/away DIR/first");

@@ -111,9 +111,11 @@ async fn safe_4_a_server_is_not_off_before_its_queue_is_empty() {
         assert!(Instant::now() < until, "the second one does not wait");
     }
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
-    assert_eq!(reads(&mut device).await, Reading::Unknown, "the second one is on its way or there");
+    let reading = reads(&mut device).await;
     assert_eq!(first.read(&mut [0]).await.unwrap_or(0), 0);
-    assert_eq!(second.read_u8().await.unwrap(), b'b');
+    // HAProxy 2.6 gives the server to the second one. Version 3.0 ends its connection.
+    let Ok(name) = second.read_u8().await else { return comes_to_read(&mut device, Reading::Off).await };
+    assert_eq!((name, reading), (b'b', Reading::Unknown), "the second one was on its way or there");
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
     comes_to_read(&mut device, Reading::Off).await;
     assert_eq!(second.read(&mut [0]).await.unwrap_or(0), 0);

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use common::proxy::{Direction, Proxy};
 use common::{Bmc, GUID, PASSWORD, USER};
-use enforcing::points::{self, checking, tgtd};
+use enforcing::points::{self, checking_in, tgtd};
 use enforcing::{Lab, SSHD, known_at};
 use haproxy_peers::HOST_B;
 use hypervisor_peers::UUID as MACHINE;
@@ -319,6 +319,14 @@ async fn haproxy() {
     }
 }
 
+/// From version 9.8 on, sshd turns an address away for a while after many broken logins, as these tests make them within seconds.
+fn without_penalties() -> Lab {
+    const SETTING: &str = "PerSourcePenalties no";
+    let tried = std::process::Command::new("/usr/sbin/sshd").args(["-t", "-o", SETTING]).output().unwrap();
+    let is_known = !String::from_utf8_lossy(&tried.stderr).contains("Bad configuration option");
+    Lab::with(if is_known { SETTING } else { "" })
+}
+
 /// A point of a host that is reached over ssh.
 async fn over_ssh<P: Point>(kind: &str, lab: &Lab, device: impl Fn(&str) -> Enforcing<P>) {
     let names = Names { garbage: &["garbage", "unreachable"], half: &["unreachable", "garbage"] };
@@ -333,21 +341,21 @@ async fn over_ssh<P: Point>(kind: &str, lab: &Lab, device: impl Fn(&str) -> Enfo
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
 async fn nft() {
-    let lab = Lab::new();
+    let lab = without_penalties();
     over_ssh("nft", &lab, |ssh| points::nft(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
 async fn route() {
-    let lab = checking(1);
+    let lab = checking_in(without_penalties(), 1);
     over_ssh("route", &lab, |ssh| points::route(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and tgt"]
 async fn lun() {
-    let lab = Lab::new();
+    let lab = without_penalties();
     let _tgtd = tgtd(&lab);
     over_ssh("lun", &lab, |ssh| points::lun(ssh, "tgt", points::B)).await;
 }

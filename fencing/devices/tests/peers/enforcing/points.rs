@@ -39,7 +39,11 @@ pub fn route(ssh: &str, addresses: &[&str]) -> Route {
 
 /// One whose kernel checks sources, in the stricter or the looser way.
 pub fn checking(way: u8) -> Lab {
-    let lab = Lab::new();
+    checking_in(Lab::new(), way)
+}
+
+/// Has the kernel of this lab check sources.
+pub fn checking_in(lab: Lab, way: u8) -> Lab {
     lab.host.sh(&format!("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo {way} >$file; done"));
     lab
 }

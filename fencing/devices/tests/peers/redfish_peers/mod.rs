@@ -149,11 +149,14 @@ impl OldTls {
     pub(crate) fn start(bits: u32, certificate: &str, server: &str) -> Self {
         let (folder, address) =
             (tempfile::tempdir().unwrap(), StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
+        // From OpenSSL 3.2 on, only this option makes a certificate of version 1.
+        let version_1 = "openssl req -config /dev/null -x509v1 -in request -key key -out pem || ";
+        let sign = if certificate.is_empty() { version_1 } else { "" };
         let script = format!(
             "echo basicConstraints=CA:FALSE >version-3
 \
              openssl req -newkey rsa:{bits} -nodes -subj /CN=bmc -keyout key -out request\n\
-             openssl x509 -req -in request -signkey key -out pem {certificate}
+             {sign}openssl x509 -req -in request -signkey key -out pem {certificate}
 \
              exec openssl s_server -quiet -cert pem -key key -accept {address} {server}"
         );
