@@ -63,6 +63,10 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), Objection> {
     let metadata = asked("meta-data", without_options(ocf, name))?;
     let metadata = String::from_utf8_lossy(&metadata.stdout).into_owned();
     understood(&metadata, ocf).map_err(|why| Objection::Wrong(format!("{agent}: {why}")))?;
+    // With replication, the check of `pgsql` adds an `include` to postgresql.conf, for a file that only its start makes.
+    if ocf.agent == "pgsql" && ocf.options.get("rep_mode").is_some_and(|mode| mode != "none") {
+        return Ok(());
+    }
     // OCF 1.1: below level 10, an agent checks only its options, and not whether this host can run the resource.
     let mut on_this_host = environment(ocf, name);
     on_this_host.push(("OCF_CHECK_LEVEL".into(), "10".to_owned()));
@@ -106,8 +110,10 @@ fn reason(printed: &str) -> Option<String> {
 
 /// How to get the program that an agent did not find.
 fn lacks(why: &str) -> Option<String> {
-    let (_, program) = why.split_once("couldn't find command: ")?;
-    let program = program.split([';', ' ']).next()?;
+    let program = match why.split_once("couldn't find command: ") {
+        Some((_, rest)) => rest.split([';', ' ']).next()?,
+        None => why.split_once(": required binary not installed")?.0.rsplit(' ').next()?,
+    };
     let name = program.rsplit('/').next()?;
     let package = PACKAGES.iter().find(|(_, programs)| programs.contains(&name));
     Some(match package {
@@ -176,15 +182,11 @@ mod tests {
             (ocf("Stateful", &[]), wrong("only Pacemaker can run this resource agent")),
             (ocf("pgsql", &[("rep_mode", "sync")]), wrong("only Pacemaker can run this resource agent")),
             (ocf("pgsql", &[("pgctl", "/nowhere/pg_ctl")]), doubted("that contains `pg_ctl`")),
+            // Its own check would object, and with valid paths it would edit the database's configuration.
+            (ocf("pgsql", &[("pgctl", "/nowhere/pg_ctl"), ("rep_mode", "slave")]), None),
             // On a file system that an earlier part mounts.
             (ocf("nginx", &[("configfile", "/nowhere/nginx.conf")]), doubted("/nowhere/nginx.conf")),
             (ocf("anything", &[("binfile", "/nowhere/app")]), doubted("binfile /nowhere/app does not exist")),
-            (
-                ocf("exportfs", &[("directory", "/nowhere/nfs"), ("clientspec", "*"), ("fsid", "1")]),
-                doubted(
-                    "ocf:heartbeat:exportfs failed on this host: /nowhere/nfs does not exist. The resource may",
-                ),
-            ),
         ] {
             let (is_wrong, why) = match (check(&ocf, "x"), expected) {
                 (Ok(()), None) => continue,
@@ -195,6 +197,14 @@ mod tests {
             let as_expected = expected.is_some_and(|(wrong, part)| wrong == is_wrong && why.contains(part));
             assert!(as_expected && !why.contains('\n'), "{}: {is_wrong} {why}", ocf.agent);
         }
+        // The agent of Debian 12 looks for the directory first, and that of Debian 13 for its program.
+        let export = ocf("exportfs", &[("directory", "/nowhere/nfs"), ("clientspec", "*"), ("fsid", "1")]);
+        let Err(Objection::Doubted(why)) = check(&export, "x") else { panic!("exportfs has no doubt") };
+        let reasons = [
+            "ocf:heartbeat:exportfs failed on this host: /nowhere/nfs does not exist. The resource may",
+            "exportfs: required binary not installed. Install the package nfs-kernel-server",
+        ];
+        assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
     }
 
     #[test]
