@@ -203,6 +203,8 @@ main() {
         PALISADE_COMMIT=$("$lab" record --commit) && export PALISADE_COMMIT ||
             echo "NOT RECORDED: these results, because git does not know this folder" >>"$work/notes"
     fi
+    # Only a part may be empty. A whole tier then fails, because nextest finds no test of this name.
+    [ -n "$part" ] || listed=${listed:-none}
     if [ -z "$listed" ]; then
         echo "no test is due, or has these options" >>"$work/notes"
     else

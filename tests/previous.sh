@@ -35,9 +35,10 @@ git archive "$commit" | tar -x --touch -C "$dir/source"
 # names.
 target=$(cd "${CARGO_TARGET_DIR:-target}" && pwd)
 set -- --config "build.build-dir='$target'"
-# With a setting of its own, no crate of that release is taken for the one of the same name and version here.
+# With a setting of its own, no crate of that release is taken for the one of the same name and version here. No simulation runs
+# its engine, so none is optimised.
 for crate in $(sed -n 's/^name = "\(palisade.*\)"$/\1/p' "$dir/source/Cargo.lock"); do
-    set -- "$@" --config "profile.dev.package.$crate.codegen-units=15"
+    set -- "$@" --config "profile.dev.package.$crate.codegen-units=15" --config "profile.dev.package.$crate.opt-level=0"
 done
 for setting in $(sed -n '/^\[profile.dev.package\]/,/^$/s/^\([a-z0-9-]*\.opt-level\) = /\1=/p' Cargo.toml | grep -v '^palisade'); do
     set -- "$@" --config "profile.dev.package.$setting"

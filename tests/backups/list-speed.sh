@@ -37,4 +37,4 @@ echo "$("$palisade" backup list shop 2>/dev/null | grep -c /run/repository) snap
 for _ in 1 2 3 4 5 6 7; do
     alone=$(milliseconds restic snapshots --json --no-lock) own=$(milliseconds "$palisade" backup list shop)
     echo "$((own * 100 / alone)) %: restic $alone ms, palisade $own ms"
-done | sort -n
+done | sort -n | sed '4s/^/figure: the median is /'

@@ -4,7 +4,7 @@
 set -eu
 programs=$(cd "${1:-target/shipped}" && pwd)
 scenario=$(mktemp -d /tmp/why-speed-XXXXXX)
-trap 'cat "$scenario/times"; rm -r "$scenario"' EXIT
+trap 'sed "s/^/figure: /" "$scenario/times"; rm -r "$scenario"' EXIT
 : >"$scenario/times"
 cp "$(dirname "$0")/fill.py" "$scenario"
 cat >"$scenario/hardware.toml" <<END

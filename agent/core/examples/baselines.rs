@@ -60,7 +60,7 @@ fn main() {
     let held = HELD.load(Relaxed).saturating_sub(before);
     let each_us = took.as_secs_f64() * 1e6 / f64::from(LOOKS);
     println!(
-        "{} metrics: {held} bytes of memory, {each_us:.0} us per sample, {:.5} % of a core at one sample a minute",
+        "figure: {} metrics: {held} bytes of memory, {each_us:.0} us per sample, {:.5} % of a core at one sample a minute",
         board.values().count(),
         each_us / MINUTE_US * 100.0
     );

@@ -12,7 +12,7 @@ use crate::lab::trouble::{Context, Result, Trouble};
 
 const HEADING: &str = "name\tcommit\tresult\tseconds\tfigures";
 /// Ends the commit of a result if the checkout had changes that were not committed.
-const CHANGED: &str = "+";
+pub(super) const CHANGED: &str = "+";
 /// The end of a run names so many missing tests of a tier.
 const NAMED_MAX: usize = 12;
 

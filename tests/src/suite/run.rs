@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::Test;
 use super::label::Tier;
-use super::record::{Entry, Outcome, Record};
+use super::record::{self, Entry, Outcome, Record};
 use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{cleanup, shell};
 
@@ -16,7 +16,7 @@ use crate::lab::{cleanup, shell};
 pub const FIGURE: &str = "figure: ";
 /// The folder with `lab` and the programs under test, if it is not that of `cargo build`.
 const PROGRAMS: &str = "PALISADE_PROGRAMS";
-/// The first of [`super::record::commits`] when the programs were built. Without it, nothing is recorded.
+/// The first of [`record::commits`] when the programs were built. Without it, nothing is recorded.
 const COMMIT: &str = "PALISADE_COMMIT";
 /// Of the reason and of the journals, printed with a failure.
 const LAST_LINES: usize = 25;
@@ -69,6 +69,10 @@ pub fn prepare(tests: &[Test]) -> Result<()> {
 /// Also drops the lines of tests that no longer exist.
 fn write(test: &Test, mut entry: Entry) -> Result<()> {
     let names: BTreeSet<String> = super::list()?.into_iter().map(|test| test.name).collect();
+    // A test reads its files when it starts, which can be long after the build.
+    if record::is_exact(&entry.commit) && record::commits()?.first() != Some(&entry.commit) {
+        entry.commit.push_str(record::CHANGED);
+    }
     Record::update(&Record::path(), |Record(entries)| {
         if entry.outcome == Outcome::Unfinished {
             entry.seconds = entries.get(&test.name).map_or(0, |earlier| earlier.seconds);
@@ -128,7 +132,7 @@ fn in_shell(command: &str, lab: &Path) -> Result<Command> {
 fn figures(output: &str, mut used: Duration) -> String {
     let mut figures = Vec::new();
     for line in output.lines() {
-        figures.extend(line.strip_prefix(FIGURE).map(|figure| figure.replace('\t', " ")));
+        figures.extend(line.trim_start().strip_prefix(FIGURE).map(|figure| figure.replace('\t', " ")));
         let of_hosts = line.strip_prefix(cleanup::HOSTS_USED_MS).and_then(|time| time.parse().ok());
         used += of_hosts.map_or(Duration::ZERO, Duration::from_millis);
     }

@@ -342,7 +342,7 @@ fn what_recording_a_step_costs() {
     let begun = std::time::Instant::now();
     let fed = fed(&mut Segment::open(path).unwrap()).inputs;
     println!(
-        "{fed} steps, {} bytes each; a step: {alone} ns alone, {both} ns recorded; a replayed one: {} ns",
+        "\nfigure: {fed} steps, {} bytes each; a step: {alone} ns alone, {both} ns recorded; a replayed one: {} ns",
         fs::metadata(path).unwrap().len() / fed,
         per_step(begun)
     );

@@ -473,8 +473,13 @@ mod tests {
             kill(Pid::from_raw(conmon.parse().unwrap()), Signal::SIGKILL).unwrap();
             assert_eq!(web.status().await, Observed::Running);
             assert_eq!(web.kill().await, Ok(Observed::Stopped));
-            let error = web.start().await.unwrap_err();
-            assert!(error.why.contains("create it again") && error.after == Observed::Stopped, "{error}");
+            if podman(&["--version"]).starts_with("podman version 4.") {
+                let error = web.start().await.unwrap_err();
+                assert!(error.why.contains("create it again") && error.after == Observed::Stopped, "{error}");
+            } else {
+                assert_eq!(web.start().await, Ok(Observed::Running));
+                assert_eq!(web.kill().await, Ok(Observed::Stopped));
+            }
         });
     }
 

@@ -113,9 +113,16 @@ async fn safe_4_a_server_is_not_off_before_its_queue_is_empty() {
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
     let reading = reads(&mut device).await;
     assert_eq!(first.read(&mut [0]).await.unwrap_or(0), 0);
+    let served = second.read_u8().await;
     // HAProxy 2.6 gives the server to the second one. Version 3.0 ends its connection.
-    let Ok(name) = second.read_u8().await else { return comes_to_read(&mut device, Reading::Off).await };
-    assert_eq!((name, reading), (b'b', Reading::Unknown), "the second one was on its way or there");
+    if served.is_err() && !balancer.asked("show version").await.starts_with("2.") {
+        return comes_to_read(&mut device, Reading::Off).await;
+    }
+    assert_eq!(
+        (served.unwrap(), reading),
+        (b'b', Reading::Unknown),
+        "the second one was on its way or there"
+    );
     assert_eq!(run(&mut device, Command::Off).await, Ok(Response::Acknowledged));
     comes_to_read(&mut device, Reading::Off).await;
     assert_eq!(second.read(&mut [0]).await.unwrap_or(0), 0);

@@ -264,9 +264,9 @@ async fn a_stopped_bmc_is_no_answer_at_the_deadline() {
 #[tokio::test]
 #[ignore = "needs openipmi and ipmitool"]
 async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
-    // The payload types of RAKP messages 2 and 4. ipmi_sim 2.0.37 ignores a repeated message 1, so there only a new session helps.
-    for (lost, bmc) in [(0x13, Bmc::pyghmi()), (0x15, Bmc::sim())] {
-        let mut losses = 0..2;
+    // The payload types of RAKP messages 2 and 4.
+    for lost in [0x13, 0x15] {
+        let (bmc, mut losses) = (Bmc::sim(), 0..2);
         let rule = move |way, datagram: &[u8]| match way {
             Direction::FromBmc if datagram[5] == lost && losses.next().is_some() => vec![],
             Direction::FromBmc | Direction::ToBmc => vec![datagram.to_vec()],
@@ -307,7 +307,8 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
 #[ignore = "needs openipmi and pyghmi"]
 async fn a_check_opens_no_second_session_because_a_later_answer_is_lost() {
     // The payload types of RAKP messages 2 and 4. ipmi_sim 2.0.37 ignores a repeated message 1, so there only a new session helps.
-    for (lost, bmc) in [(0x13, Bmc::pyghmi()), (0x15, Bmc::sim())] {
+    for (lost, bmc, reopened_max) in [(0x13, Bmc::pyghmi(), 0), (0x13, Bmc::sim(), 2), (0x15, Bmc::sim(), 0)]
+    {
         let mut losses = 0..2;
         let (opens, opened) = std::sync::mpsc::channel();
         let mut is_open = false;
@@ -327,7 +328,8 @@ async fn a_check_opens_no_second_session_because_a_later_answer_is_lost() {
         let user = (USER, PASSWORD);
         let config = config(proxy.address, CipherSuite::Suite3, user, None, Privilege::Operator, GUID);
         Ipmi::new(config).prove_within(DEADLINE).await.unwrap();
-        assert_eq!(opened.try_iter().filter(|was_open| *was_open).count(), 0, "{lost:#x}");
+        let reopened = opened.try_iter().filter(|was_open| *was_open).count();
+        assert!(reopened <= reopened_max, "{lost:#x}: {reopened}");
     }
 }
 
