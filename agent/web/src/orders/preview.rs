@@ -77,6 +77,7 @@ pub(crate) async fn preview(
     wanted: &Wanted,
 ) -> Result<Preview, Refusal> {
     let (mut preview, mut prediction) = (Preview::default(), None);
+    let mut present = None;
     if let Source::Agent(socket) = &app.source {
         match agent::send(socket, request(routes::losses, wanted, None, visitor)).await {
             Ok(answer) if wanted.verb.is_for_jobs() => preview.consequences = answer.losses,
@@ -86,13 +87,16 @@ pub(crate) async fn preview(
         if let Some((going, how)) = departure(wanted) {
             prediction = agent::send(socket, routes::prediction(going, how)).await.ok();
         }
+        // The last report can be older than a colleague's order. If the agent does not answer, the losses above say so.
+        present = agent::send(socket, routes::status()).await.ok();
     }
     preview.warnings.extend(wanted.verb.warning.map(|warning| warning.replace("{}", &wanted.name)));
     let clusters = locked(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
     if let Some(report) = view.report {
-        preview.add_own(wanted, &view, report.status());
-        preview.add_departure(wanted, prediction.as_ref(), report.status());
+        let status = present.as_ref().unwrap_or(report.status());
+        preview.add_own(wanted, &view, status);
+        preview.add_departure(wanted, prediction.as_ref(), status);
     }
     Ok(preview)
 }
