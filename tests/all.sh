@@ -190,7 +190,7 @@ main() {
 
     say "installing what these tests need and this machine lacks, and building"
     # The installation waits for the network and the disk, so the build begins beside it.
-    step "build" build &
+    (step "build" build && runs gate system deep && step "the previous release" sh tests/previous.sh) &
     building=$!
     set_up $needs
     wait $building

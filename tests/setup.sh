@@ -136,6 +136,7 @@ for component in clippy rustfmt; do
         rustup component add "$component"
     fi
 done
+sh "$here/cache.sh" link
 [ "$what" != texts ] || exit 0
 
 target() {
@@ -146,7 +147,6 @@ target() {
 target "$(uname -m)-unknown-linux-musl"
 [ "$what" = tests ] || target thumbv7em-none-eabihf
 
-sh "$here/cache.sh" link
 "$here/peers/install.sh"
 [ "$what" = tests ] || sh "$here/page/install.sh"
 
