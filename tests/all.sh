@@ -159,8 +159,9 @@ check_documentation() {
 # The downloads and the compilers, side by side. Each side has a shell of its own, so that no step counts the processor time of the other.
 prepare_system() {
     (
+        # The programs under test are being packed meanwhile.
         # shellcheck disable=SC2086 # options and names, here and below
-        step "images and earlier releases" "$lab" prepare --tier $tiers $part
+        step "images and earlier releases" env -u PALISADE_PROGRAMS "$lab" prepare --tier $tiers $part
         ! runs gate system deep || check_dependencies
     ) &
     downloads=$!
