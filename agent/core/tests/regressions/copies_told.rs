@@ -317,3 +317,18 @@ fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
         assert!(waits.contains(way_out), "{waits}");
     }
 }
+
+/// The only complete copy has turned out to be rolled back. The copy on b was left out, so it does not start by itself.
+#[test]
+fn a_host_whose_copy_has_given_way_says_where_to_accept_the_loss() {
+    let only_a = sync_set(&[], 1, life(0, 8), &[life(0, 8)]);
+    for (of_b, way_out) in
+        [(CopyState::Usable, "--accept-loss` on b"), (CopyState::Absent, "`palisade replica setup shop`")]
+    {
+        let mut shop = Shop::new(only_a.clone());
+        shop.report(CopyReport::Found { state: CopyState::Partial, sync_set: only_a.clone() });
+        shop.live(15_000, Some(&notice(only_a.clone(), of_b, false)));
+        let waits = shop.copies().waits.unwrap();
+        assert!(waits.ends_with(way_out), "{waits}");
+    }
+}

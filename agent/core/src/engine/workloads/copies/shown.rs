@@ -122,6 +122,12 @@ impl Engine {
                     others.iter().map(|who| who.host).filter(|host| *host != self.me.host).collect();
                 let is_database =
                     workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)));
+                let fallback = self.fallback_copy(workload).map(|host| self.name(host));
+                if let Some(there) = fallback.filter(|_| others.is_empty()) {
+                    return Some(format!(
+                        "the replica of {name} on {here} is not usable, and the replica on {there} may lack the last writes. To give up these writes, run `palisade workload start {name} --accept-loss` on {there}"
+                    ));
+                }
                 match others.is_empty() {
                     true if is_database => format!(
                         "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica setup {name}`"
@@ -153,6 +159,15 @@ impl Engine {
             ),
             Lack::WrittenApart => self.apart_in_words(workload),
         })
+    }
+
+    /// A member with a usable copy, if this host's copy is partial, as after a restore from a snapshot.
+    fn fallback_copy(&self, workload: &Workload) -> Option<HostId> {
+        self.workloads.copies.get(&workload.id).filter(|copy| copy.state == CopyState::Partial)?;
+        let usable = self.other_copies(workload.id).find(|(who, notice)| {
+            workload.hosts.contains(&who.host) && notice.is_some_and(|one| one.state == CopyState::Usable)
+        });
+        usable.map(|(who, _)| who.host)
     }
 
     /// Both hosts have writes that the other one lacks.
