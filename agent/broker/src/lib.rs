@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 /// The longest wait, for a broker that has been away for half a minute.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// TCP connect, CONNACK and each flush must be done within this.
+/// For the connect to each address, for the login, and for each flush. The lookup of a name has its own limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection that lasts so long was not thrown out by another client of its name.
 const STANDS: Duration = Duration::from_secs(2);

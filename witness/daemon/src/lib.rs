@@ -38,8 +38,6 @@ const HELP: &str = "The witness breaks ties for Palisade clusters. It communicat
   --version       print the version";
 /// How often the clock is compared and the service watchdog fed, if systemd does not want it more often.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// A resolver thread is the only other one, and needs less.
-const THREAD_STACK_BYTES: usize = 256 * 1024;
 /// Exit status for a wrong command line or configuration.
 const EXIT_USAGE: u8 = 2;
 
@@ -141,11 +139,7 @@ fn serve(path: &Path) -> Result<(), Failure> {
     for missing in realtime::apply() {
         tracing::warn!("{missing}");
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(1)
-        .thread_stack_size(THREAD_STACK_BYTES)
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (mut terminate, mut interrupt, mut hangup) = (
             signal(SignalKind::terminate())?,

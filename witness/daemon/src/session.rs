@@ -26,7 +26,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 const GOOD_CONNECTION: Duration = Duration::from_secs(10);
 /// A silent broker is noticed after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// TCP connect and CONNACK, and each flush, must be done within this.
+/// For the connect to each address, for the login, and for each flush. The lookup of a name has its own limit.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Larger than any ask. A larger message is dropped.
 const PACKET_MAX: usize = 16 * 1024;

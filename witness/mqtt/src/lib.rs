@@ -4,6 +4,8 @@
 //! The format of the packets and the state of the session are rumqttc's. Its own connection ends at each message that is larger than a
 //! limit, and a broker sends a retained one again after every connect: one such message would keep a client from its broker for ever.
 
+mod names;
+mod race;
 #[cfg(feature = "tls")]
 mod tls;
 mod wire;
@@ -42,7 +44,7 @@ pub struct Connection {
     options: MqttOptions,
     #[cfg(feature = "tls")]
     tls: Option<tls::Config>,
-    /// For the connect, and for each flush.
+    /// For the connect to each address, for the login with its TLS handshake, and for each flush.
     limit: Duration,
     requests: Receiver<Request>,
     state: MqttState,
@@ -81,8 +83,7 @@ impl Connection {
     /// Why the connection ended. It cannot be used again.
     pub async fn poll(&mut self) -> Result<Event, ConnectionError> {
         if self.wire.is_none() {
-            let connected = timeout(self.limit, self.connect()).await;
-            let ack = connected.unwrap_or(Err(ConnectionError::NetworkTimeout))?;
+            let ack = self.connect().await?;
             self.ping_at = Instant::now() + self.options.keep_alive();
             return Ok(Event::Incoming(Packet::ConnAck(ack)));
         }
@@ -137,7 +138,19 @@ impl Connection {
     async fn connect(&mut self) -> Result<ConnAck, ConnectionError> {
         let (host, port) = self.options.broker_address();
         let host = host.trim_matches(['[', ']']);
-        let tcp = TcpStream::connect((host, port)).await?;
+        let name = names::NAMES.entry(host)?;
+        let mut addresses = name.addresses(names::resolve).await?;
+        addresses.iter_mut().for_each(|address| address.set_port(port));
+        let (address, tcp) = race::first_to_accept(&addresses, self.limit, TcpStream::connect).await?;
+        let ack = timeout(self.limit, self.log_in(host, tcp)).await;
+        let ack = ack.unwrap_or(Err(ConnectionError::NetworkTimeout));
+        name.rank(address, ack.is_ok());
+        ack
+    }
+
+    /// The broker's certificate must be valid for `host`, whichever address has accepted the connection.
+    #[cfg_attr(not(feature = "tls"), allow(unused_variables, reason = "only TLS needs the name"))]
+    async fn log_in(&mut self, host: &str, tcp: TcpStream) -> Result<ConnAck, ConnectionError> {
         tcp.set_nodelay(true)?;
         #[cfg(feature = "tls")]
         let stream = tls::protected(self.tls.clone(), host, tcp).await?;
@@ -218,6 +231,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::names::tests::{finish_lookup, loopback, slow_resolver};
 
     /// Sends all of this at once, after it has accepted the login.
     async fn fake_broker(listener: TcpListener, messages: &[(String, usize)]) {
@@ -257,5 +271,31 @@ mod tests {
         let (heard, ()) = tokio::join!(hear, fake_broker(listener, &messages));
         let sent: Vec<_> = messages.into_iter().map(|(topic, payload)| (topic, payload == 10)).collect();
         assert_eq!(heard, sent);
+    }
+
+    #[tokio::test]
+    async fn an_address_that_accepts_but_fails_the_login_gives_way_while_the_name_server_is_dead() {
+        let broken = TcpListener::bind("127.0.0.2:0").await.unwrap();
+        let port = broken.local_addr().unwrap().port();
+        let name = names::NAMES.entry("broker.test").unwrap();
+        finish_lookup(&name, Ok(loopback(&[2, 3]))).await;
+        // While this lookup hangs, the resolver of the system is not asked.
+        let (_answer, resolver) = slow_resolver();
+        name.addresses(resolver).await.unwrap();
+        let connect = || async move {
+            let options = MqttOptions::new("test", "broker.test", port);
+            let (_client, mut connection) = Connection::new(options, Duration::from_secs(10), 1);
+            connection.poll().await.is_ok()
+        };
+        let (is_connected, ()) = tokio::join!(connect(), async { drop(broken.accept().await) });
+        assert!(!is_connected);
+        let sound = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
+        tokio::select! {
+            is_connected = connect() => assert!(is_connected),
+            () = async {
+                fake_broker(sound, &[]).await;
+                std::future::pending::<()>().await;
+            } => {}
+        }
     }
 }
