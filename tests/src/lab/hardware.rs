@@ -325,6 +325,13 @@ impl Hardware {
         }
     }
 
+    /// With the timing that `palisade init` writes.
+    #[must_use]
+    pub fn with_fence_delay(mut self) -> Self {
+        self.timing.insert("fence_delay".into(), "10s".into());
+        self
+    }
+
     fn checked(self) -> Result<Self> {
         if self.hosts.is_empty() || self.hosts.len() > HOSTS_LIMIT {
             return Err(Trouble::new(format!("{} hosts; a lab has 1 to {HOSTS_LIMIT}", self.hosts.len())));

@@ -46,6 +46,8 @@ pub struct Network {
     id: String,
     ends: BTreeMap<String, End>,
     faults: Vec<Fault>,
+    /// The ends whose cables are pulled.
+    unplugged: Vec<String>,
     /// Between the sites, if there are any.
     link: Option<Link>,
 }
@@ -56,7 +58,13 @@ impl Network {
     /// # Errors
     /// `ip` or `nft` failed (not root, or a part is not installed).
     pub fn build(id: &str, hardware: &Hardware) -> Result<Self> {
-        let mut network = Self { id: id.into(), ends: BTreeMap::new(), faults: Vec::new(), link: None };
+        let mut network = Self {
+            id: id.into(),
+            ends: BTreeMap::new(),
+            faults: Vec::new(),
+            unplugged: Vec::new(),
+            link: None,
+        };
         let switch = network.netns("switch");
         let mut batch = format!("netns add {switch}\n");
         for part in ["bmc", "broker", "witness"] {
@@ -198,12 +206,22 @@ impl Network {
         self.apply()
     }
 
+    /// Pulls the cables of these hosts at one instant. [`CLIENT`] still sees which addresses they have.
+    ///
+    /// # Errors
+    /// No such end; nft failed.
+    pub fn unplug(&mut self, hosts: &[String]) -> Result<()> {
+        self.unplugged.extend_from_slice(hosts);
+        self.apply()
+    }
+
     /// Mends the wires of one end, or all of them.
     ///
     /// # Errors
     /// nft failed.
     pub fn heal(&mut self, end: Option<&str>) -> Result<()> {
         self.faults.retain(|fault| end.is_some_and(|end| fault.from != end && fault.to != end));
+        self.unplugged.retain(|host| end.is_some_and(|end| host != end));
         self.apply()
     }
 
@@ -241,6 +259,12 @@ impl Network {
                     }
                     rules.push_str(" drop\n");
                 }
+            }
+        }
+        for host in &self.unplugged {
+            for port in &self.end(host)?.ports {
+                let _ = writeln!(rules, "  iifname \"{port}\" oifname != \"{CLIENT}-1\" drop");
+                let _ = writeln!(rules, "  oifname \"{port}\" iifname != \"{CLIENT}-1\" drop");
             }
         }
         rules.push_str(" }\n}\n");

@@ -28,6 +28,7 @@ pub fn perform(lab: &mut Lab, scenario: &Path, action: &Action) -> Result<()> {
         Action::Flush(host) => lab.network.flush(host),
         Action::CutOneWay(one, other) => lab.network.cut(one, other),
         Action::Lose(percent, one, other) => lab.network.lose(one, other, *percent),
+        Action::Unplug(hosts) => lab.network.unplug(hosts),
         Action::Heal(end) => lab.network.heal(end.as_deref()),
         Action::Bmc(host, knob) => turn(lab, host, knob),
         Action::Agent(host, act) => agent(lab, host, *act),
@@ -106,6 +107,7 @@ fn agent(lab: &Lab, host: &str, act: AgentAct) -> Result<()> {
         AgentAct::Restart => lab.signal(host, "USR2"),
         AgentAct::Reload => lab.signal(host, "HUP"),
         AgentAct::Crash => lab.signal(host, "KILL"),
+        AgentAct::Hang => lab.signal(host, "STOP"),
         AgentAct::Upgrade => {
             install(lab.palisade(), &lab.machine(host)?.dir)?;
             lab.signal(host, "USR2")

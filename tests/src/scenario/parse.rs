@@ -75,6 +75,7 @@ fn action(words: &[&str]) -> Result<Action> {
         ["cut", one, "from", others @ ..] if !others.is_empty() => Action::Cut(name(one), names(others)),
         ["cut", one, "to", other] => Action::CutOneWay(name(one), name(other)),
         ["lose", share, "from", one, "to", other] => Action::Lose(percent(share)?, name(one), name(other)),
+        ["unplug", hosts @ ..] if !hosts.is_empty() => Action::Unplug(names(hosts)),
         ["heal"] => Action::Heal(None),
         ["heal", end] => Action::Heal(Some(name(end))),
         ["bmc", host, knob @ ..] => Action::Bmc(name(host), bmc_knob(knob)?),
@@ -128,11 +129,12 @@ fn agent_act(word: &str) -> Result<AgentAct> {
     Ok(match word {
         "restart" => AgentAct::Restart,
         "crash" => AgentAct::Crash,
+        "hang" => AgentAct::Hang,
         "upgrade" => AgentAct::Upgrade,
         "stop" => AgentAct::Stop,
         "start" => AgentAct::Start,
         "reload" => AgentAct::Reload,
-        _ => return Err(Trouble::new("agent: restart, crash, upgrade, stop, start or reload")),
+        _ => return Err(Trouble::new("agent: restart, crash, hang, upgrade, stop, start or reload")),
     })
 }
 

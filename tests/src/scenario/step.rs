@@ -54,6 +54,8 @@ pub enum Action {
     CutOneWay(String, String),
     /// Loses this share of what one end sends to another.
     Lose(u32, String, String),
+    /// Pulls the cables of these hosts at one instant.
+    Unplug(Vec<String>),
     /// Mends all wires, or one end's.
     Heal(Option<String>),
     /// A BMC's knob.
@@ -142,6 +144,8 @@ pub enum AgentAct {
     Restart,
     /// SIGKILL; the supervisor starts it again.
     Crash,
+    /// SIGSTOP. The rest of the host, with its watchdog, runs on.
+    Hang,
     /// Another binary is laid in place, then a planned restart.
     Upgrade,
     /// `systemctl stop`.
