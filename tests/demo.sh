@@ -1,5 +1,5 @@
 #!/bin/sh
-# The demonstration: installs what is missing, builds, and lets a host hang in front of you.
+# The demonstration: installs what is missing, builds, pulls a cable, and lets a host hang in front of you.
 #   sh tests/demo.sh [--records]    with --records, it also lists each step of the failover
 set -eu
 cd "$(dirname "$0")/.."

@@ -30,7 +30,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// The demonstration: a host dies, is fenced, and its workload comes back.
+    /// The demonstration: a pulled cable harms nothing. Then a host hangs, is fenced, and its workload comes back.
     Demo {
         /// Also lists each step of the failover.
         #[arg(long)]
@@ -51,7 +51,7 @@ enum Command {
         /// Only a service that hangs, beside Pacemaker.
         #[arg(long)]
         hangs: bool,
-        /// Only a stopped unit, a disk that hangs, a pulled cord, a lost site and a slow BMC, or some of these.
+        /// Only a stopped unit, a disk that hangs, a pulled cord, a lost site, a slow BMC, a loss of power and a pulled cable, or some of these.
         #[arg(long, num_args = 0..)]
         failures: Option<Vec<failures::Failure>>,
         /// Only what an agent uses: among eight hosts, and with ten workloads of five parts.

@@ -69,7 +69,7 @@ const OTHERS: [Other; 2] = [
 pub fn run(times: usize) -> Result<bool> {
     println!("\nsilent death -> first answer to a client that knows only the service's address, ms");
     let died = bench::rows(&DEATHS, times, |hardware, phase| {
-        let lab = ready(&with_parts(hardware))?;
+        let lab = ready(&with_parts(hardware).with_fence_delay())?;
         client::ask(&lab, SERVICE, LIMIT)?;
         wait::pause(phase);
         death(&lab, "a")
@@ -118,7 +118,7 @@ pub(super) fn with_parts(hardware: &Hardware) -> Hardware {
     hardware
 }
 
-fn death(lab: &Lab, host: &str) -> Result<u64> {
+pub(super) fn death(lab: &Lab, host: &str) -> Result<u64> {
     let killed_ms = clock_ms();
     lab.machine(host)?.switch_off()?;
     Ok(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(killed_ms))

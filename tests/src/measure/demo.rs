@@ -1,10 +1,11 @@
-//! The demonstration: three hosts with a BMC each. One host hangs with its power on, is fenced, and comes back.
+//! The demonstration: three hosts with a BMC each. A pulled cable harms nothing. Then a host hangs with its power on, is fenced, and comes back.
 
 use super::{READY_LIMIT, RECOVERY_LIMIT, ready, wait};
 use crate::lab::hardware::Hardware;
 use crate::lab::trouble::Result;
 use crate::lab::{Lab, client, clock_ms, shell};
 use crate::scenario::check::{self, Mark};
+use crate::scenario::play_text;
 use crate::scenario::step::Condition;
 
 /// The host that hangs. It coordinates, and runs the workload.
@@ -14,18 +15,20 @@ const ASKED: &str = "b";
 const WORKLOAD: &str = "db";
 /// How long a host that returns is watched before it is a member again; the default is 10 s.
 const REJOIN_HOLD: &str = "4s";
+/// For so many seconds the cable is out.
+const PULL_S: u64 = 5;
 
 /// Plays it and tells it. With `records`, it prints the whole answer of `palisade why`.
 ///
 /// # Errors
 /// Something did not happen as it should.
 pub fn run(records: bool) -> Result<()> {
-    let mut hardware = Hardware::plain(3, false, "default");
+    let mut hardware = Hardware::plain(3, false, "default").with_fence_delay();
     hardware.timing.insert("rejoin_hold".into(), REJOIN_HOLD.into());
     println!(
         "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC."
     );
-    let lab = ready(&hardware)?;
+    let mut lab = ready(&hardware)?;
     client::ask(&lab, WORKLOAD, READY_LIMIT)?;
     println!("\nThese lines of /etc/palisade/cluster.toml describe host {VICTIM}, its BMC and a workload:\n");
     indent(&excerpt(&shell::read(&lab.configuration_of(ASKED)?.join("cluster.toml"))?));
@@ -34,8 +37,10 @@ pub fn run(records: bool) -> Result<()> {
         "\nThe hosts share this machine's kernel, so an alarm about the clock, the load or the memory concerns this machine."
     );
 
+    pull_cable(&mut lab)?;
+
     println!(
-        "\nNow {VICTIM} hangs. Its power is on, so it could go on at any moment and write to shared storage."
+        "\nNow {VICTIM} hangs. Its power is on, so it could go on at any moment and write to shared storage. It gets 10 s to return."
     );
     let mark = Mark::now(&lab)?;
     let hung_ms = clock_ms();
@@ -63,6 +68,23 @@ pub fn run(records: bool) -> Result<()> {
     }
     println!("    agent/manual/guide/03-first-cluster.md    set up a cluster on your own hosts");
     println!("    sh tests/all.sh                     run the tests");
+    Ok(())
+}
+
+fn pull_cable(lab: &mut Lab) -> Result<()> {
+    println!("\nThe network cable of {VICTIM} is pulled for {PULL_S} s.");
+    let hosts = lab.hardware.hosts.join(" ");
+    let steps = format!(
+        "unplug {VICTIM}
+        pass {PULL_S}s
+        heal
+        wait view {hosts} on {ASKED} within 5s
+        wait quorate {hosts} within 5s
+        expect {hosts} not fenced
+        expect {WORKLOAD} untouched"
+    );
+    play_text(lab, &steps)?;
+    println!("{VICTIM} is back. No host was powered off, and {WORKLOAD} still runs in the same process.");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! How soon a service answers again after other failures than a death with a quick BMC.
+//! How soon a service answers again after a failure, and for how long a cable may be out before the cluster harms the service.
 
 use std::time::Duration;
 
@@ -8,11 +8,20 @@ use super::{bench, prove_watchdog, ready};
 use crate::lab::hardware::{Hardware, Systemd};
 use crate::lab::trouble::{Context, Result};
 use crate::lab::{Lab, client, clock_ms, wait};
+use crate::scenario::check::{Mark, check};
 use crate::scenario::play_text;
+use crate::scenario::step::Condition;
+use crate::suite::run::print_figure;
 
 /// Not a part of any heartbeat interval.
 const PHASE: Duration = Duration::from_millis(37);
 const SLOW_BMC: &str = "bmc a switches after 7s";
+/// For so many seconds a cable is pulled, one after the other in the same cluster.
+const PULLS_S: [u64; 3] = [5, 8, 9];
+/// Within this time after the pull of a cable, both Palisade and Pacemaker have fenced the host or spared it.
+const PULL_DECIDED: Duration = Duration::from_secs(20);
+/// Each cluster takes a minute.
+const PULLED_CLUSTERS_MAX: usize = 3;
 
 /// The failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -27,6 +36,10 @@ pub enum Failure {
     Site,
     /// A host hangs, and its BMC needs 7 s. Beside Pacemaker.
     SlowBmc,
+    /// A host loses its power, and its BMC answers. Beside Pacemaker.
+    Power,
+    /// The cable of a host is out for some seconds. Beside Pacemaker.
+    Cable,
 }
 
 /// Measures each of these failures `times` times, or each one that exists. Whether all medians are within their budgets.
@@ -45,6 +58,8 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
         all.map(|all| bench::row(name, all, budget_ms))
     };
     let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
+    let at_once = clients::with_parts(&Hardware::plain(3, false, "default"));
+    let as_init = at_once.clone().with_fence_delay();
     Ok(match failure {
         Failure::Unit => bench::row("unit stopped", stopped_unit(times)?, Some(500)),
         Failure::Disk => {
@@ -75,18 +90,68 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
         }
         Failure::SlowBmc => {
             let steps = format!("{SLOW_BMC}\nfreeze a");
-            row("BMC of 7 s", Some(9000), &|phase| {
-                after(&mut ready(&clients::with_parts(&Hardware::plain(3, false, "default")))?, phase, &steps)
-            })? & row("BMC of 7 s, Pacemaker", None, &|phase| {
-                let mut lab = clients::pacemaker_cluster(&[])?;
-                lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
-                while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
-                    wait::pause(PHASE);
-                }
-                after(&mut lab, phase, &steps)
-            })?
+            // Ten seconds of `fence_delay`, the time of the BMC, and 2 s.
+            row("BMC of 7 s", Some(19_000), &|phase| after(&mut ready(&as_init)?, phase, &steps))?
+                & row("BMC of 7 s, no fence_delay", Some(9000), &|phase| {
+                    after(&mut ready(&at_once)?, phase, &steps)
+                })?
+                & row("BMC of 7 s, Pacemaker", None, &|phase| after(&mut ready_pacemaker()?, phase, &steps))?
+        }
+        Failure::Power => {
+            let once = |lab: Lab, phase: Duration| -> Result<u64> {
+                client::ask(&lab, SERVICE, LIMIT)?;
+                wait::pause(phase);
+                clients::death(&lab, "a")
+            };
+            row("power lost", Some(1400), &|phase| once(ready(&as_init)?, phase))?
+                & row("power lost, Pacemaker", None, &|phase| once(ready_pacemaker()?, phase))?
+        }
+        Failure::Cable => {
+            let ours = borne_by_all_s("cable pull borne", times, || ready(&as_init))?;
+            let theirs = borne_by_all_s("cable pull borne, Pacemaker", times, ready_pacemaker)?;
+            PULLS_S.last() == Some(&ours) && ours > theirs
         }
     })
+}
+
+/// Three hosts with Pacemaker's defaults, of which `a` serves.
+fn ready_pacemaker() -> Result<Lab> {
+    let lab = clients::pacemaker_cluster(&[])?;
+    lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
+    while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+        wait::pause(PHASE);
+    }
+    Ok(lab)
+}
+
+/// Prints and returns the longest pull that each of several clusters bears.
+fn borne_by_all_s(name: &str, times: usize, start: impl Fn() -> Result<Lab>) -> Result<u64> {
+    let mut all = Vec::new();
+    for _ in 0..times.min(PULLED_CLUSTERS_MAX) {
+        all.push(borne_s(&mut start()?)?);
+    }
+    let shortest = all.iter().copied().min().unwrap_or(0);
+    println!("{name:<28} {shortest:>6} s, of pulls of {PULLS_S:?} s. Each cluster: {all:?}");
+    print_figure(name, format_args!("{shortest} s"));
+    Ok(shortest)
+}
+
+/// The longest pull after which no host was fenced, and the service runs in the same process. 0 if the shortest one does harm.
+fn borne_s(lab: &mut Lab) -> Result<u64> {
+    client::ask(lab, SERVICE, LIMIT)?;
+    let mark = Mark::now(lab)?;
+    let unharmed = [Condition::NotFenced(lab.hardware.hosts.clone()), Condition::Untouched(SERVICE.into())];
+    let mut borne = 0;
+    for pull_s in PULLS_S {
+        play_text(lab, &format!("unplug a\npass {pull_s}s\nheal"))?;
+        wait::pause(PULL_DECIDED.saturating_sub(Duration::from_secs(pull_s)));
+        if let Err(harm) = unharmed.iter().try_for_each(|condition| check(lab, &mark, condition)) {
+            println!("    after a pull of {pull_s} s: {harm}");
+            break;
+        }
+        borne = pull_s;
+    }
+    Ok(borne)
 }
 
 fn pulled_cord(hardware: &Hardware, hosts: &[&str], phase: Duration) -> Result<u64> {

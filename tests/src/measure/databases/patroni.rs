@@ -43,7 +43,7 @@ pub fn run(times: usize) -> Result<()> {
     installed.success().then_some(()).during("the installation of Patroni")?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
     for system in [System::Palisade, System::Patroni] {
-        let lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?)?;
+        let lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
         system.measure(&lab, times).map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
     }
     Ok(())
