@@ -629,10 +629,10 @@ components:
           enum: [fence, unfence, drain, undrain, maintenance-on, maintenance-off, disarm, arm, workload-stop, workload-start, acknowledge,
             site-away, site-back, drill-host, drill-link, drill-workload, drill-site, drill-site-cut, drill-stop,
             plan-run, plan-next, plan-again, plan-undo, plan-stop, notify-mute, notify-unmute,
-            workload-move, workload-move-or-restart, backup-run, backup-prove, confirm]
+            workload-move, workload-move-or-restart, backup-run, backup-prove, workload-unmanage, workload-manage, confirm]
         about: { type: string, maxLength: 64, description: "The host, site, workload, backup or plan, if the command is about one" }
         to: { type: string, maxLength: 64, description: "The host to which a workload moves, or which makes a backup. By default, the cluster chooses" }
-        length_ms: { type: integer, minimum: 0, description: "Only for `maintenance-on`, `disarm` and `notify-mute`" }
+        length_ms: { type: integer, minimum: 0, description: "Only for `maintenance-on`, `workload-unmanage`, `disarm` and `notify-mute`" }
         at:
           type: string
           maxLength: 200

@@ -93,8 +93,10 @@ fn poll(effect: &Effect<'_>, late: bool) -> Option<Status> {
     let socket = Path::new(SOCKET);
     let status = effect.read_status(socket).ok()?;
     // The coordinator raises the alarm about a workload that no host can run.
-    let has_own_host = matches!(effect, Effect::MayRunAt { .. } | Effect::Answers(_))
-        || effect.host_with_guests(&status).is_some();
+    let has_own_host = matches!(
+        effect,
+        Effect::MayRunAt { .. } | Effect::Answers(_) | Effect::Unmanaged(_) | Effect::Managed(_)
+    ) || effect.host_with_guests(&status).is_some();
     let coordinator =
         status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);
     coordinator.and_then(|name| socket::status_at(socket, name).ok()).or(Some(status))

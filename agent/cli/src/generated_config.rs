@@ -5,6 +5,10 @@ use palisade_os::config_file::is_example;
 /// The first words of a file of `palisade init`. The digest of the rest follows, which shows whether the file was changed since.
 const MARK: &str = "# Written by `palisade init`. Checksum of the lines below: ";
 
+/// The table of each new file. The other settings that bear a disturbance follow from this one, so none of them is written.
+pub(crate) const TIMING: &str = "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\
+    [timing]\nfence_delay = \"10s\"\n";
+
 /// The text of a new file, with its digest in the first line.
 pub(crate) fn marked(text: &str) -> String {
     format!("{MARK}{}\n{text}", digest(text))

@@ -23,8 +23,8 @@ const GUESSES: [(&str, &str); 18] = [
     ("standby,evacuate,host standby", "to move all workloads off a host, run `palisade host drain HOST`"),
     ("unstandby,host unstandby", "to let a host run workloads again, run `palisade host undrain HOST`"),
     (
-        "pause,resume,freeze,unmanage",
-        "no mode leaves a running workload unmanaged. See `palisade workload restart`, `palisade maintenance` for work on a host, and `palisade disarm` and `palisade arm` for fencing",
+        "pause,resume,freeze,unmanage,manage",
+        "see `palisade workload unmanage` and `palisade workload manage` for work on a workload, `palisade maintenance` for work on a host, and `palisade disarm` and `palisade arm` for work on the network",
     ),
     (
         "config,configure,edit,apply,workload add,workload remove",

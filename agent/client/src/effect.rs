@@ -13,9 +13,13 @@ use crate::routes::{self, AgentError};
 use crate::status::{
     CheckState, DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus,
 };
+use crate::words::all_of;
 
 /// For so long, an order is followed. It is longer than a stop and a start by systemd's own limits, of 90 s each.
 pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The advice while a host has not acknowledged that fencing is disarmed.
+pub const NOT_SAFE: &str = "Do not work on the network yet";
 
 /// What an order is to bring about.
 #[derive(Debug)]
@@ -68,6 +72,10 @@ pub enum Effect<'a> {
     },
     /// Automatic fencing is armed, or is not.
     Armed(bool),
+    /// The host of this workload leaves it alone.
+    Unmanaged(&'a str),
+    /// The host of this workload looks after it again.
+    Managed(&'a str),
     /// The hosts of this site may run workloads again.
     SiteOpen(&'a str),
     /// This site runs no workload that the other site could run, and those that have left it run.
@@ -125,6 +133,8 @@ impl<'a> Effect<'a> {
             (Verb::Unfence, Self::Member(name)),
             (Verb::Arm, Self::Armed(true)),
             (Verb::Disarm, Self::Armed(false)),
+            (Verb::Unmanage, Self::Unmanaged(name)),
+            (Verb::Manage, Self::Managed(name)),
             (Verb::SiteAway, Self::Away(name)),
             (Verb::SiteBack, Self::SiteOpen(name)),
         ];
@@ -147,7 +157,7 @@ impl<'a> Effect<'a> {
             return routes::status().at(from).send(socket);
         }
         let own = routes::status().send(socket)?;
-        if let Self::Answers(name) = self
+        if let Self::Answers(name) | Self::Unmanaged(name) | Self::Managed(name) = self
             && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::runs_on)
             && host != own.host
         {
@@ -176,6 +186,8 @@ impl<'a> Effect<'a> {
             | Self::Fenced { .. }
             | Self::Confirmed { .. }
             | Self::Armed(_)
+            | Self::Unmanaged(_)
+            | Self::Managed(_)
             | Self::SiteOpen(_)
             | Self::Away(_)
             | Self::MayRunAt { .. } => return None,
@@ -284,17 +296,21 @@ impl<'a> Effect<'a> {
             }
             Self::Fenced { host, life } => fenced(status, host, life.as_ref()),
             Self::Confirmed { host, life } => off(status, host, life.as_ref()),
-            Self::Armed(wanted) => {
-                let words = format!(
-                    "automatic fencing is {}",
-                    if status.disarmed_ms.is_none() { "armed" } else { "disarmed" }
-                );
-                if status.disarmed_ms.is_none() == *wanted {
-                    Progress::Done(words)
-                } else {
-                    Progress::Pending(words)
-                }
+            Self::Armed(true) if status.disarmed_ms.is_none() => {
+                Progress::Done("automatic fencing is armed".to_owned())
             }
+            Self::Armed(true) => Progress::Pending("automatic fencing is disarmed".to_owned()),
+            Self::Armed(false) => disarmed(status),
+            Self::Unmanaged(name) => match is_unmanaged(status, name) {
+                true => Progress::Done(format!(
+                    "workload {name} is unmanaged: you may work on it. Afterwards, run `palisade workload manage {name}`"
+                )),
+                false => Progress::Pending(format!("workload {name} is still managed")),
+            },
+            Self::Managed(name) => match is_unmanaged(status, name) {
+                true => Progress::Pending(format!("workload {name} is still unmanaged")),
+                false => Progress::Done(format!("workload {name} is managed again")),
+            },
             Self::SiteOpen(site) => match status.hosts_at(site).find(|host| host.drained) {
                 Some(host) => Progress::Pending(format!("{} is still drained", host.name)),
                 None => Progress::Done(format!("site {site} may run workloads again")),
@@ -316,6 +332,30 @@ impl<'a> Effect<'a> {
             }
         }
     }
+}
+
+/// How far the order to disarm is. It does not wait for a host that is unreachable, and names that host.
+#[must_use]
+pub fn disarmed(status: &Status) -> Progress {
+    if status.disarmed_ms.is_none() {
+        return Progress::Pending("automatic fencing is armed".to_owned());
+    }
+    let awaited = &status.disarm_awaits;
+    let (hosts, (is, has)) =
+        (all_of(awaited), if awaited.len() == 1 { ("is", "has") } else { ("are", "have") });
+    match () {
+        () if awaited.is_empty() => Progress::Done("automatic fencing is disarmed".to_owned()),
+        () if awaited.iter().any(|host| status.view.contains(host)) => {
+            Progress::Pending(format!("{hosts} {has} not acknowledged it. {NOT_SAFE}"))
+        }
+        () => Progress::Done(format!(
+            "automatic fencing is disarmed, but {hosts} {is} unreachable, and {has} not acknowledged it. {NOT_SAFE}"
+        )),
+    }
+}
+
+fn is_unmanaged(status: &Status, name: &str) -> bool {
+    status.workload_named(name).is_some_and(|workload| workload.unmanaged_ms.is_some())
 }
 
 fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progress {
@@ -386,11 +426,16 @@ fn drained(status: &Status, name: &str) -> Progress {
         ));
     }
     let there = status.workloads.iter().filter(|workload| workload.on.iter().any(|on| on == name));
+    let (unmanaged, there): (Vec<_>, Vec<_>) = there.partition(|workload| workload.unmanaged_ms.is_some());
     // A host that takes a guest over live is busy with it, too, and is not among those that could.
-    let (stays, leaves): (Vec<_>, Vec<_>) = there.partition(|workload| {
+    let (stays, leaves): (Vec<_>, Vec<_>) = there.into_iter().partition(|workload| {
         workload.on.len() == 1 && workload.can_run_on.as_ref().is_some_and(Vec::is_empty)
     });
     match (leaves.as_slice(), stays.as_slice()) {
+        ([], _) if !unmanaged.is_empty() => Progress::Done(format!(
+            "{name} is drained, but these workloads stay there, because they are unmanaged: {}",
+            names(&unmanaged)
+        )),
         ([], []) => Progress::Done(format!("{name} runs no workloads")),
         ([], stays) => {
             Progress::Done(format!("{name} runs only workloads that no other host can run: {}", names(stays)))
@@ -412,9 +457,9 @@ fn away(status: &Status, site: &str) -> Progress {
         status.workloads.iter().filter(is_concerned).filter(|one| one.is_wanted() && !has_arrived(one));
     let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
         let is_taken = one.on.iter().any(|host| is_elsewhere(host));
-        is_taken
-            || can_run(one, is_elsewhere)
-            || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere))
+        let may_follow =
+            can_run(one, is_elsewhere) || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere));
+        is_taken || (may_follow && one.unmanaged_ms.is_none())
     });
     match (moving.as_slice(), stuck.as_slice()) {
         ([], []) => Progress::Done(format!("site {site} runs no workloads")),

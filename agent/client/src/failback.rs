@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn the_time_begins_anew_after_each_trouble_of_the_home() {
-        let troubles: [fn(&mut Status); 5] = [
+        let troubles: [fn(&mut Status); 6] = [
+            |status| status.workloads[1].unmanaged_ms = Some(0),
             |status| status.hosts[0].drained = true,
             |status| status.hosts[0].health = Some(HostHealth::Failed),
             |status| status.hosts[0].incarnation = Some("another".to_owned()),

@@ -41,6 +41,7 @@ impl Away<'_> {
             state.copies.as_ref().and_then(|copies| copies.of(home)).is_some_and(|copy| !copy.complete);
         Some(match host {
             _ if !status.quorate => format!("{} has no quorum", status.host),
+            _ if state.unmanaged_ms.is_some() => "it is unmanaged".to_owned(),
             None => format!("{home} is not a member"),
             Some(host) if host.drained => format!("{home} is drained"),
             Some(_) if is_able => return None,

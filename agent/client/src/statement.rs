@@ -19,6 +19,8 @@ pub const NAMESPACE: &str = "palisade";
 const FRESH: Duration = Duration::from_secs(600);
 /// Instead of a life that nobody knows.
 pub const NO_LIFE: &str = "-";
+/// Part of the warning before a statement.
+pub const SILENCE_IS_NO_PROOF: &str = "Silence does not show that a host is off: a host that is cut off from the network may keep its workloads running.";
 const TITLE: &str = "palisade statement, version 1";
 const SAYS: &str = "this host is dead and can do no more harm";
 /// PROTOCOL.sshsig: `MAGIC_PREAMBLE`, and the only version.

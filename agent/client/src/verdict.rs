@@ -9,9 +9,9 @@ mod reboot;
 use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::{HostState, Prediction, Status};
+use crate::status::{HostState, Prediction, Status, WorkloadStatus};
 pub use alarms::unhealthy_probe_in_words;
-pub use outages::could_start_on;
+pub use outages::{could_start_on, spared_host, spared_ms};
 pub use reboot::Reboot;
 
 /// How a cluster is, as far as one host sees it. The worst comes last.
@@ -191,6 +191,17 @@ pub fn ailing(status: &Status) -> impl Iterator<Item = &str> {
         .filter(|host| host.state == HostState::Member && host.maintenance_ms.is_none())
         .filter(|host| host.needs_attention || alarms::is_ill(host))
         .map(|host| host.name.as_str())
+}
+
+/// Why a command leaves this workload alone, if it is unmanaged.
+#[must_use]
+pub fn unmanaged(workload: &WorkloadStatus) -> Option<String> {
+    let name = &workload.name;
+    workload.unmanaged_ms.map(|_| {
+        format!(
+            "workload {name} is unmanaged. When the work on it is done, run `palisade workload manage {name}`"
+        )
+    })
 }
 
 /// What a pulled cord leads to, if a member has no hardware watchdog. It is a property of the cluster, and no alarm.

@@ -11,7 +11,7 @@ use crate::view::{Backup, Part, View};
 /// A host that was heard more recently may only be joining.
 pub(crate) const SILENT_MS: u64 = 1000;
 /// The commands that have an order of the same effect, with the words of its button.
-const COMMANDS: [(&str, Verb, &str); 18] = [
+const COMMANDS: [(&str, Verb, &str); 19] = [
     ("fence", Verb::Fence, "Fence {}"),
     ("unfence", Verb::Unfence, "Unfence {}"),
     ("host drain", Verb::Drain, "Drain {}"),
@@ -22,6 +22,7 @@ const COMMANDS: [(&str, Verb, &str); 18] = [
     ("workload start", Verb::Start, "Start {}"),
     ("workload stop", Verb::Stop, "Stop {}"),
     ("workload move", Verb::Move, "Move {}"),
+    ("workload manage", Verb::Manage, "Manage {} again"),
     ("site away", Verb::SiteAway, "Move away from site {}"),
     ("site back", Verb::SiteBack, "Let site {} run workloads"),
     ("notify ack", Verb::Acknowledge, "Acknowledge"),
@@ -123,12 +124,16 @@ fn of_command(command: &str) -> Option<Action> {
 
 pub(crate) fn of_workload(workload: &WorkloadStatus) -> Vec<Action> {
     let (name, runs) = (&workload.name, workload.runs_on().is_some());
+    if workload.unmanaged_ms.is_some() {
+        return vec![Action::new(Verb::Manage, name, "Manage again")];
+    }
     let others = workload.can_run_on.iter().flatten().filter(|_| runs);
     let moves =
         others.map(|to| Action { to: to.clone(), ..Action::new(Verb::Move, name, format!("Move to {to}")) });
     let offers = [
         (!runs, Verb::Start, "Start"),
         (workload.is_wanted(), Verb::Stop, "Stop"),
+        (runs, Verb::Unmanage, "Unmanage"),
         (runs, Verb::DrillWorkload, "Drill its crash"),
     ];
     moves.chain(offered(name, &offers)).collect()

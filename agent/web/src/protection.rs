@@ -36,6 +36,9 @@ pub(crate) fn of_host(host: &HostStatus) -> Rated {
         HostState::Dead => rated(State::Alarm, "confirmed off"),
         HostState::Away => rated(State::Alarm, "away"),
         HostState::Isolated => rated(State::Down, "isolated"),
+        HostState::Suspect | HostState::Fencing if host.spared_ms.is_some() => {
+            rated(State::Alarm, "unreachable")
+        }
         HostState::Suspect | HostState::Fencing | HostState::Unheard => rated(State::Down, "unreachable"),
         HostState::Other(_) => rated(State::Unknown, host.state_in_words()),
     }
@@ -127,6 +130,7 @@ impl View<'_> {
             Some(_) if !is_down => return None,
             Some(host) => rated(State::Down, if hangs(host) { "does not answer" } else { "paused" }),
             None if !workload.is_wanted() => rated(State::Planned, "stopped"),
+            None if workload.unmanaged_ms.is_some() => rated(State::Planned, "unmanaged"),
             None if is_down => rated(State::Down, "down"),
             // A host without a quorum may be the one that is cut off.
             None => rated(State::Unknown, "unknown"),

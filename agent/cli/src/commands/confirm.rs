@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use palisade_client::statement::{NAMESPACE, NO_LIFE, Statement};
+use palisade_client::statement::{NAMESPACE, NO_LIFE, SILENCE_IS_NO_PROOF, Statement};
 use palisade_client::{OrderBody, SOCKET, Status};
 use palisade_core::config::Verb;
 
@@ -83,7 +83,7 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
     };
     let statements: Vec<String> = hosts.iter().map(statement).collect();
     if !yes && !hosts.is_empty() {
-        print(&format!("\n{}\n", statements.join("\n")));
+        print(&format!("{SILENCE_IS_NO_PROOF}\n\n{}\n", statements.join("\n")));
         typed(what, &name)?;
     }
     for (host, text) in hosts.iter().zip(statements) {

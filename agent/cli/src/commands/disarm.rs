@@ -1,12 +1,26 @@
 //! `palisade disarm`.
 
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use clap::Args;
+use palisade_client::effect::{NOT_SAFE, Progress, disarmed};
+use palisade_client::{SOCKET, Status};
 use palisade_core::config::Verb;
+use palisade_os::wait;
 
-use crate::command::{Ended, NO_REASON};
-use crate::orders;
+use crate::command::{Ended, Failure, NO_REASON, print, span};
+use crate::{orders, socket};
 
-/// Stop all automatic fencing for a while. A host that fails meanwhile is fenced afterwards, and its workloads stay down until then.
+/// A host that can be reached acknowledges within a few heartbeats.
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Stop all automatic fencing for a while. Use this before work on the network.
+///
+/// Once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped. No workload is
+/// restarted or moved for a failed check or probe. A host that fails meanwhile is fenced afterwards, and its workloads stay down until then.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// How long automatic fencing stays stopped, such as 30min. At most 24h. Automatic fencing then resumes.
@@ -21,5 +35,66 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_for(Verb::Disarm, "", &options.length, &options.reason, options.yes)
+    orders::give_for(Verb::Disarm, "", &options.length, &options.reason, options.yes)?;
+    let socket = Path::new(SOCKET);
+    wait::within(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
+        socket::status(socket).is_ok_and(|status| disarmed(&status).is_done())
+    });
+    let is_current = |host: &str| {
+        socket::status_at(socket, host).is_ok_and(|there| there.bears.is_some() || there.hosts.len() == 1)
+    };
+    print(&result(&socket::status(socket)?, is_current)?);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// `is_current` asks whether the agent of a host acknowledges. With an earlier release in the cluster, the status awaits no host.
+fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, Failure> {
+    let Some(left_ms) = status.disarmed_ms else {
+        return Ok(format!("warning: automatic fencing is armed again. {NOT_SAFE}\n"));
+    };
+    match disarmed(status) {
+        Progress::Done(_) if status.disarm_awaits.is_empty() => {}
+        Progress::Done(words) => return Ok(format!("warning: {words}\n")),
+        Progress::Pending(why) | Progress::Stuck(why) | Progress::Failed(why) => {
+            return Err(Failure::failed(format!(
+                "the command was accepted, but {why}. To see the cause, run `palisade status`"
+            )));
+        }
+    }
+    let hosts = status.hosts.iter().filter(|host| !host.is_out());
+    let warnings: String = hosts
+        .map(|host| host.name.as_str())
+        .filter(|host| !is_current(host))
+        .map(|host| {
+            format!(
+                "warning: {host} has an earlier release or does not answer, and may still stop its workloads. {NOT_SAFE}\n"
+            )
+        })
+        .collect();
+    Ok(match warnings.is_empty() {
+        true => {
+            format!("all hosts have acknowledged it. Work on the network is safe for {}\n", span(left_ms))
+        }
+        false => warnings,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::status::{HostState, HostStatus};
+
+    use super::*;
+
+    #[test]
+    fn work_on_the_network_is_safe_only_if_each_host_has_acknowledged() {
+        let b = || "b".to_owned();
+        let hosts = vec![HostStatus { name: b(), state: HostState::Member, ..HostStatus::default() }];
+        let mut status = Status { hosts, disarmed_ms: Some(60_000), ..Status::default() };
+        assert!(result(&status, |_| true).unwrap().contains("is safe for 1 min"));
+        assert!(result(&status, |_| false).unwrap().starts_with("warning: b has an earlier release"));
+        status.disarm_awaits.push(b());
+        assert!(result(&status, |_| true).unwrap().contains("b is unreachable"));
+        status.view.push(b());
+        assert_eq!(result(&status, |_| true).unwrap_err().status, 1);
+    }
 }

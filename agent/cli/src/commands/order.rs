@@ -83,7 +83,7 @@ struct MakeOptions {
     /// The host that carries out the order. This host needs a quorum. For `unfence`, it must be the coordinator that `palisade status` names.
     #[arg(long, value_name = "HOST")]
     to: String,
-    /// How long `maintenance-on` or `disarm` lasts, such as 2h.
+    /// How long `maintenance-on`, `workload-unmanage` or `disarm` lasts, such as 2h.
     #[arg(long = "for", value_name = "TIME")]
     length: Option<String>,
     #[command(flatten)]

@@ -167,6 +167,7 @@ fn render(status: &Status, others: &[Status], predictions: &[Prediction], now: S
     text.push_str(&copy::lines(status));
     text.push_str(&paths(status));
     text.push_str(&witness(status));
+    text.extend(status.bears.as_ref().map(|bears| format!("this cluster bears {}\n", bears.words)));
     text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
@@ -271,7 +272,7 @@ pub(crate) fn workloads(status: &Status) -> String {
         vec![
             workload.id.to_string(),
             workload.name.clone(),
-            workload.desired.to_string(),
+            desired(workload),
             on(status, workload),
             also_on(workload),
             here(workload),
@@ -284,6 +285,15 @@ pub(crate) fn workloads(status: &Status) -> String {
     };
     let failures: String = status.workloads.iter().filter_map(failed).collect();
     format!("{}{failures}\n", table(&rows))
+}
+
+/// What operators want of a workload.
+pub(crate) fn desired(workload: &WorkloadStatus) -> String {
+    match workload.unmanaged_ms {
+        Some(0) => "unmanaged, overdue".to_owned(),
+        Some(left) => format!("unmanaged, {} left", span(left)),
+        None => workload.desired.to_string(),
+    }
 }
 
 /// The state of a workload on this host.
@@ -300,6 +310,9 @@ pub(crate) fn here(workload: &WorkloadStatus) -> String {
 
 /// The other hosts that could run it now.
 pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
+    if workload.unmanaged_ms.is_some() {
+        return list(&[]);
+    }
     could_start_on(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
 }
 
@@ -396,6 +409,7 @@ mod tests {
             "witness": { "configured": true, "proven_ms": null, "granting": false, "awaited_ms": 61000 },
             "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "tested_ms": 9_000, "error": "no answer" }],
             "not_armed": ["watchdog: /dev/watchdog0 is missing"],
+            "bears": { "cable_ms": 10_000, "network_ms": null, "words": "a pulled cable for 10s" },
             "journal": { "ok": false, "error": "no space" },
             "alarms": ["workload vm runs nowhere: no host that may run it can", "d is drained"],
             "alarm_codes": [{ "code": "runs_nowhere", "about": { "workload": "vm" } },
@@ -445,6 +459,7 @@ DEVICE  FENCES  LAST WORKED  ERROR
 bmc-b   b       12.3 s ago   no answer (9.0 s ago)
 
 witness: NO ANSWER for 1 min
+this cluster bears a pulled cable for 10s
 Note: No hardware watchdog is armed on a, c and d. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`
 "
         );

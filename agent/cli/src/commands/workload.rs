@@ -60,6 +60,30 @@ enum Command {
     Restart(restart::Options),
     Move(failover::Options),
     Home(home::Options),
+    /// Leave a running workload alone, such as for an upgrade. It stays on its host, and is neither checked, restarted nor moved.
+    ///
+    /// It does not fail over either, until you run `palisade workload manage`.
+    #[command(after_help = examples!("workload unmanage web --for 2h --reason upgrade"))]
+    Unmanage {
+        #[command(flatten)]
+        on: Order,
+        /// The planned time, such as 90min. Afterwards, the workload stays unmanaged, and an alarm reminds you of it.
+        #[arg(long = "for", value_name = "TIME", default_value = "4h")]
+        length: String,
+        /// Do not ask for confirmation if the command takes protection away from workloads.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        waiting: Waiting,
+    },
+    /// Let the cluster check, restart and move an unmanaged workload again.
+    #[command(after_help = examples!("workload manage web"))]
+    Manage {
+        #[command(flatten)]
+        on: Order,
+        #[command(flatten)]
+        waiting: Waiting,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -86,6 +110,14 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Start { on, waiting, .. } => {
             orders::give(Verb::Start, &on.workload, &on.reason, true)?;
             waiting.until(Effect::Runs(&on.workload))
+        }
+        Command::Unmanage { on, length, yes, waiting } => {
+            orders::give_for(Verb::Unmanage, &on.workload, length, &on.reason, *yes)?;
+            waiting.until(Effect::Unmanaged(&on.workload))
+        }
+        Command::Manage { on, waiting } => {
+            orders::give(Verb::Manage, &on.workload, &on.reason, true)?;
+            waiting.until(Effect::Managed(&on.workload))
         }
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),

@@ -136,3 +136,25 @@ fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
     status.hosts[1].state = HostState::Dead;
     assert_eq!(confirmed.progress(&status), done("b is confirmed off"));
 }
+
+#[test]
+fn a_disarm_waits_for_each_host_that_can_be_reached_and_names_the_others() {
+    let progress = |awaited: &[&str]| {
+        let (view, disarm_awaits) = (names(&["a", "b"]), names(awaited));
+        disarmed(&Status { view, disarm_awaits, disarmed_ms: Some(1), ..Status::default() })
+    };
+    assert_eq!(progress(&[]), done("automatic fencing is disarmed"));
+    assert!(!progress(&["b", "c"]).is_done());
+    assert!(matches!(progress(&["c"]), Progress::Done(words) if words.contains("c is unreachable")));
+}
+
+#[test]
+fn a_drain_does_not_wait_for_an_unmanaged_workload() {
+    let mut status = status(&["b"], &[]);
+    status.hosts[1].drained = true;
+    assert!(!Effect::Unmanaged("db").progress(&status).is_done());
+    assert!(!Effect::Drained("b").progress(&status).is_done());
+    status.workloads[0].unmanaged_ms = Some(0);
+    assert!(Effect::Unmanaged("db").progress(&status).is_done());
+    assert!(Effect::Drained("b").progress(&status).is_done());
+}

@@ -4,7 +4,7 @@ use palisade_core::config::{ClusterProbe, Policy};
 use palisade_core::health::{NOT_A_MEMBER, Verdict as Grade};
 use palisade_core::record::AlarmCode;
 
-use super::outages::Outage;
+use super::outages::{Outage, lost_site, spared_host, time_to_return};
 use super::{Condition, Problem, Topic, causes};
 use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
@@ -17,7 +17,7 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
     let has = |code: AlarmCode| status.alarm(code).is_some();
     let is_told = |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.alarms.contains(alarm));
     let mut problems = Vec::new();
-    for alarm in status.active_alarms().filter(|alarm| !is_told(alarm)) {
+    for alarm in status.active_alarms().filter(|alarm| !is_told(alarm) && !is_early(alarm, whole)) {
         let probe = alarm.about.probe.as_ref();
         if alarm.code == AlarmCode::ProbeFailed
             && status.unhealthy_probes.iter().any(|unhealthy| Some(&unhealthy.probe) == probe)
@@ -37,7 +37,7 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
             problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
         }
         let host = alarm.about.host.as_ref().and_then(|host| whole.host_named(host));
-        problem.planned = alarm.code == AlarmCode::HostDrained
+        problem.planned = [AlarmCode::HostDrained, AlarmCode::WorkloadUnmanaged].contains(&alarm.code)
             || (alarm.code == AlarmCode::HostInMaintenance
                 && host.is_none_or(|host| host.maintenance_ms != Some(0)));
         if let Some(host) = host.filter(|_| alarm.code == AlarmCode::HostDrained) {
@@ -66,6 +66,16 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
     }
     problems.extend(wanted(status));
     problems
+}
+
+/// Whether the alarm is about the loss of hosts that still have time to return.
+fn is_early(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
+    let workload = alarm.about.workload.as_ref().and_then(|name| status.workload_named(name));
+    (alarm.code == AlarmCode::RunsNowhere && workload.is_some_and(|one| spared_host(status, one).is_some()))
+        || (alarm.code == AlarmCode::SiteLost
+            && status.quorate
+            && status.lost_site().is_some()
+            && lost_site(status).is_none())
 }
 
 /// A drain of a plan ends with a later step. If the plan was ended before that, no operator has wanted the drain to last.
@@ -163,7 +173,7 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
 /// Workloads on this host that did not answer their last check.
 fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = Problem> + 'a {
     let is_told = has(AlarmCode::CheckFailed);
-    status.workloads.iter().filter_map(move |workload| {
+    status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none()).filter_map(move |workload| {
         let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
         let why = check.why.as_ref().filter(|_| !is_told)?;
         let name = &workload.name;
@@ -184,11 +194,17 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     };
     let is_told = |host: &&HostStatus| {
         outages.iter().any(|outage| outage.hosts.contains(&host.name))
-            || status.lost_site().is_some_and(|(_, site)| host.site.as_deref() == Some(site))
+            || lost_site(status).is_some_and(|(_, site)| host.site.as_deref() == Some(site))
     };
     let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
         let mut problem = match causes::plan_of(host, status) {
             Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
+            None if host.spared_ms.is_some() => Problem {
+                why: (!host.last_ran.is_empty())
+                    .then(|| format!("{} may still be running there", all_of(&host.last_ran))),
+                now: time_to_return(status, host),
+                ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
+            },
             None if host.is_rebooting => {
                 Problem::alarm(format!("{} was fenced, and is rebooting", host.name))
             }

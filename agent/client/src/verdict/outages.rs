@@ -1,7 +1,7 @@
 //! What does not work now.
 
 use super::Problem;
-use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, Status, WorkloadStatus};
+use crate::status::{ActiveAlarm, CheckState, HostState, HostStatus, LocalState, Status, WorkloadStatus};
 use crate::words::{all_of, one_of, span};
 use palisade_core::record::AlarmCode;
 
@@ -21,7 +21,8 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
         // Such a host may be the one that is cut off, and knows nothing about the workloads of the others.
         return no_quorum(status).into_iter().collect();
     }
-    let down = || status.workloads.iter().filter(|workload| workload.is_down());
+    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none());
+    let down = || managed().filter(|workload| workload.is_down() && spared_host(status, workload).is_none());
     let mut waits: Vec<&[String]> = down().map(|workload| workload.waits_for.as_slice()).collect();
     waits.sort_unstable();
     waits.dedup();
@@ -31,11 +32,20 @@ pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
     });
     let alone =
         down().filter(|workload| workload.waits_for.is_empty()).map(|workload| alone(status, workload));
-    let hung = status
-        .workloads
-        .iter()
-        .filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
+    let hung = managed().filter_map(|workload| paused(status, workload).or_else(|| hung(status, workload)));
     together.chain(alone).chain(hung).collect()
+}
+
+/// The lost host that ran this workload, while that host has time to return. The workload does not count as down meanwhile.
+#[must_use]
+pub fn spared_host<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<&'a HostStatus> {
+    let mut spared = status.hosts.iter().filter(|host| host.spared_ms.is_some());
+    spared.find(|host| workload.waits_for.contains(&host.name) && host.last_ran.contains(&workload.name))
+}
+
+/// The alarm about a lost site, and that site, unless one of its hosts still has time to return.
+pub(super) fn lost_site(status: &Status) -> Option<(ActiveAlarm<'_>, &str)> {
+    status.lost_site().filter(|(_, site)| status.hosts_at(site).all(|host| host.spared_ms.is_none()))
 }
 
 /// The alarms with one of these codes about a workload or a host.
@@ -70,6 +80,12 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
         .or_else(|| (!missing.is_empty()).then(|| format!("{host} does not reach {}", all_of(&missing))));
     problem.now = (joins.is_none() && !members.is_empty())
         .then(|| format!("{host} hears {}, and joins the cluster in a few seconds", all_of(&members)));
+    let kept = status.workloads.iter().filter(|workload| workload.here == LocalState::Running);
+    let kept: Vec<&str> = kept.map(|workload| workload.name.as_str()).collect();
+    if problem.now.is_none() && !kept.is_empty() {
+        let is = if kept.len() == 1 { "is" } else { "are" };
+        problem.now = Some(format!("{} {is} still running on {host}", all_of(&kept)));
+    }
     problem.remedy = match missing.as_slice() {
         [] => None,
         [one] => Some(format!(
@@ -120,7 +136,7 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
     }
     let coordinator = status.coordinator.as_ref().filter(|coordinator| **coordinator != status.host);
     let site =
-        status.lost_site().filter(|(_, site)| lost.iter().all(|host| status.site_of(host) == Some(site)));
+        lost_site(status).filter(|(_, site)| lost.iter().all(|host| status.site_of(host) == Some(site)));
     let remedies: Vec<String> = match (site, coordinator) {
         (Some((alarm, _)), _) => {
             alarms.push(alarm);
@@ -134,7 +150,8 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
             alarms.extend(known().flat_map(failed));
             // The alarm says the same, with the answers of the fence devices.
             let alarm = |host| failed(host).first().map(|alarm| alarm.what.to_owned());
-            known().filter_map(|host| alarm(host).or_else(|| host.unproven.clone())).collect()
+            let given_up = known().filter(|host| host.spared_ms.is_none());
+            given_up.filter_map(|host| alarm(host).or_else(|| host.unproven.clone())).collect()
         }
     };
     problem.remedy = (!remedies.is_empty()).then(|| remedies.join(". "));
@@ -151,10 +168,22 @@ pub fn could_start_on(workload: &WorkloadStatus) -> Option<Vec<String>> {
     Some(claimed.chain(others).cloned().collect())
 }
 
+/// The time that a lost host has left before it is fenced. `None`: the cluster does not wait for it, or would not fence it afterwards.
+#[must_use]
+pub fn spared_ms(status: &Status, host: &HostStatus) -> Option<u64> {
+    host.spared_ms.filter(|_| status.quorate && status.disarmed_ms.is_none())
+}
+
+pub(super) fn time_to_return(status: &Status, host: &HostStatus) -> Option<String> {
+    spared_ms(status, host)
+        .map(|left| format!("If {} is not back in {}, it is fenced", host.name, span(left)))
+}
+
 /// What happens to a lost host by itself, and then to its workloads.
 fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
     let name = &host.name;
     let first = match (host.watchdog_ms, host.next_fence_ms) {
+        _ if host.spared_ms.is_some() => time_to_return(status, host)?,
         (Some(left), _) => {
             format!("{name} counts as off in {}, because its hardware watchdog resets it", span(left))
         }

@@ -196,6 +196,29 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
 }
 
 #[test]
+fn a_workload_is_not_down_while_its_host_has_time_to_return() {
+    let mut status = lost();
+    status.hosts[1].spared_ms = Some(7_500);
+    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
+    let verdict = Verdict::of(&status);
+    let b = &verdict.problems[0];
+    assert_eq!((verdict.title.as_str(), &b.topic), ("1 alarm", &Topic::Missing("b".to_owned())));
+    assert_eq!((b.now.as_deref(), &b.remedy), (Some("If b is not back in 7.5 s, it is fenced"), &None));
+}
+
+#[test]
+fn an_unmanaged_workload_is_planned_work_until_it_is_overdue() {
+    let mut status = well();
+    (status.workloads[0].on, status.workloads[0].unmanaged_ms) = (Vec::new(), Some(MINUTE));
+    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    alarm(&mut status, AlarmCode::WorkloadUnmanaged, about.clone(), "db is unmanaged");
+    assert_eq!(Verdict::of(&status).title, "Planned work");
+    alarm(&mut status, AlarmCode::UnmanagedOverdue, about, "db is still unmanaged");
+    assert_eq!(Verdict::of(&status).title, "1 alarm");
+}
+
+#[test]
 fn a_host_without_a_quorum_says_whom_it_misses() {
     let mut status = well();
     (status.quorate, status.coordinator, status.no_quorum_for_ms) = (false, None, Some(MINUTE));
@@ -204,6 +227,8 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
     let verdict = Verdict::of(&status);
     assert_eq!((verdict.title.as_str(), verdict.problems[0].for_ms), ("DOWN: quorum", Some(MINUTE)));
     assert_eq!(verdict.problems[0].why.as_deref(), Some("a does not reach b and c"));
+    status.workloads[0].here = "running".into();
+    assert_eq!(Verdict::of(&status).problems[0].now.as_deref(), Some("db is still running on a"));
     status.hosts[0].maintenance_ms = Some(MINUTE);
     alarm(&mut status, AlarmCode::HostInMaintenance, Subject::default(), "a is in maintenance");
     assert_eq!(Verdict::of(&status).condition, Condition::Alarm, "an operator wanted this");

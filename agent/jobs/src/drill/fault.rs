@@ -20,8 +20,8 @@ use crate::run::Run;
 use crate::{agent, program};
 
 const TABLE: &str = "palisade_drill";
-/// A host is silent for at most so long. A fence that works is over much sooner.
-pub(super) const SILENCE: Duration = Duration::from_secs(30);
+/// A host is silent for at most so long after its `fence_delay`. A fence that works is over much sooner.
+const SILENCE: Duration = Duration::from_secs(30);
 /// A link is without heartbeats for so many times `suspect`.
 const SUSPECTS: u32 = 3;
 /// Between two links, so that the first one is known to work again.
@@ -38,7 +38,17 @@ pub(super) struct Fault {
 
 /// For so long, a site is cut off. It has left well before that.
 pub(super) fn cut_length(cluster: &Cluster) -> Duration {
-    Duration::from_millis(cluster.timing.grace.0 + cluster.timing.lease.0) + Duration::from_secs(15)
+    Duration::from_millis(cluster.gives_way_after().0 + cluster.timing.lease.0) + Duration::from_secs(15)
+}
+
+/// For so long, the other hosts wait for a silent host before they fence it.
+pub(super) fn fence_delay(cluster: &Cluster) -> Duration {
+    Duration::from_millis(cluster.timing.fence_delay.0)
+}
+
+/// A host is silent for at most so long.
+pub(super) fn silence_length(cluster: &Cluster) -> Duration {
+    fence_delay(cluster) + SILENCE
 }
 
 /// What this host lacks for a fault.
@@ -70,7 +80,7 @@ impl Job for Fault {
     }
 
     fn time_limit(&self) -> Duration {
-        Duration::from_secs(600)
+        Duration::from_secs(600) + silence_length(&self.cluster).max(cut_length(&self.cluster))
     }
 
     /// SAFE-8: only the life whose fence the members do not count, and only for that time. A site that is cut off leaves without a fence.
@@ -148,8 +158,9 @@ impl Fault {
     /// The last look before the fault.
     fn objection(&self, drill: &Drill, status: &Status) -> Option<String> {
         let host = &status.host;
+        let needed = SILENCE * 4 + fence_delay(&self.cluster);
         let has_time =
-            status.exempt.as_ref().is_some_and(|exempt| Duration::from_millis(exempt.left_ms) > SILENCE * 4);
+            status.exempt.as_ref().is_some_and(|exempt| Duration::from_millis(exempt.left_ms) > needed);
         let is_meant = drill.stage == Stage::Fault && drill.incarnation.as_ref() == Some(&status.incarnation);
         match () {
             () if drill.has_fault_begun => {
@@ -173,15 +184,16 @@ impl Fault {
         // Virtual machines on a bridge must fall silent with their host.
         let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
         let has_bridge = interfaces.into_iter().any(|interface| interface.path().join("bridge").exists());
-        nft(&silence_rules(has_bridge), run)?;
+        let length = silence_length(&self.cluster);
+        nft(&silence_rules(has_bridge, length), run)?;
         let begun = Instant::now();
-        while begun.elapsed() < SILENCE {
+        while begun.elapsed() < length {
             if self.is_ending() {
                 return Ok(None);
             }
             run.pause(POLL_INTERVAL * 4)?;
         }
-        Ok(Some(format!("the silent host was not powered off within {} s", SILENCE.as_secs())))
+        Ok(Some(format!("the silent host was not powered off within {} s", length.as_secs())))
     }
 
     fn cut_links(&self, host: &str, members: &[String], run: &Run<'_>) -> Result<Option<String>, Stopped> {
@@ -274,11 +286,11 @@ fn table(family: &str, (kind, values): (&str, &[&str]), length: Duration, chains
 
 const IP: (&str, &[&str]) = ("nf_proto", &["ipv4", "ipv6"]);
 
-fn silence_rules(has_bridge: bool) -> String {
+fn silence_rules(has_bridge: bool, length: Duration) -> String {
     let chains = [("prerouting", "iif != lo meta nfproto"), ("postrouting", "oif != lo meta nfproto")];
     let frames = ("ether_type", &["ip", "ip6", "arp", "vlan"][..]);
-    let bridge = has_bridge.then(|| table("bridge", frames, SILENCE, &[("forward", "ether type")]));
-    table("inet", IP, SILENCE, &chains) + &bridge.unwrap_or_default()
+    let bridge = has_bridge.then(|| table("bridge", frames, length, &[("forward", "ether type")]));
+    table("inet", IP, length, &chains) + &bridge.unwrap_or_default()
 }
 
 /// Only the heartbeats: clients and replication may use the same network.

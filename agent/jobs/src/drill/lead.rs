@@ -20,8 +20,10 @@ use crate::run::Run;
 use crate::time::now_ms;
 use crate::{agent, notes, notify};
 
-/// For so long, the members do not count a fence of the fault's host.
+/// For so long after `fence_delay`, the members do not count a fence of the fault's host.
 const EXEMPT: Duration = Duration::from_secs(300);
+/// An agent accepts no longer exemption.
+const EXEMPT_MAX: Duration = Duration::from_secs(600);
 /// Servers with much memory need ten minutes to boot.
 const RETURN: Duration = Duration::from_secs(900);
 /// A fenced host that is still off after so long is powered on: the coordinator may have been lost between `off` and `on`.
@@ -152,8 +154,9 @@ impl Lead {
             return Err(order::in_words(&objections));
         }
         let body = OrderBody::new(&drill.fault.about, &format!("drill {}", self.number));
+        let length_ms = ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
         for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
-            let body = OrderBody { length_ms: ms(EXEMPT), ..OrderBody::new(&body.host, &body.reason) };
+            let body = OrderBody { length_ms, ..OrderBody::new(&body.host, &body.reason) };
             agent::order(Verb::Exempt, &body, Some(host))
                 .map_err(|why| format!("{host} cannot be told of the drill: {why}"))?;
         }
@@ -250,7 +253,7 @@ impl Lead {
                 }
                 // A host that has just fallen silent still counts as a member.
                 (Some(HostState::Member), false)
-                    if noted.has_fault_ended || begun.elapsed() > fault::SILENCE =>
+                    if noted.has_fault_ended || begun.elapsed() > fault::silence_length(&self.cluster) =>
                 {
                     return Ok(Ok(format!("{host} was not powered off, and is a member")));
                 }

@@ -8,7 +8,7 @@ use palisade_client::forecast::{Going, predict};
 use palisade_client::jobs::ms;
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{Departure, Prediction, SiteState, WorkloadStatus};
-use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
 use palisade_client::{RunningBackups, SOCKET, Status, seconds};
 use palisade_core::config::{AfterOff, CHECK_PLANS, Cluster, ClusterProbe, Host, ProbeKind};
 use palisade_core::record::AlarmCode;
@@ -138,6 +138,15 @@ impl Facts<'_> {
     /// `prediction` is about the host of the fault, or about the host that runs its workload.
     fn outlook(&self, fault: &Fault, prediction: Option<&Prediction>) -> Outlook {
         let mut outlook = Outlook { objections: self.anything_else(), ..Outlook::default() };
+        let hosts = fault.hosts(self.status);
+        let is_hit = |workload: &&WorkloadStatus| match fault.kind {
+            DrillKind::Workload => workload.name == fault.about,
+            DrillKind::Host | DrillKind::Link | DrillKind::Site | DrillKind::SiteCut => {
+                let fails_back = fault.site().is_some() && workload.home.as_deref() == fault.site();
+                fails_back || workload.on.iter().any(|host| hosts.contains(&host.as_str()))
+            }
+        };
+        outlook.objections.extend(self.status.workloads.iter().filter(is_hit).filter_map(unmanaged));
         let host = self.cluster.host_named(&fault.about);
         match (fault.kind, host, self.status.workload_named(&fault.about)) {
             (DrillKind::Host, Some(host), _) => self.of_host(host, prediction, &mut outlook),
@@ -211,11 +220,15 @@ impl Facts<'_> {
                 .objections
                 .push(format!("{name} would stay off, because [fencing] has `after_off = \"off\"`"));
         }
-        outlook.effects.push(format!("{name} falls silent, and the cluster powers it off and on again"));
+        let delay_ms = self.cluster.timing.fence_delay.0;
+        let after = if delay_ms == 0 { String::new() } else { format!(" after {}", seconds(delay_ms)) };
+        outlook
+            .effects
+            .push(format!("{name} falls silent, and the cluster powers it off and on again{after}"));
         let Some(prediction) = prediction else { return };
         outlook.objections.extend(prediction.objections());
         if prediction.quorum.holds() && prediction.quorum.margin < 1 && !self.cluster.drills.without_margin {
-            outlook.objections.push("the quorum would have no margin: if another host failed during the drill, all workloads would stop. To accept this, write `without_margin = true` into [drills]".to_owned());
+            outlook.objections.push("the quorum would have no margin: if another host failed during the drill, the cluster would lose its quorum. To accept this, write `without_margin = true` into [drills]".to_owned());
         }
         for workload in &prediction.workloads {
             let what = &workload.name;
@@ -386,6 +399,7 @@ mod tests {
                 ..NoteHead::default()
             }]);
         };
+        let left_alone: Spoil = |status, _| status.workloads[0].unmanaged_ms = Some(1);
         let small = "[drills]\nwithout_margin = true";
         let cases: &[(&str, Spoil, DrillKind, &str, Option<&str>)] = &[
             ("", nothing, DrillKind::Host, "b", None),
@@ -399,6 +413,9 @@ mod tests {
             ("", behind, DrillKind::Host, "b", Some("the last in-sync replica of db")),
             ("", behind, DrillKind::Workload, "db", Some("runs with the last in-sync replica")),
             ("", nothing, DrillKind::Workload, "db", None),
+            ("", left_alone, DrillKind::Workload, "db", Some("db is unmanaged")),
+            ("", left_alone, DrillKind::Host, "b", Some("db is unmanaged")),
+            ("", left_alone, DrillKind::Host, "c", None),
             ("", planning, DrillKind::Workload, "db", Some("plan x is at")),
             ("", nothing, DrillKind::Link, "b", Some("b has only one link")),
         ];

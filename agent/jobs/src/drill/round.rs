@@ -92,8 +92,9 @@ impl Round<'_> {
     fn watched<'s>(&'s self, before: &'s Status) -> (Vec<Watched<'s>>, Vec<Question>) {
         let (mut watched, mut all) = (Vec::new(), Vec::new());
         for workload in &self.cluster.workloads {
-            let Some(state) = before.workload_named(&workload.name).filter(|state| state.runs_on().is_some())
-            else {
+            let is_watched =
+                |state: &&WorkloadStatus| state.runs_on().is_some() && state.unmanaged_ms.is_none();
+            let Some(state) = before.workload_named(&workload.name).filter(is_watched) else {
                 continue;
             };
             let questions = Question::all_for(workload);

@@ -312,6 +312,12 @@ fn has_just_rebooted(status: &Status) -> bool {
     })
 }
 
+/// For so long, the lack of a quorum is not told: the cable of this host may be out for a time that the cluster bears.
+fn without_quorum(status: &Status) -> Duration {
+    let borne = status.bears.as_ref().map(|bears| Duration::from_millis(bears.cable_ms));
+    DOWN + borne.filter(|borne| *borne > DOWN).unwrap_or_default()
+}
+
 fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
     let more = [&problem.remedy, &problem.why].into_iter().flatten();
@@ -342,7 +348,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             format!("quorum {host}"),
             NotifyEvent::Down,
             what,
-            if status.admitted { DOWN } else { UNDER_WAY },
+            if status.admitted { without_quorum(status) } else { UNDER_WAY },
         ),
         Topic::Down(names) => {
             let is_under_way = names.iter().filter_map(|name| status.workload_named(name)).all(|workload| {

@@ -38,7 +38,14 @@ fn drains(journal: Journal, hosts: &[&str]) -> Journal {
     let (drained, by) = (hosts.iter().map(|host| (*host).to_owned()).collect(), "b".to_owned());
     journal.says(
         HOUR_MS,
-        record::AdminChange { version: 1, drained, disarmed_ms: 0, by, maintenance: Vec::new() },
+        record::AdminChange {
+            version: 1,
+            drained,
+            disarmed_ms: 0,
+            by,
+            maintenance: Vec::new(),
+            unmanaged: Vec::new(),
+        },
     )
 }
 

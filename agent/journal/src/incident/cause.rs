@@ -175,6 +175,7 @@ fn powered_off(facts: &Facts<'_>, at: &Moment, devices: &[String], was_off: bool
     let failed = facts.failures().map(|(count, last)| words::after_failures(count, last));
     let clauses = [
         facts.alarm(AlarmCode::FencingSuspended).map(|alarm| words::delayed(&alarm)),
+        facts.wait().map(|(by, ms)| words::waited(by, ms)),
         facts.isolation().map(|cut| words::cut_later(&cut, cut.at.ms - since)),
         Some(words::confirmed_off(devices, at.ms - since, failed)),
         quarantine(facts, at),
@@ -186,6 +187,7 @@ fn powered_off(facts: &Facts<'_>, at: &Moment, devices: &[String], was_off: bool
 fn isolated(facts: &Facts<'_>, cut: &Fact<'_, Isolated>) -> (Cause, String) {
     let from = counted_from(facts).unwrap_or(cut.at.ms);
     let clauses = [
+        facts.wait().map(|(by, ms)| words::waited(by, ms)),
         facts.failures().map(|(count, last)| words::after_failures(count, last)),
         Some(words::cut(cut)),
         Some(words::may_still_run()),

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use palisade_core::health::Verdict;
 use palisade_core::record::{
     AdminChange, Admitted, Alarm, AlarmCode, Basis, Dead, Electorate, Event, FenceDecided, FenceFailed,
-    Isolated, Left, Operator, OrderAnswered, OrderIntended, Probe, Quorum, Reboots, Record, SelfFenced,
-    Started, Verb, View, Workload, WorkloadReason,
+    FenceReason, Isolated, Left, Operator, OrderAnswered, OrderIntended, Probe, Quorum, Reboots, Record,
+    SelfFenced, Started, Verb, View, Workload, WorkloadReason,
 };
 use palisade_ladder::Command;
 
@@ -25,6 +25,9 @@ use super::{Moment, Names};
 const SETTLED_MS: i64 = 100;
 /// A host that has no quorum for a shorter time changed its view, and nothing more: less than it takes to kill anything.
 pub(crate) const OUTAGE_MS: i64 = 2_000;
+
+/// A host that decides on a fence sooner after the loss has not waited.
+const WAIT_MS: i64 = 2_000;
 
 /// The facts of one incident.
 pub(super) struct Facts<'a> {
@@ -135,6 +138,21 @@ impl<'a> Facts<'a> {
     /// The first decision that led on: a later coordinator's only repeats it. An operator's order counts before any other.
     pub(super) fn decision(&self) -> Option<Fact<'a, FenceDecided>> {
         self.each().find(Fact::is_by_operator).or(self.each().next())
+    }
+
+    /// The host that has waited for this one before it decided to fence it, and for how long it had a quorum meanwhile.
+    pub(super) fn wait(&self) -> Option<(&'a str, i64)> {
+        let decision =
+            self.decision().filter(|one| matches!(one.reason, Some(FenceReason::Unreachable { .. })))?;
+        let (at, lost_ms) = (decision.at, self.loss()?.at.ms);
+        let quorums = self.each::<Quorum>().filter(|one| one.at.writer() == at.writer() && one.at.ms < at.ms);
+        let mut from_ms = Some(lost_ms);
+        for quorum in quorums {
+            from_ms = quorum.quorate.then(|| from_ms.unwrap_or(quorum.at.ms.max(lost_ms)));
+        }
+        let waited_ms = at.ms - from_ms?;
+        (waited_ms >= WAIT_MS && self.alarm(AlarmCode::FencingSuspended).is_none())
+            .then(|| (at.writer(), waited_ms))
     }
 
     /// The proof of death: the record of the host that proved it, or else of one that was told.

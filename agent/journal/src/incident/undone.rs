@@ -1,7 +1,9 @@
 //! The actions that were not done, and why. They are as important as those that were done.
 
 use palisade_client::plain;
-use palisade_core::record::{Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Operator, Quorum, Withheld};
+use palisade_core::record::{
+    Alarm, AlarmCode, Basis, ClaimDropped, FenceFailed, Hindrance, Operator, Quorum, Withheld,
+};
 
 use super::fact::Fact;
 use super::facts::Facts;
@@ -45,6 +47,9 @@ pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
         && facts.death().is_none()
         && let Some(quorum) =
             facts.each::<Quorum>().rfind(|quorum| quorum.at.writer() == loss.at.writer() && !quorum.quorate)
+        // Each change of the view takes the quorum away for an instant, and a host that has waited for the return had one.
+        && facts.settled_votes(quorum.at.writer(), loss.at.ms, quorum.at.ms).is_some_and(|votes| !votes.are_a_quorum())
+        && !facts.each::<Withheld>().any(|held| held.reason == Some(Hindrance::Returned))
     {
         add(words::no_quorum(facts.host, &quorum));
     }

@@ -8,6 +8,7 @@ use palisade_client::forecast::Going;
 use palisade_client::order::Wanted;
 use palisade_client::plans::{PlanRun, RunState};
 use palisade_client::routes;
+use palisade_client::statement::SILENCE_IS_NO_PROOF;
 use palisade_client::status::{Departure, HostStatus, Prediction, Status, WorkloadStatus, all_of, one_of};
 use palisade_client::verdict::could_start_on;
 use palisade_core::config::Verb;
@@ -150,6 +151,12 @@ impl Preview {
             (Verb::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
             (Verb::Undrain | Verb::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
             (Verb::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
+            (Verb::Unmanage, _) => self.say(format!("{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again")),
+            (Verb::Manage, _) => self.say(format!("{name} is checked again, and is restarted or moved if it fails")),
+            (Verb::Disarm, _) => {
+                self.say("once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped");
+                self.say("no workload is restarted or moved for a failed check or probe");
+            }
             (Verb::Arm, _) => self.say("unreachable hosts are fenced again, also those that are unreachable now"),
             (Verb::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
             (Verb::Unmute, _) => self.say("the incidents that are still open are sent now"),
@@ -167,6 +174,7 @@ impl Preview {
             format!(
                 "Its workloads then start on other hosts without any further check. If {name} is still running, both write to the same data, and destroy it."
             ),
+            SILENCE_IS_NO_PROOF.to_owned(),
         ];
         if !status.quorate {
             let host = &status.host;

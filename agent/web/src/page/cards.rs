@@ -193,6 +193,9 @@ impl Cards<'_> {
         host: &HostStatus,
     ) -> Option<(&'static str, protection::Rated)> {
         let name = &host.name;
+        if workload.on.contains(name) && workload.unmanaged_ms.is_some() {
+            return Some(("runs", protection::rated(State::Planned, "unmanaged")));
+        }
         if workload.on.contains(name) && !workload.not_yet_on.contains(name) {
             let address = workload.addresses.iter().find(|address| self.status.is_used_on(address, name));
             let words =
@@ -250,7 +253,9 @@ fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
     let is_first = || {
         !workload.waits_for.is_empty() && could_start_on(workload).unwrap_or_default().first() == Some(host)
     };
-    workload.is_down() && (workload.claimed_on.contains(host) || is_first())
+    workload.is_down()
+        && workload.unmanaged_ms.is_none()
+        && (workload.claimed_on.contains(host) || is_first())
 }
 
 /// A reading is the percentage now, the percentage soon, and its words.

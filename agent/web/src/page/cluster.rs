@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES, Notice, notices_of};
 use palisade_client::status::{HostState, HostStatus, NoteState};
-use palisade_client::verdict::{outlook, without_watchdog};
+use palisade_client::verdict::{outlook, spared_ms, without_watchdog};
 use palisade_core::config::Verb;
 use palisade_core::record::AlarmCode;
 
@@ -176,6 +176,13 @@ fn reason(view: &View<'_>) -> String {
     let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
     let Some(Finding { problem, .. }) = worst else { return outlook(status, &view.cluster.predictions) };
     let first = |text: &str| format!("{}.", text.split(". ").next().unwrap_or(text));
+    let spared = status.hosts.iter().find_map(|host| Some((&host.name, spared_ms(status, host)?)));
+    if let Some((host, left_ms)) = spared.filter(|_| view.state != State::Down) {
+        return format!(
+            "Host {host} is unreachable. If it is not back in {}, it is fenced.",
+            length(left_ms)
+        );
+    }
     match awaited.as_slice() {
         [] if view.state == State::Down => {
             first(problem.why.as_ref().or(problem.now.as_ref()).unwrap_or(&problem.what))

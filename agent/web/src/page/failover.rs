@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use maud::{Markup, html};
 use palisade_client::span;
 use palisade_client::status::{HostState, HostStatus, Status};
+use palisade_client::verdict::spared_ms;
 
 use super::parts::{length, some_of};
 use super::time::ms_of;
@@ -54,6 +55,9 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
             (format!("{name} was isolated"), true, after(time_of(Phase::Isolated)))
         }
         _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
+        _ if let Some(ms) = spared_ms(status, host) => {
+            (format!("Power off {name}"), false, format!("in {}, unless it returns", length(ms)))
+        }
         (Some(ms), _) => (format!("Power off {name}"), false, format!("by its watchdog in {}", length(ms))),
         (None, Some(..1000)) => (format!("Power off {name}"), false, "next attempt now".to_owned()),
         (None, Some(ms)) => (format!("Power off {name}"), false, format!("next attempt in {}", length(ms))),

@@ -28,6 +28,7 @@ pub(super) fn cells(
     all: &[Backup<'_>],
 ) -> [(&'static str, Option<Rated>); 4] {
     let failover = view.outage(workload).unwrap_or_else(|| match workload.can_run_on.as_deref() {
+        _ if workload.unmanaged_ms.is_some() => rated(State::Planned, "unmanaged, does not fail over"),
         // The broker has no forecast.
         Some(hosts @ [_, ..]) if visit.app.source.is_fleet() => {
             rated(State::Well, format!("can also run on {}", some_of(hosts)))

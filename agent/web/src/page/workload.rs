@@ -5,6 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::backups::Listed;
 use palisade_client::status::{CopyRole, CopyStatus, WorkloadStatus};
+use palisade_client::verdict::spared_host;
 use palisade_client::{RestorePoint, all_of, copy_words, span};
 use palisade_core::config::Verb;
 use palisade_journal::incident::outages::Outage;
@@ -30,6 +31,10 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
             let state = match workload.runs_on() {
                 _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
                 _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
+                _ if workload.unmanaged_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),
+                None if let Some(host) = spared_host(report.status(), workload) => {
+                    (State::Alarm, format!("{name} may still be running on {}, which is unreachable", host.name))
+                }
                 Some(host) => (State::Well, format!("{name} runs on {host}")),
                 None => (State::Planned, format!("{name} is stopped")),
             };

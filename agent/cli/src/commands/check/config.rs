@@ -13,7 +13,7 @@ use palisade_agent::identity;
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::{self, address, unguarded};
 use palisade_core::config::part::HandOver;
-use palisade_core::config::{Cluster, Part, PartKind, Policy, Profile, Workload};
+use palisade_core::config::{Cluster, OnQuorumLoss, Part, PartKind, Policy, Profile, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 
@@ -123,6 +123,8 @@ fn summary(cluster: &Cluster) -> String {
     }
     text.extend(cluster.sites.first().map(|_| '\n'));
     text.push_str(&timing(cluster));
+    text.push_str(&format!("\nthis configuration bears {}\n", cluster.tolerance()));
+    text.extend(cluster.tolerance_advice().map(|advice| format!("note: {advice}\n")));
     text.push('\n');
     text.push_str(&probes(cluster));
     text.push('\n');
@@ -174,7 +176,18 @@ fn timing(cluster: &Cluster) -> String {
         "how long a host cannot change its vote, and how long it cannot vote after its agent has started",
     );
     row("suspect", timing.suspect, "a host that has sent no heartbeat for this time is unreachable");
-    row("grace", timing.grace, "how long a host keeps its workloads running after it has lost its quorum");
+    row(
+        "fence_delay",
+        timing.fence_delay,
+        "how long a lost host that is not off may take to return before it is fenced; six times as long after a time without a quorum",
+    );
+    let grace = match cluster.on_quorum_loss {
+        OnQuorumLoss::Stop => "how long a host keeps its workloads running after it has lost its quorum",
+        OnQuorumLoss::Keep => {
+            "without effect on a host that has lost its quorum, because `on_quorum_loss` is `keep`"
+        }
+    };
+    row("grace", timing.grace, grace);
     row(
         "rejoin_hold",
         timing.rejoin_hold,
@@ -208,22 +221,32 @@ fn timing(cluster: &Cluster) -> String {
     );
     match &cluster.watchdog {
         Some(watchdog) => {
+            let patience = cluster.watchdog_patience();
+            let announced =
+                |bound: Duration| Duration(bound.0.saturating_add(timing.drift.stretch(patience).0));
+            if patience.0 > 0 {
+                row(
+                    "watchdog's patience",
+                    patience,
+                    "how long a host without a quorum still feeds its watchdog",
+                );
+            }
             row(
                 "watchdog",
                 watchdog.timeout,
-                "the watchdog resets a host that has had no quorum or no running agent for this time",
+                "the watchdog resets a host that has not fed it for this time, for lack of a quorum or of a running agent",
             );
             if watchdog.runs_while_frozen {
                 row(
                     "watchdog's bound",
-                    watchdog.bound(timing.drift),
+                    announced(watchdog.bound(timing.drift)),
                     "a host that has sent no heartbeat for this time is considered reset by its watchdog",
                 );
             }
             if let Some(short) = watchdog.short_timeout() {
                 row(
                     "watchdog's short bound",
-                    watchdog.short_bound(short, timing),
+                    announced(watchdog.short_bound(short, timing)),
                     "the same, for a host on which `palisade check watchdog` has passed",
                 );
             }

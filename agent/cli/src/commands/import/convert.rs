@@ -16,7 +16,7 @@ const ELEMENTS_MAX: u32 = 1_000_000;
 
 const NO_FENCING: &str = "Pacemaker ran without fencing ({}). Palisade starts the workloads of a lost host elsewhere only after a fence device has confirmed that the host is off";
 const ASLEEP: &str = "Pacemaker is in maintenance mode, or stops all resources ({}). Palisade starts all workloads of the new file";
-const NO_QUORUM: &str = "{} was left out. A host without a quorum stops its workloads, unless [cluster] has on_quorum_loss = \"keep\"";
+const NO_QUORUM: &str = "{} was left out. A host without a quorum keeps its workloads running until it is fenced, unless the cluster has a [watchdog] or a device that isolates hosts. To have it stop them, write on_quorum_loss = \"stop\" into [cluster]";
 const WITNESS: &str = "a cluster of two hosts needs a witness on a third machine. `man 5 palisade.toml` explains [witness], and `palisade keygen witness` makes its key";
 const NO_MEMBER: &str = "node<|s> {} <was|were> left out, because <it is not a member|they are not members> of the cluster. Palisade has no remote nodes, so every host runs the Palisade agent";
 const TWICE: &str = "another entry of node<|s> {} <was|were> left out, because one host has one name";
@@ -99,13 +99,13 @@ fn hosts<'a>(cib: &Cib<'a>, messages: &mut Messages) -> Result<Vec<&'a str>, Str
 
 /// The notes about the whole cluster, and about the relations of what was written.
 fn tell(cib: &Cib<'_>, draft: &Draft<'_>, messages: &mut Messages) {
-    let is_unsafe = |policy: Option<&str>| policy.is_some_and(|policy| policy != "stop");
+    let is_set = |policy: Option<&str>| policy.is_some();
     for (weight, name, calls, text) in [
         (Weight::Fencing, "stonith-enabled", is_false as fn(Option<&str>) -> bool, NO_FENCING),
         (Weight::Fencing, "fencing-enabled", is_false, NO_FENCING),
         (Weight::Service, "maintenance-mode", is_true, ASLEEP),
         (Weight::Service, "stop-all-resources", is_true, ASLEEP),
-        (Weight::Placement, "no-quorum-policy", is_unsafe, NO_QUORUM),
+        (Weight::Placement, "no-quorum-policy", is_set, NO_QUORUM),
         (Weight::Step, "have-watchdog", is_true, devices::WATCHDOG_USED),
     ] {
         if cib.properties.says(name, calls) {

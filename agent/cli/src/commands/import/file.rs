@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use super::devices::Device;
 use super::workloads::Workload;
 use super::written::{label, list, plain, quoted};
+use crate::generated_config::TIMING;
 use crate::this_host::PORT;
 
 /// The longest name of a cluster.
@@ -54,6 +55,7 @@ impl Draft<'_> {
              [fencing]\nmode = \"shadow\"\n",
             quoted(if name.is_empty() { "imported" } else { &name })
         );
+        text.push_str(TIMING);
         if self.uses_watchdog {
             text.push_str(
                 "\n# Run `palisade check watchdog` on each host before you remove the # from these lines.\n\

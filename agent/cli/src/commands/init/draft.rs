@@ -8,7 +8,7 @@ use palisade_ladder::{Failure as DeviceFailure, Identity};
 
 use super::bmc::Found;
 use crate::facts::HostFacts;
-use crate::generated_config::{is_free, marked};
+use crate::generated_config::{TIMING, is_free, marked};
 use crate::parcel::{self, Made};
 
 /// An example, which the BMC corrects.
@@ -106,6 +106,7 @@ impl Draft {
         if self.power_from_site {
             text += "# The BMC of a host is reached only from its own site.\npower_from = \"site\"\n";
         }
+        text += TIMING;
         if let Some(broker) = &self.broker {
             let _ = write!(
                 text,
@@ -374,6 +375,7 @@ mod tests {
         let text = draft().text();
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!(cluster.fencing.mode, FencingMode::Shadow);
+        assert_eq!((cluster.timing.fence_delay.0, cluster.tolerance().network), (10_000, None));
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads.len()), (4, 3, 1));
         assert_eq!(cluster.workloads[0].hosts[0], cluster.host_named("b").unwrap().id);
         assert!(cluster.witness.is_some() && cluster.hazards.is_empty() && cluster.watchdog.is_none());

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
 use palisade_client::status::{CheckState, CopyRole, RestoredData, WorkloadStatus};
+use palisade_client::verdict::unmanaged;
 use palisade_client::{OrderBody, SOCKET};
 use palisade_core::config::{BackupTask, Verb, Workload};
 use palisade_jobs::Run;
@@ -348,7 +349,8 @@ fn lost_volumes(
 fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
     let is_copied_guest = workload.and_then(resource_of).is_some();
-    match state.restored_on(&backups.host, backup.database_name().is_some() || is_copied_guest) {
+    let is_copied = backup.database_name().is_some() || is_copied_guest;
+    match unmanaged(state).map_or_else(|| state.restored_on(&backups.host, is_copied), Err) {
         Ok(data) => Ok(data == RestoredData::Origin),
         Err(why) => Err(Failure::failed(format!(
             "{why}. To leave the present data alone, restore to another place with --as DIR"

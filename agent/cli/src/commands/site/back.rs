@@ -53,13 +53,17 @@ pub(crate) fn run(options: &Options) -> Ended {
 fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Result<(), Failure> {
     let (Options { site, reason }, name, socket) = (options, &workload.name, Path::new(SOCKET));
     let mut status = socket::status(socket)?;
-    if status.workload_named(name).is_some_and(|workload| workload.is_down()) {
+    let left_alone = status.workload_named(name).and_then(palisade_client::verdict::unmanaged);
+    if left_alone.is_none() && status.workload_named(name).is_some_and(|workload| workload.is_down()) {
         // It may be starting, at either site.
         Waiting::default().until(Effect::Runs(name))?;
         status = socket::status(socket)?;
     }
     let runs_on = status.workload_named(name).and_then(|workload| workload.runs_on());
     let Some(from) = runs_on.filter(|host| status.site_of(host) != Some(site)) else { return Ok(()) };
+    if let Some(why) = left_alone {
+        return Err(Failure::failed(why));
+    }
     backups::wait_for_backups(name);
     Waiting::default().until(Effect::MayRunAt { workload: name, site, from })?;
     let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)

@@ -18,7 +18,7 @@ use palisade_client::{plain, routes};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, ago, span, table};
-use crate::commands::status::{self, here, on};
+use crate::commands::status::{self, desired, here, on};
 use crate::socket;
 use crate::terminal::{self, clip};
 
@@ -349,7 +349,7 @@ fn hosts(status: &Status) -> Vec<String> {
 fn workloads(status: &Status) -> Vec<String> {
     let mut all = vec![["WORKLOAD", "DESIRED", "RUNS ON", "THIS HOST"].map(str::to_owned).to_vec()];
     all.extend(status.workloads.iter().map(|workload| {
-        vec![workload.name.clone(), workload.desired.to_string(), on(status, workload), here(workload)]
+        vec![workload.name.clone(), desired(workload), on(status, workload), here(workload)]
     }));
     rows(&all)
 }

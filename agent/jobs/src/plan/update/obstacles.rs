@@ -2,6 +2,7 @@
 
 use palisade_client::Status;
 use palisade_client::status::{CheckState, StartRefusal};
+use palisade_client::verdict::unmanaged;
 use palisade_core::config::Cluster;
 
 /// A reason to wait or to stop, in words.
@@ -35,7 +36,11 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
     for Status { host: member, workloads, .. } in members {
         for workload in workloads.iter().filter(|workload| workload.is_wanted()) {
             let name = &workload.name;
-            if let Some(why) = &workload.last_failure {
+            if let Some(why) = unmanaged(workload) {
+                // The reboot of its host would end it.
+                let is_there = member == host && workload.on.contains(member);
+                found.extend(is_there.then_some(Obstacle::Lasting(why)));
+            } else if let Some(why) = &workload.last_failure {
                 found.push(Obstacle::Lasting(format!(
                     "{name} has failed on {member} within the last 10 min: {why}"
                 )));
@@ -62,6 +67,7 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
         let harmless = [
             StartRefusal::Drained,
             StartRefusal::Moving,
+            StartRefusal::Unmanaged,
             StartRefusal::Memory,
             StartRefusal::LacksWrites,
             StartRefusal::LacksDataToRead,

@@ -28,6 +28,20 @@ fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
 }
 
 #[test]
+fn the_wait_for_a_lost_host_is_told_whether_it_returns_or_not() {
+    let lost = || {
+        let lost = three().loses(60_000, "b", 1_020, &["a", "c"]);
+        lost.stands(0, false, &["a"], "1 of 3").stands(10, true, &["a", "c"], "2 of 3")
+    };
+    let back = lost().views(3_990, &["a", "b", "c"]);
+    let account = begins(vec![back], "b", "b was NOT fenced: the host was back 4.00 s later; ");
+    assert!(account.not_done.is_empty(), "{:?}", account.not_done);
+    let fenced = lost().decides(10_000, "b", "not heard for 11030 ms").proves(200, "b", "power_off", OFF);
+    let headline = told(vec![fenced], "b").headline;
+    assert!(headline.contains("; a had first waited 10.00 s for the host to return; "), "{headline}");
+}
+
+#[test]
 fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
     let left = || {
         let ordered =
@@ -234,7 +248,7 @@ fn a_journal_without_the_decision_does_not_tell_who_made_it() {
         "b",
         Cause::Lost,
         "b was lost: at 14:04:10, a had been unable to reach the host for 1.02 s. The audit log of a has no decision to fence it. If another \
-         host is the coordinator, its audit log shows the decision",
+         host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`",
     );
 }
 

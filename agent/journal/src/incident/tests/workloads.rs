@@ -70,7 +70,17 @@ impl Journal {
         let drained = drained.iter().map(|host| (*host).to_owned()).collect();
         let maintained = maintained.iter().map(|host| Maintained { host: (*host).to_owned(), left_ms: 1 });
         let (by, maintenance) = (by.to_owned(), maintained.collect());
-        self.says(0, record::AdminChange { version: 1, drained, disarmed_ms: 0, by, maintenance })
+        self.says(
+            0,
+            record::AdminChange {
+                version: 1,
+                drained,
+                disarmed_ms: 0,
+                by,
+                maintenance,
+                unmanaged: Vec::new(),
+            },
+        )
     }
 
     fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: Subject) -> Self {

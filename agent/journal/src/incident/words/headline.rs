@@ -137,6 +137,11 @@ pub(in super::super) fn delayed(alarm: &Fact<'_, Alarm>) -> String {
     format!("delayed since {}: {}", time(alarm.at), alarm.what)
 }
 
+/// The time that the host had to return.
+pub(in super::super) fn waited(by: &str, ms: i64) -> String {
+    format!("{by} had first waited {} for the host to return", secs(ms))
+}
+
 /// It was fenced too often, and stays off until an operator lets it return.
 pub(in super::super) fn quarantined(let_return: Option<&Fact<'_, Operator>>) -> String {
     match let_return {
@@ -265,6 +270,7 @@ pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
             | Hindrance::Maintenance
             | Hindrance::Quarantined
             | Hindrance::WasOff
+            | Hindrance::Delayed
             | Hindrance::Other,
         )
         | None => held.why.clone(),
@@ -381,7 +387,7 @@ pub(in super::super) fn back_later(later: i64) -> String {
 
 pub(in super::super) fn lost(host: &str, seen: &str, by: &str) -> String {
     format!(
-        "{host} was lost: {seen}. The audit log of {by} has no decision to fence it. If another host is the coordinator, its audit log shows the decision"
+        "{host} was lost: {seen}. The audit log of {by} has no decision to fence it. If another host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`"
     )
 }
 

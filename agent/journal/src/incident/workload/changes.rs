@@ -19,6 +19,11 @@ const AT_ONCE_MS: i64 = 1_000;
 /// A host begins to start a workload so soon after an operator has ordered it. A later start has another reason.
 const OBEYED_MS: i64 = 5_000;
 
+/// These orders and alarms neither stop nor start a workload, so they belong to no change.
+const LEFT_ALONE: [Option<Verb>; 2] = [Some(Verb::Unmanage), Some(Verb::Manage)];
+const LEFT_ALONE_ALARMS: [Option<AlarmCode>; 2] =
+    [Some(AlarmCode::WorkloadUnmanaged), Some(AlarmCode::UnmanagedOverdue)];
+
 /// Something that happened to a workload.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
@@ -131,7 +136,7 @@ impl<'a> Finder<'a> {
         if let Some(order) = Fact::<Operator>::of(moment) {
             // Of the steps of a restart or a reload, only the restart of the primary stops the workload.
             let stops = order.order == Some(Verb::RestartCopy) && self.runs_on == Some(moment.writer());
-            if order.order.is_some_and(Verb::is_copy_task) && !stops {
+            if (order.order.is_some_and(Verb::is_copy_task) && !stops) || LEFT_ALONE.contains(&order.order) {
                 return None;
             }
             let sign = if order.refused.is_some() { Sign::Refused } else { Sign::Ordered };
@@ -139,10 +144,12 @@ impl<'a> Finder<'a> {
         }
         if let Some(Alarm { code, about, .. }) = event.of_kind() {
             let down = matches!(code, Some(AlarmCode::RunsNowhere | AlarmCode::WorkloadHeldBack));
-            return self.is_about(about.workload.as_ref()).then_some(Sign::Alarm { down });
+            let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
+            return counts.then_some(Sign::Alarm { down });
         }
-        if let Some(AlarmCleared { about, .. }) = event.of_kind() {
-            return self.is_about(about.workload.as_ref()).then_some(Sign::Cleared);
+        if let Some(AlarmCleared { code, about, .. }) = event.of_kind() {
+            let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
+            return counts.then_some(Sign::Cleared);
         }
         event.workload().filter(|workload| workload.name == self.name)?;
         if matches!(event, Event::Copies(_)) {

@@ -20,6 +20,8 @@ palisade_bmc: {}
 # Of each host: its site.
 palisade_site: ""
 
+# `fence_delay` of [timing], unless palisade_config has one: the time that a lost host has to return before it is fenced. "" writes none.
+palisade_fence_delay: 10s
 # Further lines of [cluster] and of [fencing].
 palisade_cluster_settings: ""
 palisade_fencing_settings: ""

@@ -45,6 +45,8 @@ fn a_sound_configuration_is_summed_up() {
         "{text}"
     );
     assert!(text.contains("  voter's lease      1011 ms"), "{text}");
+    let (_, bears) = text.split_once("\nthis configuration bears ").unwrap();
+    assert!(text.contains("\n  fence_delay  ") && bears.contains("\nnote: "), "{text}");
     let capacity = text.lines().find(|line| line.starts_with("capacity ")).unwrap();
     let words: Vec<&str> = capacity.split("  ").filter(|word| !word.is_empty()).map(str::trim).collect();
     assert_eq!(words, ["capacity", "l3", "capacity", "60 s", "190 s", "report"]);
