@@ -48,8 +48,8 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("the cluster's name, also in MQTT topics"),
             Setting::new("profile", "default, fast or wan", "default", "\"fast\"")
                 .means("which default values the settings in [timing] have. Use `fast` only with a low-latency network and broker, and `wan` for two sites with a round trip of up to 200 ms"),
-            Setting::new("on_quorum_loss", "stop or keep", "stop", "\"keep\"").means(
-                "what a host without quorum does with its workloads after `grace`: stop kills the workloads, and keep lets them run. With keep, other hosts can start the workloads only once this host is confirmed off or isolated. [watchdog] cannot be used with keep",
+            Setting::new("on_quorum_loss", "stop or keep", "stop or keep", "\"keep\"").means(
+                "what a host without quorum does with its workloads after `grace`: stop kills the workloads, and keep lets them run. The default is keep if the file has `fence_delay`, no [watchdog], and no device that isolates. [watchdog] cannot be used with keep",
             ),
             Setting::new("direct_cable", "true or false", "false", "true").means(
                 "write `true` if two hosts are connected by a cable without a switch. `palisade confirm` then also works while the link is down",
@@ -197,16 +197,14 @@ impl Cluster {
         if self.timing.lease != old.timing.lease || self.timing.drift != old.timing.drift {
             return Err("`lease` and `drift` can be changed only while all agents are stopped".to_owned());
         }
-        // An armed watchdog would go unfed; it runs with the time-out that it was opened with, and peers were told a bound that
-        // follows from it.
-        let what = if self.on_quorum_loss != old.on_quorum_loss {
-            "`on_quorum_loss`"
-        } else if self.watchdog.as_ref() != old.watchdog.as_ref() {
-            "[watchdog]"
-        } else {
-            return Ok(());
-        };
-        Err(format!("to change {what}, run `systemctl stop palisade`, then `systemctl start palisade`"))
+        // An armed watchdog runs with the time-out that it was opened with, and peers were told a bound that follows from it.
+        if self.watchdog != old.watchdog {
+            return Err(
+                "to change [watchdog], run `systemctl stop palisade`, then `systemctl start palisade`"
+                    .to_owned(),
+            );
+        }
+        Ok(())
     }
 
     /// The host with this id.

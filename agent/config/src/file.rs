@@ -30,6 +30,7 @@ use crate::source::Source;
 use crate::storage::RawStorage;
 use crate::telemetry::RawTelemetry;
 use crate::timing::{Profile, RawTiming, Settings};
+use crate::tolerance::has_second_links;
 use crate::update::RawUpdate;
 use crate::watchdog::RawWatchdog;
 use crate::witness::RawWitness;
@@ -132,17 +133,15 @@ impl Cluster {
             }
             None => Profile::Default,
         };
-        let on_quorum_loss = match &raw.cluster.on_quorum_loss {
-            Some(text) => {
-                let choices = [("stop", OnQuorumLoss::Stop), ("keep", OnQuorumLoss::Keep)];
-                source.choice(text, "`on_quorum_loss`", &choices)?
-            }
-            None => OnQuorumLoss::Stop,
-        };
+        let choices = [("stop", OnQuorumLoss::Stop), ("keep", OnQuorumLoss::Keep)];
+        let on_quorum_loss = raw.cluster.on_quorum_loss.as_ref();
+        let on_quorum_loss =
+            on_quorum_loss.map(|text| source.choice(text, "`on_quorum_loss`", &choices)).transpose()?;
         let keys = source.keys(raw.cluster.keys.span(), raw.cluster.keys.get_ref())?;
         let hosts = source.hosts(&raw.host)?;
         let sites = source.sites(&raw, &hosts)?;
-        let mut timing = source.timing(&raw.timing, profile, &mut settings)?;
+        let is_hurried = raw.watchdog.is_some() && has_second_links(&hosts);
+        let mut timing = source.timing(&raw.timing, profile, is_hurried, &mut settings)?;
         for other in overrides {
             other.apply(&mut timing);
             // The setting in the file is no longer the cause.
@@ -150,7 +149,7 @@ impl Cluster {
         }
         let watchdog =
             raw.watchdog.as_ref().map(|raw| source.watchdog(raw.get_ref(), &mut settings)).transpose()?;
-        if let (Some(raw), OnQuorumLoss::Keep) = (&raw.watchdog, on_quorum_loss) {
+        if let (Some(raw), Some(OnQuorumLoss::Keep)) = (&raw.watchdog, on_quorum_loss) {
             // SAFE-3: `keep` arms no watchdog and yields no WatchdogExpired.
             let what = "[watchdog] cannot be used with on_quorum_loss = \"keep\"";
             return Err(source.error(
@@ -193,6 +192,8 @@ impl Cluster {
         let operators = source.operators(&raw.operator)?;
         let orders = raw.orders.as_ref().map(|raw| source.orders(raw, telemetry.is_some(), &operators));
 
+        let on_quorum_loss =
+            on_quorum_loss.unwrap_or_else(|| OnQuorumLoss::usual(&timing, watchdog.is_some(), &devices));
         let kills = on_quorum_loss == OnQuorumLoss::Stop;
         let harms =
             harms(&timing, watchdog.as_ref(), witness.is_some(), kills, hosts.len(), !sites.is_empty());

@@ -108,7 +108,7 @@ pub(crate) fn harms(
             require(
                 suspect,
                 Below,
-                (by_watchdog, end(watchdog.bears())),
+                (by_watchdog, end(Duration(watchdog.bears().0.saturating_add(timing.patience().0)))),
                 &["timing.suspect", "watchdog.timeout", "timing.broker_round_trip"],
                 "if half of the hosts are lost, the watchdogs reset the other half before the witness votes for it",
             );
@@ -156,7 +156,7 @@ fn watchdog_contradictions(timing: &Timing, watchdog: &Watchdog, found: &mut Fin
     found.require(
         (
             "the sum of timing.grace and the 5 s for killing the workloads",
-            Duration(timing.grace.0.saturating_add(KILL.0)),
+            Duration(timing.short_grace().0.saturating_add(KILL.0)),
         ),
         Below,
         period,

@@ -479,6 +479,25 @@ orders! {
         reach: Reach::Page,
         ..plain(About::Jobs(Names::Backup))
     }
+    /// Leave a workload where it is, without checks, restarts or moves.
+    Unmanage {
+        name: "workload-unmanage",
+        path: "/v1/workload/unmanage",
+        words: "unmanage {}",
+        lasts: true,
+        ..plain(About::Workload(|workload, Given { length, reason, by, .. }| {
+            Request::Unmanage { workload, length: Some(length), reason, by }
+        }))
+    }
+    /// Look after it again.
+    Manage {
+        name: "workload-manage",
+        path: "/v1/workload/manage",
+        words: "manage {} again",
+        ..plain(About::Workload(|workload, Given { reason, by, .. }| {
+            Request::Unmanage { workload, length: None, reason, by }
+        }))
+    }
 }
 
 impl Verb {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::canonical::Canonical;
 use crate::error::ConfigError;
 use crate::setting::{Setting, Table};
-use crate::source::{Source, Text};
+use crate::source::{Source, Text, duration};
 
 /// Where each setting that takes part in the timing check stands, by its name in a contradiction.
 pub(crate) type Settings = BTreeMap<String, Range<usize>>;
@@ -26,11 +26,14 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("how long a vote counts towards a host's quorum. Change this setting only while all agents are stopped"),
             Setting::new("suspect", "time", "1.02 times `lease`", "\"1500ms\"")
                 .means("how long a host may be unreachable before it counts as lost"),
+            Setting::new("fence_delay", "time", "0s (`palisade init` writes 10s)", "\"10s\"").means(
+                "how long a lost host may take to return before it is powered off or isolated. A host that is off fails over at once. After a time without a quorum, the delay is six times as long. This setting also changes the defaults of `grace` and `on_quorum_loss`",
+            ),
             Setting::new("drift", "percentage", "1%", "\"0.5%\"").means(
                 "how much faster one host's clock may run than another's. Change this setting only while all agents are stopped",
             ),
-            Setting::new("grace", "time", "3s", "\"5s\"")
-                .means("how long a host keeps its workloads without quorum"),
+            Setting::new("grace", "time", "3s, plus 6 times `fence_delay`", "\"5s\"")
+                .means("how long a host keeps its workloads without quorum. With [watchdog] and two links on each host, the default is always 3s"),
             Setting::new("rejoin_hold", "time", "10s", "\"10s\"")
                 .means("how long a host that returns must be reachable without a gap before it may join"),
             Setting::new("join_timeout", "time", "10s", "\"10s\"")
@@ -49,6 +52,11 @@ pub(crate) const TABLE: Table = Table::new(
                 .means("the expected time until the witness answers through its broker"),
         ],
     );
+
+/// The default of `grace` without `fence_delay`.
+const GRACE: Duration = Duration::secs(3);
+/// A switch needs about six times as long to restart as a port to come up.
+const DELAYS_IN_AN_OUTAGE: u64 = 6;
 
 /// Which set of defaults [`Timing`] starts from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +80,8 @@ pub struct Timing {
     pub lease: Duration,
     /// After how much silence a host is no longer heard.
     pub suspect: Duration,
+    /// How long a lost host that does not read off may take to return.
+    pub fence_delay: Duration,
     /// The bound on the ratio of two clock rates.
     pub drift: Drift,
     /// How long a host may be without quorum before it kills its workloads.
@@ -106,7 +116,8 @@ impl Timing {
             lease: Duration::ms(lease),
             suspect: Duration::ms(suspect),
             drift: Drift { ppm: 10_000 },
-            grace: Duration::secs(3),
+            fence_delay: Duration(0),
+            grace: GRACE,
             rejoin_hold: Duration::secs(10),
             join_timeout: Duration::secs(10),
             boot_wait: Duration::secs(2),
@@ -121,6 +132,24 @@ impl Timing {
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
         if mutant::on(Mutant::NoDrift) { self.lease } else { voter_length(self.lease, self.drift) }
+    }
+
+    /// `fence_delay` after a time without a quorum.
+    #[must_use]
+    pub fn outage_delay(&self) -> Duration {
+        self.fence_delay.times(DELAYS_IN_AN_OUTAGE)
+    }
+
+    /// The first part of `grace`, in which a host without a quorum still feeds its watchdog.
+    #[must_use]
+    pub fn patience(&self) -> Duration {
+        Duration(if self.fence_delay.0 > 0 { self.grace.0.saturating_sub(GRACE.0) } else { 0 })
+    }
+
+    /// The rest of `grace`. A quorum that is only being counted anew is back within this time.
+    #[must_use]
+    pub fn short_grace(&self) -> Duration {
+        Duration(self.grace.0 - self.patience().0)
     }
 
     /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two sites may be differently far
@@ -154,6 +183,7 @@ impl Timing {
             heartbeat,
             lease,
             suspect,
+            fence_delay,
             drift,
             grace,
             rejoin_hold,
@@ -180,6 +210,10 @@ impl Timing {
         ] {
             canonical.number(length.0);
         }
+        if fence_delay.0 > 0 {
+            canonical.text("fence_delay");
+            canonical.number(fence_delay.0);
+        }
     }
 }
 
@@ -189,6 +223,7 @@ pub(crate) struct RawTiming {
     heartbeat: Option<Text>,
     lease: Option<Text>,
     suspect: Option<Text>,
+    fence_delay: Option<Text>,
     drift: Option<Text>,
     grace: Option<Text>,
     rejoin_hold: Option<Text>,
@@ -201,10 +236,12 @@ pub(crate) struct RawTiming {
 }
 
 impl Source<'_> {
+    /// `is_hurried`: a long `grace` would delay the proof by a watchdog, and second links make it needless.
     pub(crate) fn timing(
         &self,
         raw: &RawTiming,
         profile: Profile,
+        is_hurried: bool,
         settings: &mut Settings,
     ) -> Result<Timing, ConfigError> {
         let mut timing = Timing::of(profile);
@@ -235,6 +272,11 @@ impl Source<'_> {
             // PROTOCOL, Views: 1.02*Ls by default, never below vls.
             let usual = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
             timing.suspect = usual.max(voter_length(timing.lease, timing.drift));
+        }
+        let delay = raw.fence_delay.as_ref().filter(|text| duration(text.get_ref()) != Some(Duration(0)));
+        timing.fence_delay = self.duration_or(delay, Duration(0))?;
+        if raw.grace.is_none() && !is_hurried {
+            timing.grace = Duration(GRACE.0.saturating_add(timing.outage_delay().0));
         }
         Ok(timing)
     }

@@ -5,7 +5,7 @@ use core::net::IpAddr;
 use palisade_ladder::Effect;
 use palisade_proto::HostId;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, OnQuorumLoss};
 use crate::device::Device;
 use crate::host::Host;
 use crate::part::PartKind;
@@ -18,18 +18,21 @@ impl Cluster {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.futile_settings();
         let count = self.hosts.len();
+        let waits = match self.on_quorum_loss {
+            OnQuorumLoss::Stop => "stops its workloads",
+            OnQuorumLoss::Keep => "takes over no workloads",
+        };
         if count == 1 {
             warnings.push(
                 "the cluster has only one host: if it fails, its workloads stop. Add a [[host]] for each other host".to_owned(),
             );
         } else if self.witness.is_none() && count == 2 {
-            warnings.push(
-                "the cluster has two hosts and no witness: if one host fails, the other host stops its workloads until an operator runs `palisade confirm`. Add a [witness]"
-                    .to_owned(),
-            );
+            warnings.push(format!(
+                "the cluster has two hosts and no witness: if one host fails, the other host {waits} until an operator runs `palisade confirm`. Add a [witness]"
+            ));
         } else if self.witness.is_none() && count.is_multiple_of(2) {
             warnings.push(format!(
-                "the cluster has {count} hosts and no witness: if half of them fail at once, the other half stops its workloads until an operator runs `palisade confirm`. Add a [witness]"
+                "the cluster has {count} hosts and no witness: if half of them fail at once, the other half {waits} until an operator runs `palisade confirm`. Add a [witness]"
             ));
         }
         let witness = self.witness.as_ref().map(|witness| ("witness", &witness.broker, &witness.login));

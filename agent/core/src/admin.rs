@@ -1,13 +1,14 @@
-//! The lasting orders of operators for hosts: which hosts are drained or in maintenance, and for how much longer fencing is disarmed.
+//! The lasting orders of operators: which hosts are drained or in maintenance, which workloads are unmanaged, and for how much longer
+//! fencing is disarmed.
 //!
 //! Every host knows it by the heartbeats; the higher version wins. A disarmed cluster arms itself again when its time is over, on each
-//! host by that host's own clock. Maintenance lasts until an operator ends it. An alarm says when it lasts too long.
+//! host by that host's own clock. The other orders last until an operator ends them.
 
 use std::collections::BTreeMap;
 
-use palisade_proto::message::{AdminOrders, Maintenance};
-use palisade_proto::wire::MAINTENANCE_VERSION;
-use palisade_proto::{Duration, HostId, Time};
+use palisade_proto::message::{AdminOrders, MAX_UNMANAGED, Maintenance, Unmanaged};
+use palisade_proto::wire::{MAINTENANCE_VERSION, UNMANAGED_VERSION};
+use palisade_proto::{Duration, HostId, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Cluster;
@@ -15,7 +16,7 @@ use crate::record::{self, Event};
 
 /// The longest that fencing may be disarmed for at once.
 pub(crate) const DISARM_MAX: Duration = Duration::secs(24 * 3600);
-/// The longest that a maintenance may be said to last.
+/// The longest that a maintenance may be said to last, or a workload to stay unmanaged.
 pub(crate) const MAINTENANCE_MAX: Duration = Duration::secs(31 * 24 * 3600);
 /// Two hosts that tell the same time differ by what a word takes, and by what their clocks do: this much, and a 64th of the time.
 const SAME: Duration = Duration::secs(10);
@@ -33,13 +34,17 @@ pub struct AdminState {
     pub disarm_unknown: bool,
     /// Hosts in maintenance, and until when each was said to be, on this boot's clock.
     pub maintenance: BTreeMap<HostId, Time>,
+    /// The same for unmanaged workloads.
+    #[serde(default)]
+    pub unmanaged: BTreeMap<WorkloadId, Time>,
 }
 
 impl AdminState {
     /// The orders from the last [`Event::AdminChange`] in a journal after a boot, at `now`. It does not tell how much longer fencing is disarmed.
     #[must_use]
     pub fn recorded(event: &Event, cluster: &Cluster, now: Time) -> Option<Self> {
-        let Event::AdminChange(record::AdminChange { version, drained, maintenance, .. }) = event else {
+        let Event::AdminChange(record::AdminChange { version, drained, maintenance, unmanaged, .. }) = event
+        else {
             return None;
         };
         let named = |name: &str| cluster.host_named(name).map(|host| host.id);
@@ -52,7 +57,18 @@ impl AdminState {
                 .iter()
                 .filter_map(|one| Some((named(&one.host)?, now.after(Duration(one.left_ms)))))
                 .collect(),
+            unmanaged: unmanaged
+                .iter()
+                .filter_map(|one| {
+                    Some((cluster.workload_named(&one.workload)?.id, now.after(Duration(one.left_ms))))
+                })
+                .collect(),
         })
+    }
+
+    /// For how much longer a workload was said to stay unmanaged; zero: its time is over.
+    pub(crate) fn unmanaged_left(&self, id: WorkloadId, now: Time) -> Option<Duration> {
+        self.unmanaged.get(&id).map(|until| left(*until, now))
     }
 
     /// For how much longer a maintenance was said to last; zero: it outlasts its time.
@@ -67,11 +83,17 @@ impl AdminState {
     pub(crate) fn told(&self, now: Time) -> AdminOrders {
         let maintenance =
             self.maintenance.iter().map(|(host, until)| Maintenance { host: *host, left: left(*until, now) });
+        let unmanaged = self.unmanaged.iter().map(|(workload, until)| Unmanaged {
+            workload: *workload,
+            left_s: u32::try_from(left(*until, now).0.div_ceil(1000)).unwrap_or(u32::MAX),
+        });
         AdminOrders {
             version: self.version,
             drained: self.drained,
             disarmed: self.disarmed_left(now),
             maintenance: maintenance.collect(),
+            unmanaged: unmanaged.take(MAX_UNMANAGED).collect(),
+            is_acknowledged: false,
         }
     }
 
@@ -85,13 +107,19 @@ impl AdminState {
             let told = theirs.maintenance.iter();
             told.map(|one| (one.host, now.after(one.left.min(MAINTENANCE_MAX)))).collect()
         };
+        let unmanaged: BTreeMap<WorkloadId, Time> = if speaks < UNMANAGED_VERSION {
+            self.unmanaged.clone()
+        } else {
+            let until = |one: &Unmanaged| now.after(Duration::secs(one.left_s.into()).min(MAINTENANCE_MAX));
+            theirs.unmanaged.iter().map(|one| (one.workload, until(one))).collect()
+        };
         if theirs.version > self.version {
             self.version = theirs.version;
             self.drained = theirs.drained;
             self.disarmed_until = disarmed_until;
             // It may be a host's that has booted since, and does not know for how much longer.
             self.disarm_unknown = disarmed.0 == 0;
-            self.maintenance = maintenance;
+            (self.maintenance, self.unmanaged) = (maintenance, unmanaged);
             return true;
         }
         if theirs.version < self.version || theirs.version == 0 {
@@ -103,25 +131,38 @@ impl AdminState {
             return true;
         }
         let longer = is_longer(disarmed, self.disarmed_left(now));
-        if theirs.drained != self.drained || longer || !self.maintenance.keys().eq(maintenance.keys()) {
+        let differs =
+            !self.maintenance.keys().eq(maintenance.keys()) || !self.unmanaged.keys().eq(unmanaged.keys());
+        if theirs.drained != self.drained || longer || differs {
             // Two operators spoke at once, on two hosts: what keeps most from being done is done, and has a version of its own.
             self.version = self.version.saturating_add(1);
             self.drained |= theirs.drained;
             self.disarmed_until = if longer { disarmed_until } else { self.disarmed_until };
-            for (host, until) in maintenance {
-                self.maintenance.entry(host).or_insert(until);
+            unite(&mut self.maintenance, maintenance);
+            unite(&mut self.unmanaged, unmanaged);
+            while self.unmanaged.len() > MAX_UNMANAGED {
+                self.unmanaged.pop_last();
             }
             return true;
         }
-        // A host that was powered off meanwhile does not know how long that took.
-        for (host, until) in maintenance {
-            if let Some(ours) =
-                self.maintenance.get_mut(&host).filter(|ours| is_longer(left(**ours, now), left(until, now)))
-            {
-                *ours = until;
-            }
-        }
+        shorten(&mut self.maintenance, maintenance, now);
+        shorten(&mut self.unmanaged, unmanaged, now);
         false
+    }
+}
+
+fn unite<K: Ord>(ours: &mut BTreeMap<K, Time>, theirs: BTreeMap<K, Time>) {
+    for (key, until) in theirs {
+        ours.entry(key).or_insert(until);
+    }
+}
+
+/// A host that was powered off meanwhile does not know how long that took.
+fn shorten<K: Ord>(ours: &mut BTreeMap<K, Time>, theirs: BTreeMap<K, Time>, now: Time) {
+    for (key, until) in theirs {
+        if let Some(ours) = ours.get_mut(&key).filter(|ours| is_longer(left(**ours, now), left(until, now))) {
+            *ours = until;
+        }
     }
 }
 

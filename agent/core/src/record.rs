@@ -26,7 +26,7 @@ pub use copies::{Copies, CopyChange, DataLoss};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};
 pub use health::{Alarm, AlarmCleared, Probe};
 pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Started};
-pub use operators::{AdminChange, Configuration, Desired, Job, Maintained, Operator};
+pub use operators::{AdminChange, Configuration, Desired, Job, Maintained, Operator, Unmanaged};
 pub use quorum::{Lost, Quorum, SelfFenced, View, Witness};
 pub use reason::{Basis, DeviceAnswer, FenceFailure, FenceReason, Hindrance, Refusal, WithheldStep};
 pub use workloads::{ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadReason, WorkloadState};

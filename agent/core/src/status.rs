@@ -96,6 +96,12 @@ pub struct Status {
     /// For how much longer an operator keeps fencing disarmed; absent while it is armed.
     #[serde(default)]
     pub disarmed_ms: Option<u64>,
+    /// The members that have not acknowledged yet that fencing is disarmed. An older agent cannot, and the list is then empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disarm_awaits: Vec<String>,
+    /// The disturbances that stop no workload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bears: Option<Bears>,
     /// Probes of this host that are not healthy.
     #[serde(default)]
     #[serde(rename = "ills")]
@@ -117,6 +123,17 @@ pub struct Status {
     /// Present while this host is about to shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub power_down: Option<PowerDownStatus>,
+}
+
+/// The longest disturbances that stop no workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bears {
+    /// For how long one host may be cut off.
+    pub cable_ms: u64,
+    /// For how long all hosts may be cut off. `None`: for any time.
+    pub network_ms: Option<u64>,
+    /// The same for people.
+    pub words: String,
 }
 
 /// How far a host is that is about to shut down.
@@ -215,6 +232,9 @@ pub struct HostStatus {
     /// In how long the coordinator tries to fence it again, after an attempt that failed or while the fence budget is spent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_fence_ms: Option<u64>,
+    /// For how much longer a lost host may return without harm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spared_ms: Option<u64>,
     /// In how long a lost host counts as off, because its hardware watchdog has reset it by then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog_ms: Option<u64>,
@@ -265,6 +285,9 @@ pub struct WorkloadStatus {
     pub home: Option<String>,
     /// Whether operators want it to run.
     pub desired: DesiredState,
+    /// For how much longer it was said to stay unmanaged. Zero: its time is over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmanaged_ms: Option<u64>,
     /// Who says that it runs or claims it.
     pub on: Vec<String>,
     /// Those of them who do not run it yet, or no more.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_core::action::Answering;
 use palisade_core::config::{Check, Cluster, Probe, Workload};
 use palisade_core::health::{Checks, Look, Verdict};
-use palisade_proto::{MAX_WORKLOADS, Time, WorkloadId};
+use palisade_proto::{MAX_WORKLOADS, Time, WorkloadId, WorkloadSet};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -33,6 +33,7 @@ pub(crate) struct ServiceChecks {
     results: mpsc::Sender<Checked>,
     checked: mpsc::Receiver<Checked>,
     runs: u64,
+    suspended: WorkloadSet,
 }
 
 struct RunningChecks {
@@ -45,7 +46,20 @@ struct RunningChecks {
 impl ServiceChecks {
     pub(crate) fn new() -> Self {
         let (results, checked) = mpsc::channel(RESULTS_MAX);
-        Self { running: BTreeMap::new(), guards: BTreeMap::new(), results, checked, runs: 0 }
+        Self {
+            running: BTreeMap::new(),
+            guards: BTreeMap::new(),
+            results,
+            checked,
+            runs: 0,
+            suspended: WorkloadSet::EMPTY,
+        }
+    }
+
+    /// Ends the checks of these workloads. Those of all others begin again after the next look.
+    pub(crate) fn suspend(&mut self, ids: WorkloadSet) {
+        self.running.retain(|id, _| !ids.contains(*id));
+        self.suspended = ids;
     }
 
     /// The next result, for [`Self::take`].
@@ -56,7 +70,10 @@ impl ServiceChecks {
     /// The workload runs on this host. If it was `started` a moment ago, its checks begin anew.
     pub(crate) fn begin(&mut self, workload: &Workload, started: bool) {
         let id = workload.id;
-        if workload.checks().next().is_none() || (!started && self.running.contains_key(&id)) {
+        if workload.checks().next().is_none()
+            || self.suspended.contains(id)
+            || (!started && self.running.contains_key(&id))
+        {
             return;
         }
         self.runs += 1;

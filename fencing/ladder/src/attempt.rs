@@ -404,7 +404,9 @@ impl DeviceAttempt {
             .filter(|_| reads == Reading::Off);
         let looks_again = match self.goal {
             // One wrong reading must not cost a host its power.
-            Goal::Off(Opening::OnlyIfOff) => !mutant::on(Mutant::OneLookFindsOff),
+            Goal::Off(Opening::OnlyIfOff) => {
+                !self.device.has_read_off && !mutant::on(Mutant::OneLookFindsOff)
+            }
             // A host that was off before the order stays off, and spends no budget.
             Goal::Off(Opening::LookFirst) => !self.device.has_read_off,
             Goal::Off(Opening::CutAtOnce) | Goal::On => false,
@@ -414,8 +416,9 @@ impl DeviceAttempt {
                 self.go(Step::Look, now.after(FLICKER));
                 None
             }
-            // SAFE-8: the budget is spent, and this host has power or may have.
+            // The host must not be powered off now, and has power or may have.
             (Reading::On | Reading::Unknown, Goal::Off(Opening::OnlyIfOff)) => {
+                self.device.has_read_off = false;
                 self.go(Step::Look, now.after(LOOK_PAUSE));
                 (before != Some(reads)).then_some(Note::Withheld { reads })
             }

@@ -110,7 +110,7 @@ pub enum Opening {
     /// A reading first, waited for no longer than [`crate::attempt::FIRST_READING`]: a host that reads off already costs no
     /// budget (SAFE-8). Then the off in any case.
     LookFirst,
-    /// A reading first, and the off only if it reads off: for when the budget is spent (SAFE-8).
+    /// A reading first, and the off only if it reads off: for when the budget is spent (SAFE-8), or during `fence_delay`.
     OnlyIfOff,
 }
 

@@ -54,6 +54,9 @@ scenes! {
     harmless_join "harmless-join" 1 1_000
     harmless_two "harmless-two" 2 5_000
     harmless_three "harmless-three" 2 10_000
+    borne_two "borne-two" 1 100
+    borne_three "borne-three" 1 100
+    delayed_two "delayed-two" 1 100
     copies_two "copies-two" 2 5_000
     migration "migration" 1 1_000
     copies_three "copies-three" 1 200

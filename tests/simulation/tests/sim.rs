@@ -42,6 +42,13 @@ fn seeds_of_harmless_histories_fence_nobody() {
     passes(sim::Plot::Harmless, 0..40);
 }
 
+/// I6: what the settings promise to bear does no harm. All other invariants hold with these settings too.
+#[test]
+fn seeds_with_a_delay_bear_what_is_promised() {
+    passes(sim::Plot::Borne, 0..40);
+    passes(sim::Plot::Delayed, 0..40);
+}
+
 /// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.
 #[test]
 fn seeds_with_operators_who_are_wrong_run_nothing_twice() {

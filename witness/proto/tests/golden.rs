@@ -112,6 +112,10 @@ fn heartbeats() {
     guests.notice_ages =
         [(2, 255), (9, 0)].map(|(id, age)| NoticeAge { workload: WorkloadId(id), age }).into_iter().collect();
     let offs = Heartbeat { offs: Offs { expected: 0b10, possible: 1 << 31 }, ..guests.clone() };
+    let mut unmanaged = offs.clone();
+    let one = palisade_proto::message::Unmanaged { workload: WorkloadId(9), left_s: 7200 };
+    unmanaged.admin_orders.unmanaged = [one].into_iter().collect();
+    unmanaged.admin_orders.is_acknowledged = true;
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -126,6 +130,7 @@ fn heartbeats() {
         (successors, include_str!("golden/heartbeat-successors.hex")),
         (guests, include_str!("golden/heartbeat-guests.hex")),
         (offs, include_str!("golden/heartbeat-offs.hex")),
+        (unmanaged, include_str!("golden/heartbeat-unmanaged.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

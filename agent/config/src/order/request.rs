@@ -44,6 +44,8 @@ pub enum Request {
     MoveOrRestart { workload: WorkloadId, to: Option<HostId>, reason: String, by: String },
     /// This host takes no workloads, and stops its own within this time. Zero ends that.
     PowerDown { within: Duration, reason: String, by: String },
+    /// Leave a workload alone for about `length`. `None` ends that.
+    Unmanage { workload: WorkloadId, length: Option<Duration>, reason: String, by: String },
 }
 
 /// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
@@ -120,6 +122,12 @@ impl Request {
             }
             Self::PowerDown { within, reason, by } => {
                 (Verb::PowerDown, None, None, Given { length: *within, ..given(reason, by) })
+            }
+            Self::Unmanage { workload: id, length: Some(length), reason, by } => {
+                workload(Verb::Unmanage, id, Given { length: *length, ..given(reason, by) })
+            }
+            Self::Unmanage { workload: id, length: None, reason, by } => {
+                workload(Verb::Manage, id, given(reason, by))
             }
             Self::Site { away: true, reason, by, .. } => (Verb::SiteAway, None, None, given(reason, by)),
             Self::Site { away: false, reason, by, .. } => (Verb::SiteBack, None, None, given(reason, by)),

@@ -96,3 +96,35 @@ fn times_that_harm_healthy_hosts_are_hazards() {
     assert_eq!(long.hazards.len(), 1);
     assert!(long.hazards[0].error().what().contains("3/4*watchdog.timeout"), "{:?}", long.hazards);
 }
+
+#[test]
+fn fence_delay_changes_the_defaults_and_what_is_borne() {
+    let watchdog = "[watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n";
+    let isolates = "[[device]]\nname = \"n\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"h0\"\naddresses = [\"10.0.0.1\"]\n";
+    let delay = "fence_delay = \"10s\"\n";
+    for (timing, tables, links, cable, network, patience) in [
+        ("", "", 1, 420, Some(2_000), 0),
+        ("fence_delay = \"0s\"\n", watchdog, 1, 420, Some(2_000), 0),
+        (delay, "", 1, 10_000, None, 0),
+        (delay, isolates, 1, 10_000, Some(62_000), 0),
+        (delay, watchdog, 1, 10_000, Some(62_000), 60_000),
+        (delay, watchdog, 2, 2_000, Some(2_000), 0),
+        ("fence_delay = \"10s\"\ngrace = \"20s\"\n", watchdog, 2, 10_000, Some(19_000), 17_000),
+    ] {
+        let mut text = format!(
+            "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[timing]\n{timing}{tables}"
+        );
+        for id in 0..3 {
+            let links: Vec<String> = (0..links).map(|net| format!("10.{net}.0.{}:7411", id + 1)).collect();
+            text += &format!(
+                "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d310{id}\"\nlinks = {links:?}\n"
+            );
+        }
+        let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
+        let bears = cluster.tolerance();
+        let found = (bears.cable.0, bears.network.map(|time| time.0), cluster.watchdog_patience().0);
+        assert_eq!(found, (cable, network, patience), "{text}");
+        assert_eq!(bears.to_string().contains("A second link"), patience > 0 && links == 1, "{bears}");
+        assert_eq!(cluster.tolerance_advice().is_some(), !timing.starts_with(delay));
+    }
+}

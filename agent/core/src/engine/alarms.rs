@@ -292,6 +292,8 @@ impl Alarms {
             AlarmCode::HostDrained,
             AlarmCode::HostInMaintenance,
             AlarmCode::SiteLost,
+            AlarmCode::UnmanagedOverdue,
+            AlarmCode::WorkloadUnmanaged,
         ];
         self.shown().any(|(Key(_, code), _)| !shared.contains(code))
     }

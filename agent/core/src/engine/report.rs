@@ -10,8 +10,8 @@ use crate::engine::quorum::WITNESS_PROVEN;
 use crate::engine::workloads::LocalWorkload;
 use crate::record::AlarmCode;
 use crate::status::{
-    AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState, HostStatus,
-    JournalStatus, LocalState, Status, UnhealthyProbeStatus, WitnessStatus, WorkloadStatus,
+    AddressStatus, Bears, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState,
+    HostStatus, JournalStatus, LocalState, Status, UnhealthyProbeStatus, WitnessStatus, WorkloadStatus,
 };
 
 /// A host that is no member after so long deserves a look.
@@ -202,6 +202,7 @@ impl Engine {
         let quorate = self.is_quorate(now);
         let (dead, former_lives) = self.dead_and_former();
         let (alarms, alarm_codes) = self.alarms.all();
+        let bears = self.cluster.tolerance();
         let devices = (0u16..).zip(&self.cluster.devices);
         let unreached =
             devices.filter(|(_, device)| self.cluster.reaches(self.me.host, device)).map(|(id, device)| {
@@ -257,6 +258,12 @@ impl Engine {
                 error: self.health.journal_failing().cloned(),
             },
             disarmed_ms: self.disarmed_for(now).map(|left| left.0),
+            disarm_awaits: names(&mut self.disarm_awaits()),
+            bears: (self.cluster.hosts.len() > 1).then(|| Bears {
+                cable_ms: bears.cable.0,
+                network_ms: bears.network.map(|time| time.0),
+                words: bears.to_string(),
+            }),
             unhealthy_probes: self
                 .unhealthy_probes()
                 .map(|(probe, unhealthy)| UnhealthyProbeStatus {
@@ -370,6 +377,7 @@ impl Engine {
             maintenance_for_ms: None,
             unproven: lost.filter(|_| self.is_coordinator(now)).and_then(|who| self.why_unproven(who)),
             next_fence_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
+            spared_ms: lost.and_then(|who| self.awaited_until(who)).map(in_ms),
             watchdog_ms: lost
                 .and_then(|who| self.watchdog_runs_since(who))
                 .map(|(from, bound)| in_ms(from.after(bound))),
@@ -439,6 +447,7 @@ impl Engine {
             id: id.0,
             home: self.cluster.home_of(workload).map(|site| site.name.clone()),
             desired: if is_stopped { DesiredState::Stopped } else { DesiredState::Running },
+            unmanaged_ms: self.admin.admin_state().unmanaged_left(id, now).map(|left| left.0),
             on: those(&|_| true),
             not_yet_on: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
@@ -481,7 +490,7 @@ impl Engine {
                     announced_ms: None,
                 })
                 .collect(),
-            check: self.check_status(workload).filter(|_| !is_paused),
+            check: self.check_status(workload).filter(|_| !is_paused && !self.is_unmanaged(id)),
             guest,
             copies: self.copies_status(workload),
         }

@@ -63,7 +63,10 @@ impl Engine {
         let key = (About::Site(at), AlarmCode::SiteLost);
         // Right after the loss, this host does not know yet whether it keeps its quorum.
         let undecided = self.is_admitted()
-            && self.quorum.lost_since().is_some_and(|since| self.now < since.after(self.timing().grace));
+            && self
+                .quorum
+                .lost_since()
+                .is_some_and(|since| self.now < since.after(self.timing().short_grace()));
         let has_listened = self.now >= self.started.after(self.timing().boot_wait.max(self.timing().suspect));
         let stands = self.is_silent_site(site) && has_listened;
         if !(stands && undecided) {

@@ -158,13 +158,19 @@ pub enum AlarmCode {
     SplitBrain,
     /// A workload runs outside its `hosts`, or may.
     WorkloadOutside,
+    /// A host was lost and has returned again and again.
+    LinkFlaps,
+    /// An operator has taken a workload over.
+    WorkloadUnmanaged,
+    /// A workload is unmanaged for longer than planned.
+    UnmanagedOverdue,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 75] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 78] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -241,6 +247,9 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 75] = [
     (AlarmCode::DataLost, "~10 data lost"),
     (AlarmCode::SplitBrain, "~11 split brain"),
     (AlarmCode::WorkloadOutside, "~12 outside"),
+    (AlarmCode::LinkFlaps, "~13 link flaps"),
+    (AlarmCode::WorkloadUnmanaged, "~14 unmanaged"),
+    (AlarmCode::UnmanagedOverdue, "~15 unmanaged overdue"),
 ];
 
 impl AlarmCode {
@@ -335,6 +344,9 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::WorkloadOutside), AlarmCode::Other as usize));
+        assert_eq!(
+            (last, IN_SNAPSHOTS.len()),
+            (Some(AlarmCode::UnmanagedOverdue), AlarmCode::Other as usize)
+        );
     }
 }

@@ -39,6 +39,18 @@ pub struct AdminChange {
     /// The hosts in maintenance.
     #[serde(default)]
     pub maintenance: Vec<Maintained>,
+    /// The workloads that no host checks, restarts or moves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmanaged: Vec<Unmanaged>,
+}
+
+/// An unmanaged workload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unmanaged {
+    /// The workload's name.
+    pub workload: String,
+    /// The rest of the announced time, in ms. Zero: it lasts longer than announced.
+    pub left_ms: u64,
 }
 
 /// A host in maintenance.
@@ -52,7 +64,7 @@ pub struct Maintained {
 
 impl Record for AdminChange {
     fn sentence(&self) -> String {
-        let Self { drained, disarmed_ms, by, maintenance, .. } = self;
+        let Self { drained, disarmed_ms, by, maintenance, unmanaged, .. } = self;
         let fencing = match disarmed_ms {
             0 => "armed".to_owned(),
             ms => format!("DISARMED for {}", palisade_proto::Duration(*ms)),
@@ -60,7 +72,10 @@ impl Record for AdminChange {
         let hosts: Vec<&str> = maintenance.iter().map(|one| one.host.as_str()).collect();
         let maintenance =
             if hosts.is_empty() { String::new() } else { format!(", in MAINTENANCE: {}", list(&hosts)) };
-        format!("automatic fencing is {fencing}, drained: {}{maintenance}, by {by}", list(drained))
+        let names: Vec<&str> = unmanaged.iter().map(|one| one.workload.as_str()).collect();
+        let unmanaged =
+            if names.is_empty() { String::new() } else { format!(", UNMANAGED: {}", list(&names)) };
+        format!("automatic fencing is {fencing}, drained: {}{maintenance}{unmanaged}, by {by}", list(drained))
     }
 
     fn keep_decision(&mut self) {

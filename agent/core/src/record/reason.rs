@@ -187,6 +187,8 @@ pub enum Hindrance {
     WasOff,
     /// Each connected host may be about to lose its own power.
     OffUnderWay,
+    /// The host may still return within `fence_delay`.
+    Delayed,
     /// One of a later version.
     #[serde(other)]
     Other,

@@ -21,12 +21,20 @@ fn outline(status: &Status) -> impl PartialEq {
 }
 
 fn of_host(host: &HostStatus) -> impl PartialEq {
-    (&host.state, &host.incarnation, &host.health, host.drained, host.needs_attention)
+    (
+        &host.state,
+        &host.incarnation,
+        &host.health,
+        host.drained,
+        host.needs_attention,
+        host.spared_ms.is_some(),
+    )
 }
 
 fn of_workload(one: &WorkloadStatus) -> impl PartialEq {
     (
         (&one.name, &one.desired, &one.here, &one.on, &one.not_yet_on, &one.waits_for, &one.can_run_on),
+        one.unmanaged_ms.is_some(),
         one.check.as_ref().map(|check| &check.state),
         one.guest.as_ref().map(|guest| (guest.paused.is_some(), &guest.saved_in)),
     )

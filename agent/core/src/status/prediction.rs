@@ -279,6 +279,8 @@ pub enum StartRefusal {
     Unread,
     /// The host has too little memory left for the guest.
     Memory,
+    /// An operator has taken the workload over.
+    Unmanaged,
     /// The host has not reported its reason, or has one of a later release.
     #[serde(other)]
     Other,

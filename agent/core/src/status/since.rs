@@ -146,5 +146,12 @@ fn name_of(alarm: &AlarmStatus, what: Option<&String>) -> String {
 
 /// Alarms about orders of operators. A host hears of these orders when it joins.
 fn is_shared(code: AlarmCode) -> bool {
-    matches!(code, AlarmCode::FencingDisarmed | AlarmCode::HostDrained | AlarmCode::HostInMaintenance)
+    matches!(
+        code,
+        AlarmCode::FencingDisarmed
+            | AlarmCode::HostDrained
+            | AlarmCode::HostInMaintenance
+            | AlarmCode::WorkloadUnmanaged
+            | AlarmCode::UnmanagedOverdue
+    )
 }

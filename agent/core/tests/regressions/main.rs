@@ -19,6 +19,7 @@ mod common;
 mod copies;
 mod copies_told;
 mod counterexamples;
+mod disturbances;
 mod drills;
 mod executing_host;
 mod fences;

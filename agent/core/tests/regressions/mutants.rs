@@ -5,8 +5,8 @@
 use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
-    budget, copies, drills, migration, neighbours, orders_under_way as offs, outside, power, power_down,
-    quorum, sites, split_brain,
+    budget, copies, disturbances, drills, migration, neighbours, orders_under_way as offs, outside, power,
+    power_down, quorum, sites, split_brain,
 };
 
 #[test]
@@ -26,6 +26,24 @@ fn a_broken_rule_fails_its_test() {
     }
     for mutant in Mutant::IN_REGRESSION_TESTS {
         let test: fn() = match mutant {
+            Mutant::DelayForEver => disturbances::ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence,
+            Mutant::DelayForOff => disturbances::ce63_only_a_host_that_is_not_off_is_waited_for,
+            Mutant::RemediesAtOnce => disturbances::ce64_a_check_has_time_to_recover_from_a_disturbance,
+            Mutant::WatchdogBoundWithoutPatience | Mutant::WatchdogChangesUnheard => {
+                disturbances::ce65_the_watchdog_is_fed_without_a_quorum_as_long_as_all_members_have_heard
+            }
+            Mutant::WatchdogOldBoundCounts => {
+                disturbances::ce65_a_bound_from_before_this_process_proves_nothing
+            }
+            Mutant::LeavesUnflushed => {
+                disturbances::ce67_a_host_leaves_instead_of_being_reset_once_its_writes_have_ended
+            }
+            Mutant::StatementOutlives => {
+                disturbances::ce68_a_confirmation_that_the_witness_has_refuted_never_counts
+            }
+            Mutant::UnmanagedRestarts => {
+                disturbances::an_unmanaged_workload_is_left_alone_until_it_is_managed_again
+            }
             Mutant::ShutDownPoweredOn => {
                 power::hosts_that_a_power_failure_has_taken_come_back_if_the_configuration_says_so
             }

@@ -71,7 +71,7 @@ pub(crate) fn ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by
 #[test]
 fn an_order_is_not_told_in_a_version_that_a_member_cannot_read() {
     let (mut bench, b, _) = ordered_off();
-    live(&mut bench, 500, &[b], Reading::On, |word| word.speaks = HEARTBEAT_VERSION - 1);
+    live(&mut bench, 500, &[b], Reading::On, |word| word.speaks = palisade_proto::wire::OFFS_VERSION - 1);
     assert_eq!(bench.told().offs, Offs::default());
 }
 

@@ -43,7 +43,7 @@ fn ce59_of_two_clusters_the_smaller_one_ends_and_of_equal_ones_the_higher_foundi
         (vec![], vec![b], 1, HEARTBEAT_VERSION, true),
         (vec![], vec![b], 9, HEARTBEAT_VERSION, false),
         // It does not know the rule.
-        (vec![c], vec![b], 9, HEARTBEAT_VERSION - 1, true),
+        (vec![c], vec![b], 9, palisade_proto::wire::OFFS_VERSION - 1, true),
     ] {
         let mut bench = running(0, &ours);
         live(&mut bench, 200, &[b], Reading::On, |word| {

@@ -13,6 +13,13 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (28, "AdminOrders", 4),
+    (28, "AdminState", 5),
+    (28, "LostHosts", 9),
+    (28, "Quorum", 11),
+    (28, "Saved", 30),
+    (28, "Watchdog", 5),
+    (28, "WitnessLink", 6),
     (27, "Watchdog", 4),
     (26, "Cold", 11),
     (26, "Departure", 2),

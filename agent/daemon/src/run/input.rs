@@ -135,6 +135,7 @@ impl Agent {
                 Some(told) = self.events.control.recv() => match told {
                     ControlReply::Stop(kind) => Input::stop(kind),
                     ControlReply::Setup(setup) => Input::Setup(setup),
+                    ControlReply::Flushed(asked) => Engine::Flushed(asked).into(),
                 },
                 asked = self.signals.next() => Input::Signal(asked),
                 Some(request) = self.events.requests.recv() => Input::Request(request),

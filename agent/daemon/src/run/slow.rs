@@ -13,7 +13,7 @@ use palisade_core::Input;
 use palisade_core::config::Cluster;
 use palisade_devices::SendDeadline;
 use palisade_devices::scsi::Me;
-use palisade_proto::Incarnation;
+use palisade_proto::{Incarnation, Time};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
@@ -88,6 +88,8 @@ pub(crate) enum Control {
     Telemetry(Box<Brokered<Monitoring, Tell>>),
     /// Start the feeder of this open watchdog.
     Feeder(std::os::fd::OwnedFd),
+    /// Write out what the kernel holds for any file system or disk.
+    Flush(Time),
 }
 
 /// How to reach the telemetry broker, and the outbox's other end, for the spool.
@@ -106,6 +108,8 @@ pub(crate) enum ControlReply {
     Stop(StopKind),
     /// The configuration as it reads now, or what is wrong with it.
     Setup(Result<Box<Setup>, String>),
+    /// That [`Control::Flush`] has ended.
+    Flushed(Time),
 }
 
 /// The arguments for the start of this thread.
@@ -351,6 +355,14 @@ impl Controller {
                             tokio::task::spawn_blocking(move || Setup::load(&config).map(Box::new)).await;
                         let setup = read.unwrap_or_else(|error| Err(error.to_string()));
                         drop(replies.send(ControlReply::Setup(setup)).await);
+                    });
+                }
+                Control::Flush(asked) => {
+                    let replies = self.replies.clone();
+                    // On Linux, sync(2) returns when the writes have ended. It hangs with a storage that still holds some.
+                    tokio::task::spawn_blocking(move || {
+                        nix::unistd::sync();
+                        drop(replies.blocking_send(ControlReply::Flushed(asked)));
                     });
                 }
                 Control::Feeder(device) => drop(tokio::spawn(async move {

@@ -195,7 +195,7 @@ impl WatchdogHandle {
         ))
     }
 
-    /// Stops it: this life leaves.
+    /// Stops it: this life leaves, or fencing is disarmed.
     pub(super) fn disarm(&mut self) {
         let Some(open) = self.open.take() else { return };
         // A later feed would take back the `V`. The first step ends a feeder that is just starting, and the second one a feeder that hangs.

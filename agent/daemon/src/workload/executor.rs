@@ -56,6 +56,8 @@ pub(crate) enum Work {
     Copy(WorkloadId, CopyOrder),
     /// Another configuration, and the workloads that run on this host.
     Reload(Arc<Cluster>, WorkloadSet),
+    /// The workloads whose checks are not run.
+    Unmanaged(WorkloadSet),
 }
 
 /// Runs until `work` closes. It looks at every configured workload first, because a host that has just started sends no heartbeat before
@@ -91,6 +93,10 @@ pub(crate) async fn run(
                 Some(Work::Order(id, act)) => executor.order(id, act).into_iter().collect(),
                 Some(Work::Copy(id, order)) => {
                     executor.copy(id, order);
+                    Vec::new()
+                }
+                Some(Work::Unmanaged(ids)) => {
+                    executor.checks.suspend(ids);
                     Vec::new()
                 }
                 Some(Work::Reload(cluster, running)) => {

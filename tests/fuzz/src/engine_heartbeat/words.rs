@@ -126,8 +126,13 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut Bytes<'_>) {
                     left: Duration(bytes.short().into()),
                 });
                 let maintenance = maintained.collect();
-                word.admin_orders =
-                    AdminOrders { version, drained: bytes.byte().into(), disarmed, maintenance };
+                word.admin_orders = AdminOrders {
+                    version,
+                    drained: bytes.byte().into(),
+                    disarmed,
+                    maintenance,
+                    ..AdminOrders::default()
+                };
             }
             4 => word.knows = workloads(bytes),
             _ => word.walled = names(bench, bytes),

@@ -37,13 +37,14 @@ pub(super) fn first_seq(host: usize, process: u64) -> u64 {
 const LEFT_OUT: &[(&str, &[&str])] = &[
     ("Engine", &["wake", "alarms", "clones", "next_ticket", "life", "digest", "machine"]),
     ("Quorum", &["told_votes"]),
-    ("WitnessLink", &["pending", "answered", "verdict", "next_beacon"]),
+    ("WitnessLink", &["pending", "answered", "verdict", "next_beacon", "refused_since"]),
     ("LostHosts", &["fence_times", "expected_back"]),
+    ("Delays", &["returns", "disturbed_until"]),
     ("Workloads", &["desired"]),
     // The program answers at once, so no order is open between two steps.
     ("LocalCopy", &["last_order", "asked_to_wait", "waits"]),
     ("OwnHealth", &["storages"]),
-    ("Watchdog", &["next_feed", "next_arm"]),
+    ("Watchdog", &["next_feed", "next_arm", "first_seq"]),
     ("Fences", &["next_order", "paths", "recorded"]),
     ("Reads", &["rejected"]),
     ("Cold", &["consent_since", "asks_since"]),

@@ -29,6 +29,8 @@ pub struct Scene {
     pub witness: bool,
     /// Whose power nothing that may happen costs.
     pub spared: Vec<usize>,
+    /// In ms. With it, nothing that spares the hosts stops the workload either.
+    pub fence_delay: u64,
     /// What may happen, at any step.
     pub kinds: Vec<D>,
     /// Whether each host copies the data of a workload.
@@ -108,6 +110,7 @@ fn scene(
         hosts,
         witness: hosts == 2,
         spared: Vec::new(),
+        fence_delay: 0,
         copies_data: false,
         is_guest: false,
         kinds: kinds.concat(),
@@ -124,7 +127,8 @@ fn slow_bmcs(hosts: usize) -> Prelude {
 /// Every scene.
 #[must_use]
 pub fn scenes() -> Vec<Scene> {
-    [quorum(), real_bmcs(), growing(), cold(), old_packets(), old_answers(), harmless(), copies()].concat()
+    [quorum(), real_bmcs(), growing(), cold(), old_packets(), old_answers(), harmless(), delayed(), copies()]
+        .concat()
 }
 
 /// Clusters that stand well when trouble begins.
@@ -569,6 +573,35 @@ fn harmless() -> Vec<Scene> {
             kinds(3),
         )),
     ]
+}
+
+/// With `fence_delay`: what it bears, and what it does not.
+fn delayed() -> Vec<Scene> {
+    let borne = |name, hosts| {
+        let kinds = vec![
+            ways(hosts, D::Deaf),
+            each(hosts, |host| D::Deafened(host, BRIEF)),
+            each(hosts, |host| D::Freeze(host, BRIEF)),
+            each(hosts, D::WrongReading),
+        ];
+        let words = "links and hosts are silent for less than `fence_delay`, and a BMC errs";
+        Scene {
+            spared: (0..hosts).collect(),
+            fence_delay: 1500,
+            ..scene(name, words, hosts, 2, formed(), kinds)
+        }
+    };
+    let kinds = vec![
+        parts(2),
+        ways(2, D::Deaf),
+        each(2, |host| D::Reboot(host, 1)),
+        each(2, |host| D::Crash(host, 1)),
+        each(2, |host| D::Freeze(host, LONG)),
+        each(2, |host| D::LateOff(host, LONG)),
+    ];
+    let words = "two hosts and the witness keep their workload without a quorum: splits, reboots, crashes";
+    let longer = Scene { fence_delay: 200, ..scene("delayed-two", words, 2, 2, formed(), kinds) };
+    vec![borne("borne-two", 2), borne("borne-three", 3), longer]
 }
 
 /// Each host copies the data of the workload.

@@ -122,6 +122,10 @@ pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<Stri
 
 /// Nobody was fenced whom the scene spares.
 fn check_cuts(scene: &Scene, world: &mut World) {
+    let is_borne = scene.fence_delay > 0 && !scene.spared.is_empty();
+    if is_borne && world.body.machines.iter().all(|machine| machine.runs.is_empty()) {
+        world.fail("I6: the workload has stopped in a disturbance that the settings bear".to_owned());
+    }
     if let Some(host) = scene.spared.iter().find(|host| world.body.cut[**host]) {
         world.fail(format!(
             "I4: {} was fenced, and nothing that happened should cost it its power",

@@ -167,8 +167,9 @@ pub(super) struct World {
 }
 
 /// The timings of every scene: short, and each relation that the configuration checks holds.
-pub(super) fn setup(&Scene { hosts, witness, copies_data, is_guest, .. }: &Scene) -> Setup {
+pub(super) fn setup(&Scene { hosts, witness, copies_data, is_guest, fence_delay, .. }: &Scene) -> Setup {
     Setup {
+        fence_delay,
         guests: is_guest,
         copies: if copies_data { hosts } else { 0 },
         heartbeat: STEP_MS,

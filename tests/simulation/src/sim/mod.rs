@@ -14,6 +14,7 @@
 
 mod act;
 mod ailing;
+mod borne;
 mod calm;
 mod chassis;
 mod clock;
@@ -109,6 +110,8 @@ fn draw_cluster(history: History) -> (Setup, Rng) {
 }
 
 fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> World {
+    let is_delayed = history.plot == Some(Plot::Delayed);
+    let history = if is_delayed { borne::under_delay(history.seed) } else { history };
     let (setup, mut rng) = draw_cluster(history);
     let setup = match history.plot {
         Some(Plot::Copies) => setup.with_copies(&rng),
@@ -125,9 +128,14 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
         Some(Plot::Sites) => setup.with_sites(&rng, false),
         Some(Plot::LargeSites) => setup.with_sites(&rng, true),
         Some(Plot::Forecast) => Setup { chassis: Chassis::default(), ..setup.with_constraints(&rng) },
+        Some(Plot::Borne) => setup.sound(&rng),
         _ => setup,
     };
-    let (boots, timeline) = timeline::draw(&mut rng, &setup, history.plot);
+    let setup = if is_delayed { setup.with_delay(&rng) } else { setup };
+    let (boots, mut timeline) = timeline::draw(&mut rng, &setup, history.plot);
+    if is_delayed && history.plot != Some(Plot::Misjudged) {
+        borne::change_watchdogs(&mut rng, &setup, &mut timeline);
+    }
     let faults = timeline.into_iter().enumerate();
     // A history needs its end.
     let kept = faults
@@ -137,6 +145,7 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
     if history.plot == Some(Plot::Harmless) {
         world.expect_unbroken_quorum();
     }
+    world.expects_no_harm = history.plot == Some(Plot::Borne);
     world.expects_no_common_cause = history.plot == Some(Plot::Ailing);
     world
 }

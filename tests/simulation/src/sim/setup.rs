@@ -79,6 +79,8 @@ pub struct Setup {
     pub cold_off_wait: u64,
     /// In ms.
     pub grace: u64,
+    /// In ms.
+    pub fence_delay: u64,
     /// The hardware watchdog's time-out in seconds, where there is one.
     pub watchdog: Option<u64>,
     /// The short time-out in seconds that the watchdogs get on all hosts but the third one.
@@ -148,6 +150,7 @@ impl Setup {
             restart_hold: 5000,
             cold_off_wait: 600_000,
             grace: 3000,
+            fence_delay: 0,
             watchdog: None,
             device_timeout: None,
             budget: (hosts as u64 / 2).max(1),
@@ -223,6 +226,7 @@ impl Setup {
             restart_hold: watchdog.map_or(3000, |timeout| (timeout * 1000 - 1).min(3000)),
             cold_off_wait: rng.pick(&[5000, 20_000, 600_000]),
             grace,
+            fence_delay: 0,
             watchdog,
             device_timeout: None,
             budget: if rng.chance(150) { (hosts as u64 / 2).max(1) } else { 31 },
@@ -313,6 +317,7 @@ impl Setup {
         ] {
             let _ = writeln!(text, "{name} = {}", ms(value));
         }
+        text.extend((self.fence_delay > 0).then(|| format!("fence_delay = {}\n", ms(self.fence_delay))));
         let _ = writeln!(text, "drift = \"{}%\"", self.drift_ppm / 10_000);
         if let Some(timeout) = self.watchdog {
             let _ = writeln!(

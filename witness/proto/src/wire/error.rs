@@ -175,6 +175,8 @@ pub enum DecodeError {
     AgesCount,
     /// Version 11 without an order to power off.
     NoOffs,
+    /// Version 12 with nothing new, or with unmanaged workloads that are not in strictly rising order.
+    UnmanagedNotRising,
 }
 
 impl fmt::Display for DecodeError {
@@ -244,6 +246,7 @@ impl fmt::Display for DecodeError {
                 f.write_str("the list of successors in the message is empty, or does not match its list of copied workloads")
             }
             Self::AgesCount => f.write_str("the ages of the notices in the message do not match its list of copied workloads"),
+            Self::UnmanagedNotRising => f.write_str("the unmanaged workloads in a heartbeat of version 12 are missing or not sorted"),
             Self::NoOffs => f.write_str("a heartbeat of version 11 must report an order to power off, but this one reports none"),
             Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")

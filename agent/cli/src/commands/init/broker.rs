@@ -317,11 +317,12 @@ impl Broker {
     }
 }
 
-/// Whether anything listens there.
+/// Whether anything listens at one of its addresses.
 fn reach(host: &str, port: u16) -> io::Result<()> {
-    let address = (host, port).to_socket_addrs()?.next();
-    let address = address.ok_or_else(|| io::Error::other("the host name cannot be resolved"))?;
-    TcpStream::connect_timeout(&address, CONNECT_LIMIT).map(drop)
+    let unresolved = Err(io::Error::other("the host name cannot be resolved"));
+    (host, port).to_socket_addrs()?.fold(unresolved, |reached, address| {
+        reached.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_LIMIT).map(drop))
+    })
 }
 
 /// For which names a certificate is valid, if that is what is wrong with it.

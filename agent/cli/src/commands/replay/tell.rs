@@ -213,6 +213,7 @@ fn describe(input: &Input) -> String {
         }
         Input::Alarmed(true) => "this agent raised an alarm".to_owned(),
         Input::Alarmed(false) => "all alarms of this agent have cleared".to_owned(),
+        Input::Flushed(_) => "the writes of the killed workloads have ended".to_owned(),
         Input::GuestMemory(bytes) => format!("memory for guests: {} MiB", bytes >> 20),
         Input::Neighbour(own) => {
             format!("this host has {} MAC addresses in the networks of workloads' addresses", own.macs.len())

@@ -20,7 +20,7 @@ const READER_TURN: Duration = Duration::secs(10);
 impl Engine {
     /// Whether every power device of the host's first level has read off so many `times` in a row since `from`, the last time at most
     /// `rejoin_hold` ago.
-    pub(super) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
+    pub(in crate::engine) fn has_read_off(&self, host: HostId, from: Time, times: usize) -> bool {
         let (devices, hold) = (self.first_level(host), self.timing().rejoin_hold.max(READ_REST));
         let times = if mutant::on(Mutant::ColdReadsOnce) || self.replays_older_fences { 1 } else { times };
         let is_off = |row: &Vec<Time>| {

@@ -6,9 +6,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, Verdict};
 use serde::{Deserialize, Serialize};
 
-use crate::config::KILL;
+use crate::config::{KILL, OnQuorumLoss};
 use crate::engine::Engine;
-use crate::record::AlarmCode;
+use crate::record::{AlarmCode, Hindrance, WithheldStep};
 
 /// A witness that has not answered for so long is taken for lost. If it lives, it consents or refuses earlier: a quorum that has ended is
 /// forgotten after 15 s (`BEACON_TTL`).
@@ -40,10 +40,41 @@ impl Engine {
         let Some(statement) = self.cold.stated.get(&host) else { return false };
         // While this host has a quorum, no other one has. What lost it has killed its workloads by then.
         let end = Duration(self.timing().grace.0.saturating_add(KILL.0));
-        let holds = self.quorum.since().is_some_and(|since| self.now >= since.after(end));
+        let holds = self.quorum.since().is_some_and(|since| self.now >= since.after(end))
+            && !self.others_may_run_on();
         !(holds && self.is_quorate(self.now))
             && self.witness_may_object(statement.at)
             && !mutant::on(Mutant::StatementUndoubted)
+    }
+
+    /// Whether a host without a quorum may run its workloads for longer than the witness remembers it.
+    fn others_may_run_on(&self) -> bool {
+        let runs_on = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
+            || self.timing().patience().0 > 0
+            || self.is_disarmed();
+        runs_on && !mutant::on(Mutant::StatementOutlives)
+    }
+
+    /// The witness has heard other hosts after the statement. If it forgets them later, that does not show that their workloads have ended.
+    fn drop_refuted_statements(&mut self) {
+        let objects = matches!(self.witness.verdict(), Some(Verdict::ElectorateLives | Verdict::Conflict));
+        if !self.others_may_run_on() || !(objects || self.is_quorate(self.now)) {
+            return;
+        }
+        let is_refuted = |(host, statement): (&HostId, &Statement)| {
+            let is_late = self.witness.answered().is_some_and(|at| at >= statement.at.after(UNANSWERED));
+            (is_late && self.is_doubted(*host)).then_some(*host)
+        };
+        for host in self.cold.stated.iter().filter_map(is_refuted).collect::<Vec<_>>() {
+            self.cold.heard(host);
+            let what = format!("counting {} as off, as an operator has confirmed", self.name(host));
+            let why =
+                "the witness has heard of a running cluster since then. Check the host again".to_owned();
+            self.withhold(host, (what, WithheldStep::Proof), (why, Hindrance::NotConfirmed));
+            if self.is_admitted() && self.cold.stated.is_empty() {
+                self.cold.ask = None;
+            }
+        }
     }
 
     /// Whether a question that was first asked `at` has neither the consent of the witness nor been unanswered for long enough.
@@ -91,6 +122,7 @@ impl Engine {
         if self.cold.stated.is_empty() && !self.alarms.any() {
             return;
         }
+        self.drop_refuted_statements();
         let lives = matches!(self.witness.verdict(), Some(Verdict::ElectorateLives | Verdict::Conflict));
         let why = match lives && self.witness.awaited().is_none_or(|since| self.now < since.after(UNANSWERED))
         {

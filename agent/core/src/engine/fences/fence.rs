@@ -25,6 +25,7 @@ impl Engine {
         });
         self.alarms.set(&mut self.actions, AlarmCode::FencingShadowed, what);
         self.note_heard_again();
+        self.run_delays();
         self.give_up_unwanted();
         self.run_offs();
         self.read_ahead();
@@ -225,6 +226,7 @@ impl Engine {
         }
         let mut victims: Vec<Incarnation> =
             self.electorate.living().filter(|who| self.is_victim(*who) && self.is_to_fence(*who)).collect();
+        victims.retain(|who| !self.may_still_return(*who));
         if victims.is_empty() {
             self.lost.shadowed.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
@@ -257,7 +259,7 @@ impl Engine {
                 self.wake_at(until);
                 continue;
             }
-            let may_cut = self.budget_left(who) && self.one_stays_on();
+            let may_cut = self.delay_ends(who).is_none() && self.budget_left(who) && self.one_stays_on();
             let opening = if may_cut { Opening::LookFirst } else { Opening::OnlyIfOff };
             match self.fences.running.get(&who) {
                 // A fence that could only look may cut now.
@@ -330,7 +332,7 @@ impl Engine {
         self.fences.running.get(&who).is_some_and(|running| !running.power.has_proven())
     }
 
-    /// Ends a fence that may only look, since the budget is spent: whether there was one.
+    /// Ends a fence that may only look: whether there was one.
     pub(in crate::engine) fn stop_looking(&mut self, who: Incarnation) -> bool {
         let looks = self.only_looks(who);
         if looks {
@@ -369,7 +371,9 @@ impl Engine {
         for (id, device) in self.devices_of(host, effect) {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
             let mut planned = device.planned(id, read_on);
-            planned.has_read_off = self.has_read_off_ahead(host, id);
+            // During the delay, a host that has lost its power fails over as fast as without it.
+            let may_hurry = opening != Opening::OnlyIfOff || self.timing().fence_delay.0 > 0;
+            planned.has_read_off = may_hurry && self.has_read_off_ahead(host, id);
             if self.replays_older_fences {
                 (planned.power_timeout, planned.verifies) = (palisade_proto::Duration(0), false);
             }

@@ -1,6 +1,7 @@
 //! Fencing: the orders under way, and the hosts that were lost.
 
 mod budget;
+mod delay;
 mod fence;
 mod isolation;
 mod offs;
@@ -263,6 +264,8 @@ pub(crate) struct LostHosts {
     /// Hosts that were fenced, have their power back as far as this host knows, and are not counted: since when.
     #[serde(default)]
     expected_back: BTreeMap<HostId, Time>,
+    #[serde(default)]
+    delays: delay::Delays,
 }
 
 impl LostHosts {
@@ -277,6 +280,7 @@ impl LostHosts {
             shadowed: BTreeSet::new(),
             coordinates_since: None,
             expected_back: BTreeMap::new(),
+            delays: delay::Delays::default(),
         }
     }
 

@@ -140,7 +140,7 @@ impl Engine {
     }
 
     /// Whether this host has been without a quorum for so long that other hosts may have had one.
-    fn is_in_gap(&self) -> bool {
+    pub(super) fn is_in_gap(&self) -> bool {
         // A majority waits for a lease when it drops a host that is still heard. No order for all of it fits into that time.
         let (view, voters) = (self.quorum.view().len(), self.electorate.counted().len());
         let gap = self.timing().suspect.times(if view < voters && view * 2 > voters { 2 } else { 1 });

@@ -75,6 +75,7 @@ impl Engine {
                     Effect::Network => format!("isolating {name} from the network"),
                 };
                 let (why, reason) = match self.one_stays_on() {
+                    _ if self.delay_ends(who).is_some() => ("the host may still return", Hindrance::Delayed),
                     true => ("the fence budget is spent", Hindrance::BudgetSpent),
                     false => {
                         ("a command to power this host off may still take effect", Hindrance::OffUnderWay)

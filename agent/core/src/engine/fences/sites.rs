@@ -69,7 +69,7 @@ impl Engine {
         }
         let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
         // A lease is longer than a kill and the way through the broker usually take.
-        Some(lost.after(self.timing().grace).after(self.timing().lease))
+        Some(lost.after(self.cluster.gives_way_after()).after(self.timing().lease))
     }
 
     /// Rule 6: whether the fence of another host has already spent the one fence that the loss of their site costs.

@@ -16,9 +16,13 @@ impl Engine {
     }
 
     pub(in crate::engine) fn why_unproven(&self, who: Incarnation) -> Option<String> {
+        if self.awaited_until(who).is_some() {
+            return None;
+        }
         if !self.cluster.reaches_power(self.me.host, who.host) {
             let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
-            let is_late = self.now >= lost.after(self.timing().order_deadline);
+            let is_late =
+                self.now >= lost.after(self.timing().fence_delay).after(self.timing().order_deadline);
             if (is_late && !self.awaits_power_off(who.host)) || self.switcher_of(who.host).is_none() {
                 return Some(format!(
                     "No fence has succeeded, and {}. {}",
@@ -52,7 +56,7 @@ impl Engine {
     /// Of a host that is lost while the fence budget is spent: that it is not powered off, and the way out. `None` for others, and until its
     /// fence devices were asked, since a host that is already off does not count towards the budget.
     fn why_spared(&self, who: Incarnation) -> Option<String> {
-        let is_spared = self.only_looks(who) && self.one_stays_on();
+        let is_spared = self.only_looks(who) && self.one_stays_on() && self.delay_ends(who).is_none();
         let reads = self.fences.running.get(&who).filter(|_| is_spared)?.power.reads();
         let host = self.name(who.host);
         match reads {
@@ -100,6 +104,7 @@ impl Engine {
     pub(in crate::engine) fn next_fence_at(&self, who: Incarnation) -> Option<Time> {
         let running = self.fences.running.get(&who)?;
         match self.only_looks(who) {
+            true if let Some(end) = self.delay_ends(who) => Some(end),
             true if self.one_stays_on() => self.budget_free_at(),
             true => self.fences.offs.gap_end.map(|(at, _)| at.after(self.power_timeout(self.me.host))),
             false => running.power.tries_again_at(),

@@ -27,7 +27,11 @@ impl Forecast<'_> {
             // PROTOCOL, "Sites", rule 5.
             let is_spared =
                 self.survivors.first().is_some_and(|first| cluster.are_apart(first.host, who.host));
-            let spared = if is_spared { timing.grace.0 + timing.lease.0 } else { 0 };
+            let spared = timing.fence_delay.0.max(if is_spared {
+                cluster.gives_way_after().0 + timing.lease.0
+            } else {
+                0
+            });
             let devices = cluster.devices_of(who.host).filter(|device| device.effect == Effect::Power);
             let (working, failing): (Vec<&Device>, Vec<&Device>) =
                 devices.partition(|device| fence.devices.contains(&device.name));

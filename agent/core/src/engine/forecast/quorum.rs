@@ -58,7 +58,7 @@ impl Forecast<'_> {
     pub(super) fn outlasts_grace(&self, quorum: &PredictedQuorum) -> bool {
         let (cluster, timing) = (&self.engine.cluster, self.engine.timing());
         // A watchdog may have been fed a quarter of its time-out before the quorum was lost.
-        let by_watchdog = cluster.watchdog.as_ref().map(|watchdog| watchdog.bears().0);
+        let by_watchdog = cluster.watchdog.as_ref().map(|watchdog| watchdog.bears().0 + timing.patience().0);
         let bearable = by_watchdog.unwrap_or(u64::MAX).min(timing.grace.0);
         let gap = match self.departure {
             // A host that has left is still counted for a lease.

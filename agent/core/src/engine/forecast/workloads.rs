@@ -190,6 +190,7 @@ impl<'a> Forecast<'a> {
             | StartRefusal::Probe
             | StartRefusal::Storage
             | StartRefusal::HeldBack
+            | StartRefusal::Unmanaged
             | StartRefusal::StateUnknown
             | StartRefusal::Lacks
             | StartRefusal::Unread

@@ -11,6 +11,8 @@ use crate::engine::Engine;
 
 /// A host that no member hears says `left` so often, so far apart: long enough for TCP to repeat what the internet has lost.
 pub(super) const RELAYED_WORDS: (u8, Duration) = (12, Duration::ms(250));
+/// A witness that can be reached has answered the losing site within so many times `suspect`.
+const ASKED_WITHIN: u64 = 2;
 
 impl Engine {
     /// An authentic word through the witness's broker: this life has left. It need not be fresh, because a life that has left never returns.
@@ -38,9 +40,28 @@ impl Engine {
         if mutant::on(Mutant::SiteLeftWhileRunning) {
             self.relay_left();
         }
+        let why = "this host has no quorum, and the witness votes for other hosts";
         if self.quorum.has_killed_workloads() && self.busy().is_empty() {
-            self.leave_and_rejoin("this host has no quorum, and the witness votes for other hosts");
+            self.leave_and_rejoin(why);
+        } else if let Some(end) = self.yields_at() {
+            if self.now < end {
+                return self.wake_at(end);
+            }
+            self.end_this_life(why);
         }
+    }
+
+    /// With `fence_delay`, this host has as long to return as the other site waits for it.
+    fn yields_at(&self) -> Option<Time> {
+        let timing = self.timing();
+        let lost = self.quorum.lost_since().filter(|_| timing.fence_delay.0 > 0 && !self.is_disarmed())?;
+        let refused = self.witness.refused_since().filter(|refused| *refused >= lost)?;
+        let follows_gap = refused >= lost.after(timing.suspect.times(ASKED_WITHIN));
+        Some(match () {
+            () if mutant::on(Mutant::SiteYieldsAtOnce) => refused,
+            () if follows_gap => refused.after(timing.outage_delay()),
+            () => refused.after(timing.fence_delay),
+        })
     }
 
     /// Whether the members can learn of this life's end only through the broker.

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use palisade_proto::message::{AdminOrders, Presence};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::wire::{CARE_VERSION, MAINTENANCE_VERSION};
+use palisade_proto::wire::{CARE_VERSION, MAINTENANCE_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use crate::action::RequestRefused;
 use crate::admin::{DISARM_MAX, MAINTENANCE_MAX, bit};
 use crate::engine::Engine;
 use crate::engine::alarms::About;
-use crate::record::{self, AlarmCode, Maintained};
+use crate::record::{self, AlarmCode, Maintained, Unmanaged};
 
 impl Engine {
     /// Whether an operator wants this host to run nothing.
@@ -91,13 +91,31 @@ impl Engine {
         }
         self.admin.admin_state.disarmed_until = (disarmed.0 > 0).then(|| self.now.after(disarmed));
         self.change_admin_state(format!("operator {by}"));
-        Ok(if disarmed.0 > 0 {
-            format!(
-                "no host is fenced automatically for {disarmed}. During that time, the workloads of a lost host stay stopped"
-            )
-        } else {
-            "fencing is armed: lost hosts are fenced automatically".to_owned()
-        })
+        if disarmed.0 == 0 {
+            return Ok("fencing is armed: lost hosts are fenced automatically".to_owned());
+        }
+        let older = match self.knows_older_agent(UNMANAGED_VERSION) {
+            true => {
+                ". Warning: a host with an older agent still kills its workloads if it loses its quorum, and its watchdog resets it"
+            }
+            false => "",
+        };
+        Ok(format!(
+            "no host is fenced automatically for {disarmed}. During that time, the workloads of a lost host stay stopped{older}"
+        ))
+    }
+
+    /// The members that have not acknowledged yet that fencing is disarmed.
+    pub(in crate::engine) fn disarm_awaits(&self) -> impl Iterator<Item = Incarnation> {
+        let has_acknowledged = |who: Incarnation| match who == self.me {
+            true => self.has_acknowledged_disarm(),
+            false => self.heartbeat_of(who).is_some_and(|said| {
+                said.admin_orders.is_acknowledged
+                    && said.admin_orders.version >= self.admin.admin_state.version
+            }),
+        };
+        let can_tell = self.is_disarmed() && !self.knows_older_agent(UNMANAGED_VERSION);
+        self.electorate.living().filter(move |who| can_tell && !has_acknowledged(*who))
     }
 
     pub(super) fn begin_maintenance(
@@ -106,13 +124,14 @@ impl Engine {
         length: Duration,
         by: &str,
     ) -> Result<String, RequestRefused> {
-        self.may_change_admin_state(MAINTENANCE_VERSION)?;
+        self.may_change_admin_state(self.told_by().max(MAINTENANCE_VERSION))?;
         if length > MAINTENANCE_MAX {
             return Err(RequestRefused::TooLong { most: MAINTENANCE_MAX });
         }
         if !self.quorum.view().iter().any(|who| who.host != host && !self.is_in_maintenance(who.host)) {
             return Err(RequestRefused::LastHost);
         }
+        self.refuse_unmanaged_on(host)?;
         self.admin.admin_state.maintenance.insert(host, self.now.after(length));
         self.change_admin_state(format!("operator {by}"));
         let name = self.name(host);
@@ -145,7 +164,7 @@ impl Engine {
         ))
     }
 
-    fn may_change_admin_state(&self, version: u8) -> Result<(), RequestRefused> {
+    pub(super) fn may_change_admin_state(&self, version: u8) -> Result<(), RequestRefused> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefused::NotQuorate);
         }
@@ -163,7 +182,7 @@ impl Engine {
             .map_or(Ok(()), |error| Err(RequestRefused::JournalFailing(error)))
     }
 
-    fn change_admin_state(&mut self, by: String) {
+    pub(super) fn change_admin_state(&mut self, by: String) {
         self.admin.admin_state.version = self.admin.admin_state.version.saturating_add(1);
         self.admin.admin_state.disarm_unknown = false;
         self.dirty = true;
@@ -177,12 +196,17 @@ impl Engine {
             let left = self.maintenance_left(host.id, self.now)?;
             Some(Maintained { host: host.name.clone(), left_ms: left.0 })
         });
+        let unmanaged = self.cluster.workloads.iter().filter_map(|workload| {
+            let left = self.admin.admin_state.unmanaged_left(workload.id, self.now)?;
+            Some(Unmanaged { workload: workload.name.clone(), left_ms: left.0 })
+        });
         let event = record::AdminChange {
             version: self.admin.admin_state.version,
             drained: drained.map(|host| host.name.clone()).collect(),
             disarmed_ms: self.admin.admin_state.disarmed_left(self.now).0,
             by,
             maintenance: maintained.collect(),
+            unmanaged: unmanaged.collect(),
         };
         self.record(event);
     }
@@ -190,15 +214,20 @@ impl Engine {
     /// Empty while a host is reachable that could not read it, or that would pass on only a part of it.
     pub(in crate::engine) fn admin_orders_to_send(&self) -> AdminOrders {
         if self.speaks_to_older(self.told_by()) {
-            AdminOrders::default()
-        } else {
-            self.admin.admin_state.told(self.now)
+            return AdminOrders::default();
         }
+        let is_acknowledged = self.has_acknowledged_disarm() && !self.knows_older_agent(UNMANAGED_VERSION);
+        AdminOrders { is_acknowledged, ..self.admin.admin_state.told(self.now) }
     }
 
     /// The wire version that tells all of the operators' present orders.
     fn told_by(&self) -> u8 {
-        if self.admin.admin_state.maintenance.is_empty() { CARE_VERSION } else { MAINTENANCE_VERSION }
+        let state = &self.admin.admin_state;
+        match () {
+            () if !state.unmanaged.is_empty() => UNMANAGED_VERSION,
+            () if !state.maintenance.is_empty() => MAINTENANCE_VERSION,
+            () => CARE_VERSION,
+        }
     }
 
     pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
@@ -226,6 +255,7 @@ impl Engine {
             "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm`".to_owned()
         });
         self.alarms.set(&mut self.actions, AlarmCode::FencingDisarmed, what);
+        self.run_unmanaged();
         let ends: Vec<Time> = self.admin.admin_state.maintenance.values().copied().collect();
         ends.into_iter().for_each(|until| self.wake_at(until));
         let overdue: BTreeMap<HostId, bool> = self

@@ -74,6 +74,7 @@ impl Engine {
             | Request::Kill { .. }
             | Request::Site { .. }
             | Request::Arm { .. }
+            | Request::Unmanage { .. }
             | Request::Maintain { .. } => None,
         }
     }

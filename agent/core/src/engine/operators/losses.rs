@@ -83,6 +83,7 @@ impl Engine {
             | Request::Exempt { .. }
             | Request::PowerDown { .. }
             | Request::Kill { .. }
+            | Request::Unmanage { .. }
             | Request::CopyTask { .. }
             | Request::Site { away: false, .. }
             | Request::Unfence { .. } => Vec::new(),

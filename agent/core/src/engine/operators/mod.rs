@@ -6,6 +6,7 @@ mod executing_host;
 mod losses;
 mod orders;
 mod power_down;
+mod unmanaged;
 
 use std::collections::BTreeMap;
 

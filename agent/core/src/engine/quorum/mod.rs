@@ -1,5 +1,6 @@
 //! With whom this host stands, whether it may act, and what keeps a host that may not from doing harm.
 
+mod pause;
 mod rank;
 mod site_change;
 mod state;
@@ -13,6 +14,7 @@ use palisade_proto::{Duration, Incarnation, Seq, Time, Verdict};
 use serde::{Deserialize, Serialize};
 
 use crate::electorate::Electorate;
+use crate::persisted::Saved;
 use crate::view::Candidate;
 pub(crate) use site_change::SiteChange;
 
@@ -40,9 +42,12 @@ pub(crate) struct Quorum {
     self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
-    /// Whether there were workloads to kill when `grace` ended.
+    /// Whether workloads were killed when `grace` ended, and their writes may still be on their way.
     #[serde(default)]
-    had_workloads: bool,
+    may_write: bool,
+    /// When the shell was asked to write those out.
+    #[serde(default)]
+    flush_asked: Option<Time>,
 }
 
 impl Quorum {
@@ -59,7 +64,8 @@ impl Quorum {
             told_votes: (BTreeSet::new(), false),
             self_fenced: false,
             site_change,
-            had_workloads: false,
+            may_write: false,
+            flush_asked: None,
         }
     }
 
@@ -124,6 +130,9 @@ pub(crate) struct WitnessLink {
     next_beacon: Time,
     next_ask: Time,
     pending: BTreeMap<Seq, Time>,
+    /// Since when it has voted for other hosts while this host has had no quorum.
+    #[serde(default)]
+    refused_since: Option<Time>,
     /// Whether its last answer was that it cannot serve this cluster. Only for the status, and recordings leave it out.
     #[serde(skip)]
     rejects: bool,
@@ -132,7 +141,20 @@ pub(crate) struct WitnessLink {
 impl WitnessLink {
     pub(crate) fn new(now: Time) -> Self {
         let (next_beacon, next_ask, pending) = (now, now, BTreeMap::new());
-        Self { answered: None, awaited: None, verdict: None, next_beacon, next_ask, pending, rejects: false }
+        Self {
+            answered: None,
+            awaited: None,
+            verdict: None,
+            next_beacon,
+            next_ask,
+            pending,
+            refused_since: None,
+            rejects: false,
+        }
+    }
+
+    pub(crate) fn refused_since(&self) -> Option<Time> {
+        self.refused_since
     }
 
     pub(crate) fn rejects(&self) -> bool {
@@ -162,12 +184,46 @@ pub(crate) struct Watchdog {
     next_arm: Time,
     /// The short time-out that the device has.
     #[serde(default)]
-    short: Option<palisade_proto::Duration>,
+    short: Option<Duration>,
+    /// For how long it may be fed without a quorum, as every member has heard.
+    #[serde(default)]
+    patience: Duration,
+    /// The end of that time, since the quorum was lost.
+    #[serde(default)]
+    feeds_until: Option<Time>,
+    /// Every member has heard that it is stopped.
+    #[serde(default)]
+    is_paused: bool,
+    /// The change that the members have yet to hear of, with the seq that they must echo.
+    #[serde(default)]
+    announced: Option<(pause::Change, Seq)>,
+    /// The first seq of this process. Zero in the recordings of earlier releases.
+    #[serde(default)]
+    first_seq: Seq,
 }
 
 impl Watchdog {
-    pub(crate) fn new(armed: bool, now: Time) -> Self {
-        Self { armed, wanted: armed, next_feed: now, next_arm: now, short: None }
+    pub(crate) fn new(saved: &Saved, first_seq: Seq, now: Time) -> Self {
+        Self {
+            armed: saved.watchdog_armed,
+            wanted: saved.watchdog_armed,
+            next_feed: now,
+            next_arm: now,
+            short: None,
+            patience: Duration(0),
+            feeds_until: saved.feeds_until,
+            is_paused: saved.watchdog_paused,
+            announced: None,
+            first_seq,
+        }
+    }
+
+    pub(crate) fn feeds_until(&self) -> Option<Time> {
+        self.feeds_until
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused
     }
 
     pub(crate) fn is_armed(&self) -> bool {

@@ -29,7 +29,7 @@ impl Engine {
             (false, true) => {
                 self.note_gap_end();
                 self.quorum.since.get_or_insert(self.now);
-                self.quorum.lost_since = None;
+                (self.quorum.lost_since, self.watchdog.feeds_until) = (None, None);
             }
             (true, false) => self.end_quorum(self.now),
             (true, true) | (false, false) => {}
@@ -58,7 +58,10 @@ impl Engine {
 
     /// The quorum ended at `at`.
     pub(in crate::engine) fn end_quorum(&mut self, at: Time) {
-        self.quorum.until = None;
+        // After a sleep, the quorum has ended before `at`.
+        let ended = self.quorum.until.take().map_or(at, |until| until.min(at));
+        let patience = Some(self.watchdog.patience).filter(|patience| patience.0 > 0);
+        self.watchdog.feeds_until = patience.map(|patience| ended.after(patience));
         self.quorum.lost_since = Some(at);
         if !mutant::on(Mutant::WatchdogGapForgotten) {
             self.quorum.since = None;
@@ -68,21 +71,23 @@ impl Engine {
     /// SAFE-3: a host that is not quorate kills its workloads within `grace`.
     pub(in crate::engine) fn guard_quorum(&mut self) {
         let Some(lost) = self.quorum.lost_since else { return };
-        if self.cluster.on_quorum_loss == OnQuorumLoss::Keep || self.quorum.self_fenced || !self.is_admitted()
-        {
+        let keeps = (self.cluster.on_quorum_loss == OnQuorumLoss::Keep
+            && !mutant::on(Mutant::DelayedStillKills))
+            || (self.has_acknowledged_disarm() && !mutant::on(Mutant::DisarmedKills));
+        if keeps || self.quorum.self_fenced || !self.is_admitted() || mutant::on(Mutant::LoserRunsOn) {
             return;
         }
-        if mutant::on(Mutant::LoserRunsOn) {
-            return;
-        }
-        let end = lost.after(self.timing().grace);
+        let end = self.patience_ends(lost).after(self.timing().short_grace());
         if self.now < end {
             return self.wake_at(end);
         }
         self.quorum.self_fenced = true;
         let why = format!("no quorum for {}", self.now.since(lost));
-        self.quorum.had_workloads = self.kill_everything();
-        if self.quorum.had_workloads {
+        let had_workloads = self.kill_everything();
+        // An earlier process may have killed them.
+        self.quorum.may_write |= had_workloads || lost < self.started;
+        self.quorum.flush_asked = None;
+        if had_workloads {
             self.record(record::SelfFenced { why });
         }
     }
@@ -90,7 +95,8 @@ impl Engine {
     /// Whether another host is the coordinator, or this host has lost its quorum for good: then this host ends the alarms that only a
     /// coordinator can judge. A change of the view costs the quorum for an instant, which ends no alarm.
     pub(in crate::engine) fn leaves_alarms_to_another(&self) -> bool {
-        let lost = self.quorum.lost_since.is_some_and(|since| self.now >= since.after(self.timing().grace));
+        let lost =
+            self.quorum.lost_since.is_some_and(|since| self.now >= since.after(self.timing().short_grace()));
         !self.is_coordinator(self.now) && (lost || self.is_quorate(self.now))
     }
 }

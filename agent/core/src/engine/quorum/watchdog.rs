@@ -1,12 +1,13 @@
-//! The watchdog: armed and fed by a host with a quorum alone, and taken as a proof once a lost host's must have fired.
+//! The watchdog: armed by a host with a quorum, fed until its patience ends, and taken as a proof once a lost host's must have fired.
 
 use palisade_ladder::Proof;
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{Duration, Incarnation, Time, mutant};
+use palisade_proto::{Duration, Heartbeat, Incarnation, Time, mutant};
 
 use crate::action::Action;
 use crate::config::OnQuorumLoss;
 use crate::engine::Engine;
+use crate::engine::workloads::echoes;
 use crate::record::AlarmCode;
 
 /// The rest before another try to arm a watchdog that could not be armed.
@@ -15,7 +16,7 @@ const REARM_REST: palisade_proto::Duration = palisade_proto::Duration::secs(1);
 const LEAVING_TAKES: Duration = Duration::secs(1);
 
 impl Engine {
-    /// "The watchdog is fed only right after a check says quorate."
+    /// The watchdog is fed only right after a check of the quorum, or of the patience that the bound includes.
     pub(in crate::engine) fn feed_watchdog(&mut self) {
         let configured =
             self.cluster.watchdog.as_ref().filter(|_| self.cluster.on_quorum_loss == OnQuorumLoss::Stop);
@@ -23,11 +24,18 @@ impl Engine {
         let Some(interval) = interval else {
             return self.retire_watchdog();
         };
+        self.change_watchdog();
+        if self.watchdog.is_paused {
+            return self.pause_watchdog();
+        }
         if self.is_quorate(self.now) {
             self.arm_watchdog();
         }
         let due = self.now >= self.watchdog.next_feed;
-        let may_feed = self.is_quorate(self.now) || mutant::on(Mutant::WatchdogFedUnasked);
+        let is_patient = self.quorum.lost_since.is_some_and(|lost| self.now < self.patience_ends(lost))
+            && !self.is_ending()
+            && !mutant::on(Mutant::WatchdogImpatient);
+        let may_feed = self.is_quorate(self.now) || is_patient || mutant::on(Mutant::WatchdogFedUnasked);
         if self.watchdog.armed && due && may_feed {
             self.actions.push_back(Action::FeedWatchdog);
             self.watchdog.next_feed = self.now.after(interval);
@@ -35,23 +43,37 @@ impl Engine {
         self.wake_at(self.watchdog.next_feed);
     }
 
-    /// PROTOCOL, "Loss of the quorum": a host that has run nothing ends its life just before its watchdog would.
+    /// PROTOCOL, "Loss of the quorum": a host that can write nothing any more ends its life just before its watchdog would.
     pub(in crate::engine) fn spare_idle_host(&mut self) {
         let Some((watchdog, lost)) = self.cluster.watchdog.as_ref().zip(self.quorum.lost_since) else {
             return;
         };
-        let is_idle = self.quorum.self_fenced && !self.quorum.had_workloads && self.busy().is_empty();
+        let is_idle = self.quorum.self_fenced && self.busy().is_empty();
         if !is_idle || !self.watchdog.armed || self.departure.has_begun() || mutant::on(Mutant::IdleHostReset)
         {
             return;
         }
-        let at = lost.after(Duration(watchdog.bears().0.saturating_sub(LEAVING_TAKES.0)));
+        if self.quorum.may_write && !mutant::on(Mutant::LeavesUnflushed) {
+            if self.quorum.flush_asked.is_none() {
+                self.quorum.flush_asked = Some(self.now);
+                self.actions.push_back(Action::Flush(self.now));
+            }
+            return;
+        }
+        let at = self.patience_ends(lost).after(Duration(watchdog.bears().0.saturating_sub(LEAVING_TAKES.0)));
         if self.now < at {
             return self.wake_at(at);
         }
         self.leave_and_rejoin(
             "this host has no quorum and runs no workloads, so it leaves before its watchdog resets it",
         );
+    }
+
+    /// The kernel has written out what it held at the time `asked`.
+    pub fn handle_flushed(&mut self, asked: Time, now: Time) {
+        self.begin(now);
+        self.quorum.may_write &= self.quorum.flush_asked != Some(asked);
+        self.settle();
     }
 
     /// A watchdog that this life had armed and that the configuration no longer wants: unfed it would reset a healthy host. It is
@@ -76,6 +98,7 @@ impl Engine {
         if self.cluster.watchdog.is_some()
             && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
             && !self.watchdog.wanted
+            && !self.is_disarmed()
             && self.now >= self.watchdog.next_arm
         {
             self.watchdog.wanted = true;
@@ -125,13 +148,23 @@ impl Engine {
     pub(in crate::engine) fn advertised_bound(&self) -> Duration {
         let runs = self.cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
         match runs {
-            Some(watchdog) if self.watchdog.armed && self.cluster.on_quorum_loss == OnQuorumLoss::Stop => {
+            Some(watchdog)
+                if self.watchdog.armed
+                    && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
+                    && !self.is_disarmed() =>
+            {
                 let assumed =
                     watchdog.short_timeout().filter(|_| mutant::on(Mutant::WatchdogBoundUnshortened));
-                match self.watchdog.short.or(assumed) {
+                let unfed = match self.watchdog.short.or(assumed) {
                     Some(short) => watchdog.short_bound(short, self.timing()),
                     None => watchdog.bound(self.timing().drift),
-                }
+                };
+                let fed = self.timing().drift.stretch(self.timing().patience());
+                Duration(unfed.0.saturating_add(if mutant::on(Mutant::WatchdogBoundWithoutPatience) {
+                    0
+                } else {
+                    fed.0
+                }))
             }
             Some(_) | None => Duration::ms(0),
         }
@@ -156,8 +189,17 @@ impl Engine {
     /// first time h heard x say it is admitted." Since when this counts, and the bound; `None` where it proves nothing.
     pub(in crate::engine) fn watchdog_runs_since(&self, who: Incarnation) -> Option<(Time, Duration)> {
         let since = self.quorum.since.filter(|_| self.is_quorate(self.now))?;
-        let said =
-            self.heartbeat_of(who).map(|heartbeat| heartbeat.watchdog_bound).filter(|bound| bound.0 > 0);
+        // An earlier process of this host may have echoed another bound since a delayed heartbeat.
+        let is_recent = |said: &&Heartbeat| {
+            self.watchdog.first_seq == 0
+                || echoes(said, self.me, self.watchdog.first_seq)
+                || mutant::on(Mutant::WatchdogOldBoundCounts)
+        };
+        let said = self
+            .heartbeat_of(who)
+            .filter(is_recent)
+            .map(|said| said.watchdog_bound)
+            .filter(|bound| bound.0 > 0);
         let bound = said.or_else(|| self.unsaid_bound())?;
         // Silence it must be: a host that still speaks has a watchdog that did not fire.
         if self.hears(who).is_some() {

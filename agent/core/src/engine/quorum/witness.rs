@@ -32,6 +32,12 @@ impl Engine {
         if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect)) {
             self.note_witness_again();
         }
+        let refused = self
+            .witness
+            .refused_since
+            .filter(|since| self.quorum.lost_since.is_some_and(|lost| *since >= lost));
+        self.witness.refused_since =
+            (answer.verdict == Verdict::Conflict).then(|| refused.unwrap_or(self.now));
         match answer.verdict {
             Verdict::Granted => {
                 self.support.witness_granted(answer.ask);

@@ -78,7 +78,8 @@ impl Engine {
         answering: Answering,
     ) {
         // An order since then has made this result obsolete.
-        if !matches!(state, Some(LocalWorkload::Running | LocalWorkload::Broken(_))) {
+        if !matches!(state, Some(LocalWorkload::Running | LocalWorkload::Broken(_))) || self.is_unmanaged(id)
+        {
             return;
         }
         let service = self.workloads.services.entry(id).or_default();
@@ -116,7 +117,9 @@ impl Engine {
         let hung: Vec<_> = hung.collect();
         for (id, from, why, answered) in hung {
             let runs = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
-            let wanted = !self.workloads.desired.stopped.contains(id) && !self.departure.has_begun();
+            let wanted = !self.workloads.desired.stopped.contains(id)
+                && !self.departure.has_begun()
+                && !self.is_disturbed();
             // SAFE-3: without a quorum nothing is started here, and no other host can be asked.
             if runs && wanted && (self.is_quorate(self.now) || mutant::on(Mutant::HungStartsAlone)) {
                 self.help(id, from, &why, answered);

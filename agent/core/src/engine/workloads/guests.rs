@@ -86,7 +86,7 @@ impl Engine {
             GuestReport::Read(reading) => self.take_reading(workload, reading),
             GuestReport::Condition(Condition::ShutDown) => {
                 let ran = self.workloads.here.get(&id) == Some(&LocalWorkload::Running);
-                if ran && workload.guests().any(|guest| guest.stays_off) {
+                if ran && !self.is_unmanaged(id) && workload.guests().any(|guest| guest.stays_off) {
                     let by = format!(
                         "the agent, because {} has shut down and has `on_shutdown = \"stay_off\"`",
                         workload.name
@@ -290,14 +290,14 @@ impl Engine {
             .why_paused(id)
             .map(|why| format!("guest {} is paused on {}: {why}", workload.name, self.name(self.me.host)));
         // SAFE-3: a host without a quorum lets nothing go on.
-        let may_act = what.is_some() && self.is_quorate(now);
+        let may_act = what.is_some() && self.is_quorate(now) && !self.is_unmanaged(id);
         self.alarms.set(&mut self.actions, (id, AlarmCode::GuestPaused), what);
         if !may_act {
             return;
         }
         let is_lost = self.guest(id).is_some_and(|guest| guest.reading.has_lost_storage)
             || self.refusals_of(workload).any(|refusal| refusal == StartRefusal::Storage);
-        let is_lost_here_alone = is_lost && self.has_elsewhere(workload);
+        let is_lost_here_alone = is_lost && self.has_elsewhere(workload) && !self.is_disturbed();
         let Some(pause) = &mut self.guest_mut(id).pause else { return };
         let Condition::StorageFailed(error) = &pause.cause else { return };
         pause.lost_since = is_lost_here_alone.then(|| pause.lost_since.unwrap_or(now));

@@ -156,8 +156,7 @@ impl Engine {
         self.cluster.workloads.iter().filter(waits).map(|workload| workload.name.as_str()).collect()
     }
 
-    /// Whether somebody in V is busy with it, or somebody `away` last said so: "A workload last said busy by such an x is no
-    /// orphan."
+    /// Whether a host of the view is busy with it, or a host that may be about to return has last said so.
     pub(in crate::engine) fn someone_busy(&self, id: WorkloadId) -> bool {
         self.is_busy(self.me, id) || self.another_says(id, |said, id| said.busy.contains(id))
     }
@@ -183,7 +182,9 @@ impl Engine {
 
     fn another_says(&self, id: WorkloadId, says: fn(&Heartbeat, WorkloadId) -> bool) -> bool {
         self.electorate.living().filter(|who| *who != self.me).any(|who| {
-            (self.quorum.view().contains(&who) || self.is_briefly_away(who.host))
+            (self.quorum.view().contains(&who)
+                || self.is_briefly_away(who.host)
+                || self.awaited_until(who).is_some())
                 && !self.is_harmless_to(who, id)
                 && self.heartbeat_of(who).is_some_and(|heartbeat| says(heartbeat, id))
         })

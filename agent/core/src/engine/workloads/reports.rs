@@ -152,6 +152,14 @@ impl Engine {
     }
 
     fn take_seen(&mut self, id: WorkloadId, state: Option<LocalWorkload>, seen: RunState) {
+        // A guest that has migrated away is given up, or it would seem to run twice.
+        if state == Some(LocalWorkload::Running)
+            && self.is_unmanaged(id)
+            && !self.holds(id)
+            && !mutant::on(Mutant::UnmanagedRestarts)
+        {
+            return;
+        }
         let first_look = self.now < self.started.after(self.timing().suspect);
         let mine = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host));
         let unknown = match &seen {
@@ -208,6 +216,8 @@ impl Engine {
             }
             // Its guest runs elsewhere.
             (Some(LocalWorkload::Running), RunState::Partly(_)) if self.holds(id) => self.kill(id),
+            // An address may go with its link. Without a quorum it cannot start again, which must not cost the other parts.
+            (Some(LocalWorkload::Running), RunState::Partly(_)) if !self.is_quorate(self.now) && self.outlasts_disturbances() => {}
             (Some(LocalWorkload::Running), RunState::Partly(why)) => self.take_broken(id, &why),
             (Some(LocalWorkload::Running), RunState::Stopped) => self.take_ended(id, state, "the workload stopped by itself"),
             (Some(LocalWorkload::Stopping { failed: true, .. }), RunState::Stopped) => self.take_ended(id, state, ""),

@@ -413,6 +413,7 @@ impl StartRefusal {
             Self::Drained => "is drained",
             Self::Probe => "has a health probe that does not pass",
             Self::Storage => "lacks a storage of it",
+            Self::Unmanaged => "leaves it alone, because it is unmanaged",
             Self::HeldBack => "holds it back because of an unsafe setting",
             Self::StateUnknown => "cannot find out whether it runs there",
             Self::LacksWrites => "has no in-sync replica",

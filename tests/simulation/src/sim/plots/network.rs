@@ -152,7 +152,7 @@ pub(super) fn old_words(rng: &mut Rng, setup: &Setup, begin: Micros, length: Mic
 }
 
 /// Nothing goes either way.
-pub(super) fn between(one: usize, other: usize, from: Micros, until: Micros, line: &mut Timeline) {
+pub(in crate::sim) fn between(one: usize, other: usize, from: Micros, until: Micros, line: &mut Timeline) {
     for (sender, to) in [(one, other), (other, one)] {
         line.push((from, Fault::Way { from: sender, to, cut: true }));
         line.push((until, Fault::Way { from: sender, to, cut: false }));

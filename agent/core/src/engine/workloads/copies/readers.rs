@@ -76,7 +76,11 @@ impl Engine {
                     .any(|on| !self.reads_primary_on(workload, on) && self.may_place(workload, on));
             is_relieved.then(|| format!("a standby of {source} can serve the readers"))
         };
-        let readers = self.cluster.workloads.iter().filter(|one| one.reads_from.is_some() && is_up(&one.id));
+        let readers = self
+            .cluster
+            .workloads
+            .iter()
+            .filter(|one| one.reads_from.is_some() && is_up(&one.id) && !self.is_unmanaged(one.id));
         let leaving: Vec<(WorkloadId, String)> =
             readers.filter_map(|one| Some((one.id, leaves(one)?))).collect();
         for (id, why) in leaving {

@@ -1,0 +1,102 @@
+//! Which disturbances a configuration bears without harm to a workload (PROTOCOL, "Brief disturbances"). The simulation holds the engine to
+//! these times.
+
+use core::fmt;
+
+use palisade_ladder::Effect;
+use palisade_proto::Duration;
+
+use crate::cluster::{Cluster, OnQuorumLoss};
+use crate::device::Device;
+use crate::host::Host;
+use crate::timing::Timing;
+
+/// The longest disturbances that stop no workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tolerance {
+    /// For how long one host may be cut off.
+    pub cable: Duration,
+    /// For how long all hosts may be cut off. `None`: for any time.
+    pub network: Option<Duration>,
+    /// Whether each host has a second link.
+    has_second_links: bool,
+    /// By how much the proof of a watchdog comes later for it.
+    costs: Duration,
+}
+
+impl fmt::Display for Tolerance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.has_second_links {
+            f.write_str("the loss of one link for any time, ")?;
+        }
+        let cut_off = if self.has_second_links { "a host without links" } else { "a pulled cable" };
+        write!(f, "{cut_off} for {}, and a silent network for ", self.cable)?;
+        self.network.map_or_else(|| "any time".to_owned(), |time| time.to_string()).fmt(f)?;
+        if self.costs.0 > 0 && !self.has_second_links {
+            let costs = self.costs;
+            write!(
+                f,
+                ". A second link on each host would bear the loss of one for any time, and make a failover by the watchdog {costs} faster"
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// What this cluster bears.
+    #[must_use]
+    pub fn tolerance(&self) -> Tolerance {
+        let timing = &self.timing;
+        // A host may have spoken an interval before the disturbance, and needs two after it until all hear each other.
+        let unnoticed = timing.lease.0.saturating_sub(timing.heartbeat.times(3).0);
+        let unfed = self.watchdog.as_ref().map_or(u64::MAX, |watchdog| watchdog.bears().0);
+        let grace = timing.patience().0.saturating_add(timing.short_grace().0.min(unfed));
+        let network = (self.on_quorum_loss == OnQuorumLoss::Stop)
+            .then(|| Duration(grace.saturating_sub(timing.lease.0).max(unnoticed)));
+        let cable = timing.fence_delay.0.max(timing.suspect.0.saturating_sub(timing.heartbeat.times(3).0));
+        Tolerance {
+            cable: Duration(network.map_or(cable, |network| cable.min(network.0))),
+            network,
+            has_second_links: has_second_links(&self.hosts),
+            costs: self.watchdog_patience(),
+        }
+    }
+
+    /// The lines with which this cluster would bear more.
+    #[must_use]
+    pub fn tolerance_advice(&self) -> Option<String> {
+        let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
+        (self.timing.fence_delay.0 == 0 && self.hosts.len() > 1).then(|| advice.to_owned())
+    }
+
+    /// For how long a host without a quorum still feeds its watchdog.
+    #[must_use]
+    pub fn watchdog_patience(&self) -> Duration {
+        self.watchdog.as_ref().map_or(Duration(0), |_| self.timing.patience())
+    }
+
+    /// How long the site that has lost a split keeps its workloads.
+    #[must_use]
+    pub fn gives_way_after(&self) -> Duration {
+        let Timing { fence_delay, suspect, grace, .. } = self.timing;
+        let refused = Duration(fence_delay.0.saturating_add(suspect.0));
+        match self.on_quorum_loss {
+            _ if fence_delay.0 == 0 => grace,
+            OnQuorumLoss::Stop => refused.min(grace),
+            OnQuorumLoss::Keep => refused,
+        }
+    }
+}
+
+impl OnQuorumLoss {
+    /// The default. A watchdog ends the workloads anyway, and an isolation can be undone, for example by the restart of a switch.
+    pub(crate) fn usual(timing: &Timing, has_watchdog: bool, devices: &[Device]) -> Self {
+        let depends_on_end = has_watchdog || devices.iter().any(|device| device.effect != Effect::Power);
+        if timing.fence_delay.0 > 0 && !depends_on_end { Self::Keep } else { Self::Stop }
+    }
+}
+
+pub(crate) fn has_second_links(hosts: &[Host]) -> bool {
+    hosts.iter().all(|host| host.links.len() > 1)
+}
