@@ -182,7 +182,13 @@ impl Cluster {
     /// Why a copy of this workload's data is older than its `max_loss` by the time that watchdogs prove a site dead.
     #[must_use]
     pub fn max_loss_ends_early(&self, workload: &Workload) -> Option<String> {
-        let bound = self.watchdog.as_ref()?.bound(self.timing.drift).0.saturating_add(self.timing.suspect.0);
+        let timing = &self.timing;
+        let times = [
+            self.watchdog.as_ref()?.bound(timing.drift),
+            timing.drift.stretch(timing.patience()),
+            timing.suspect,
+        ];
+        let bound = times.iter().fold(0_u64, |sum, time| sum.saturating_add(time.0));
         let lags =
             workload.is_async || workload.parts.iter().any(|part| matches!(part.kind, PartKind::OwnCopy(_)));
         let is_spread =
