@@ -130,7 +130,8 @@ pub(super) fn change_watchdogs(rng: &mut Rng, setup: &Setup, line: &mut Timeline
 
 impl World {
     pub(super) fn check_borne(&mut self, host: usize, harm: &str) {
-        if self.expects_no_harm && self.now >= BEGIN {
+        // A history with copies ends with the loss of a host.
+        if self.expects_no_harm && self.now >= BEGIN && self.machines.iter().all(|machine| !machine.broken) {
             self.fail(format!(
                 "I6: {} {harm}, and the cluster bears {}",
                 NAMES[host],
