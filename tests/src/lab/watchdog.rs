@@ -67,8 +67,11 @@ fn mounted(machine: &Machine) -> Result<impl FnOnce() + use<>> {
     mount(Some("watchdog"), DEVICE, Some("fuse"), MsFlags::empty(), Some(options.as_str())).during(DEVICE)?;
     // Opened now, because a machine with systemd mounts other cgroups over it.
     let mut power = File::create(machine.cgroup.join("cgroup.kill")).during("the power switch")?;
+    let unplug: String = (1..=machine.links).map(|link| format!("link set dev eth{link} down\n")).collect();
     Ok(move || {
         Watchdog::default().serve(&kernel);
+        // The host's network namespace outlives its processes, and would go on answering for its addresses.
+        drop(shell::feed("ip", &["-batch", "-"], &unplug));
         drop(power.write_all(b"1"));
     })
 }

@@ -8,7 +8,7 @@ use super::world::World;
 use super::{History, Micros, NAMES, Plot, Rng, Setup, ms};
 
 /// The cluster stands, and its workloads run.
-const BEGIN: Micros = ms(15_000);
+const BEGIN: Micros = ms(12_000);
 
 /// The plots that are played with `fence_delay`. `None`: the seed draws one.
 const DELAYED: [Option<Plot>; 13] = [
@@ -68,7 +68,7 @@ pub(super) fn disturb(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) {
     };
     let up_to = |rng: &mut Rng, most: Micros| if rng.chance(500) { most } else { rng.below(most + 1) };
     let (mut lost, mut end) = (0, BEGIN);
-    for _ in 0..rng.range(1, 3) {
+    for _ in 0..rng.pick(&[1, 1, 1, 1, 1, 1, 2, 3]) {
         // Earlier losses are forgiven by then.
         let at = end + lost * 10 + rng.below(ms(1000));
         let (host, brief) = (rng.index(setup.hosts), up_to(rng, cable));

@@ -327,7 +327,7 @@ impl World {
         else {
             return;
         };
-        if self.rng.chance(power_losses) {
+        if !self.expects_no_harm && self.rng.chance(power_losses) {
             let lost = if self.rng.chance(500) { host } else { self.rng.index(hosts) };
             let (at, back) = (self.now + self.rng.scale(10, ms(200)), ms(self.rng.scale(50, 20_000)));
             self.queue.push(at, Event::PowerLossAmidOrders { host: lost, back });

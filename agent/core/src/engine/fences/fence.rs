@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use palisade_ladder::attempt::FLICKER;
 use palisade_ladder::{Abandoned, After, DeviceId, Effect, Fence, Level, Opening, Plan};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::Mutant;
@@ -368,11 +369,12 @@ impl Engine {
             Opening::LookFirst if !reads_soon => Opening::CutAtOnce,
             Opening::LookFirst | Opening::CutAtOnce | Opening::OnlyIfOff => opening,
         };
+        // During the delay, the reading ahead is the first of two, unless one error of the device could last for both.
+        let outlasts_error = self.timing().suspect.0 * 2 / 5 >= FLICKER.0;
+        let may_hurry = opening != Opening::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_error);
         for (id, device) in self.devices_of(host, effect) {
             let read_on = self.fences.paths.get(&id).is_some_and(|path| path.read_on);
             let mut planned = device.planned(id, read_on);
-            // During the delay, a host that has lost its power fails over as fast as without it.
-            let may_hurry = opening != Opening::OnlyIfOff || self.timing().fence_delay.0 > 0;
             planned.has_read_off = may_hurry && self.has_read_off_ahead(host, id);
             if self.replays_older_fences {
                 (planned.power_timeout, planned.verifies) = (palisade_proto::Duration(0), false);
