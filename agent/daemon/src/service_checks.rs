@@ -62,6 +62,11 @@ impl ServiceChecks {
         self.suspended = ids;
     }
 
+    /// Whether the workload is unmanaged.
+    pub(crate) fn is_suspended(&self, id: WorkloadId) -> bool {
+        self.suspended.contains(id)
+    }
+
     /// The next result, for [`Self::take`].
     pub(crate) async fn next(&mut self) -> Option<Checked> {
         self.checked.recv().await

@@ -119,13 +119,19 @@ fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
     let planned =
         |name, what| Problem { condition: Condition::Well, planned: true, ..Problem::named(name, what) };
     let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
-    let stopped = match stopped.map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
+    let (stopped, unsure): (Vec<_>, Vec<_>) = stopped.partition(|workload| workload.waits_for.is_empty());
+    let unsure = unsure
+        .iter()
+        .map(|one| format!("{} is to stop, but may still run on {}", one.name, all_of(&one.waits_for)));
+    let unsure = Some(unsure.collect::<Vec<_>>().join(". ")).filter(|words| !words.is_empty());
+    let stopped = match stopped.iter().map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => None,
         [one] => Some(format!("{one} is stopped. To start it, run `palisade workload start {one}`")),
         several => {
             Some(format!("{} are stopped. To start one, run `palisade workload start NAME`", all_of(several)))
         }
     };
+    let stopped = stopped.into_iter().chain(unsure).reduce(|sure, unsure| format!("{unsure}. {sure}"));
     let muted = status.notes.iter().find(|head| head.state == NoteState::Muted);
     let muted = muted.map(|head| planned("muted", head.summary.clone()));
     stopped.map(|what| planned("stopped", what)).into_iter().chain(muted)

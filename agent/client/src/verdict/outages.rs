@@ -191,11 +191,15 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
         (None, None) if host.state == HostState::Fencing => format!("{} fences {name}", status.host),
         (None, None) => return None,
     };
-    let then = status.workloads.iter().filter(|workload| workload.waits_for.contains(name)).map(|workload| {
-        let on = could_start_on(workload).unwrap_or_default();
-        let on = if on.is_empty() { "no host".to_owned() } else { one_of(&on) };
-        format!("{} on {on}", workload.name)
-    });
+    let then = status
+        .workloads
+        .iter()
+        .filter(|workload| workload.is_wanted() && workload.waits_for.contains(name))
+        .map(|workload| {
+            let on = could_start_on(workload).unwrap_or_default();
+            let on = if on.is_empty() { "no host".to_owned() } else { one_of(&on) };
+            format!("{} on {on}", workload.name)
+        });
     let then: Vec<String> = then.collect();
     Some(format!("{first}. When {name} is off, these workloads can start: {}", then.join(", ")))
 }

@@ -441,6 +441,11 @@ impl Engine {
             those.map(|(who, _)| self.name(who.host).to_owned()).collect()
         };
         let runs = busy.iter().any(|(_, busy)| *busy == Busy::Runs) || !self.is_quorate(now);
+        let mut waits_for = if runs { Vec::new() } else { self.awaits_proof_of(id) };
+        // A lost host has not heard that the workload is to stop.
+        waits_for.retain(|host| {
+            !is_stopped || self.accepted(*host).is_some_and(|last| last.heartbeat.busy.contains(id))
+        });
         let names = |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.name(host).to_owned()).collect();
         WorkloadStatus {
             name: workload.name.clone(),
@@ -451,7 +456,7 @@ impl Engine {
             on: those(&|_| true),
             not_yet_on: those(&|busy| busy != Busy::Runs),
             claimed_on: those(&|busy| busy == Busy::Starts),
-            waits_for: names(if is_stopped || runs { Vec::new() } else { self.awaits_proof_of(id) }),
+            waits_for: names(waits_for),
             can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
             lacks: self.lacks(workload),
             refusals: Some(self.refusals_of(workload).collect()),

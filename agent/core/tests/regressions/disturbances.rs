@@ -230,3 +230,17 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
     pass(&mut bench, 2_000, &peers());
     assert!(bench.acts == [(W0, WorkloadAction::Start)] && !stands(&bench, AlarmCode::UnmanagedOverdue));
 }
+
+#[test]
+fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
+    let [b, c] = peers();
+    for (lost, waits_for) in [(b, vec!["b"]), (c, vec![])] {
+        let mut bench = Bench::new(3, DELAY, &peers());
+        let runs_on_b =
+            |word: &mut Heartbeat| word.busy = (word.from == b).then_some(W0).into_iter().collect();
+        live(&mut bench, 3_000, &[b, c], Reading::On, runs_on_b);
+        pass(&mut bench, 3_000, &[if lost == b { c } else { b }]);
+        assert!(order(&mut bench, |reason, by| Request::Desire { workload: W0, run: false, reason, by }));
+        assert_eq!(bench.engine.status(Time(bench.now)).workloads[0].waits_for, waits_for);
+    }
+}

@@ -14,6 +14,7 @@ mod wire;
 
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -46,6 +47,14 @@ const ANSWER_COUNTS_MS: u64 = 1000;
 pub(crate) struct Shared {
     pub(crate) troubles: Troubles,
     pub(crate) neighbours: Neighbours,
+    /// Work on the network is announced, so the interface of an address may be away for any time.
+    is_disarmed: Arc<AtomicBool>,
+}
+
+impl Shared {
+    pub(crate) fn set_disarmed(&self, is_disarmed: bool) {
+        self.is_disarmed.store(is_disarmed, Ordering::Relaxed);
+    }
 }
 
 pub(super) struct Address {

@@ -56,8 +56,8 @@ pub(crate) enum Work {
     Copy(WorkloadId, CopyOrder),
     /// Another configuration, and the workloads that run on this host.
     Reload(Arc<Cluster>, WorkloadSet),
-    /// The workloads whose checks are not run.
-    Unmanaged(WorkloadSet),
+    /// What operators want left alone.
+    HandsOff { unmanaged: WorkloadSet, is_disarmed: bool },
 }
 
 /// Runs until `work` closes. It looks at every configured workload first, because a host that has just started sends no heartbeat before
@@ -95,8 +95,9 @@ pub(crate) async fn run(
                     executor.copy(id, order);
                     Vec::new()
                 }
-                Some(Work::Unmanaged(ids)) => {
-                    executor.checks.suspend(ids);
+                Some(Work::HandsOff { unmanaged, is_disarmed }) => {
+                    executor.checks.suspend(unmanaged);
+                    executor.host.options.addresses.set_disarmed(is_disarmed);
                     Vec::new()
                 }
                 Some(Work::Reload(cluster, running)) => {

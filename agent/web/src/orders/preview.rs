@@ -186,7 +186,11 @@ impl Preview {
             ));
         }
         self.evidence = view.alarm(AlarmCode::FenceFailed, name).map(str::to_owned);
-        for workload in status.workloads.iter().filter(|workload| workload.waits_for.contains(name)) {
+        for workload in status
+            .workloads
+            .iter()
+            .filter(|workload| workload.is_wanted() && workload.waits_for.contains(name))
+        {
             let others: Vec<&String> = workload.waits_for.iter().filter(|other| *other != name).collect();
             let fate = if others.is_empty() {
                 could_start(workload)

@@ -251,7 +251,9 @@ impl Cards<'_> {
 /// Whether this host is the first one that could start a workload which is down.
 fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
     let is_first = || {
-        !workload.waits_for.is_empty() && could_start_on(workload).unwrap_or_default().first() == Some(host)
+        workload.is_wanted()
+            && !workload.waits_for.is_empty()
+            && could_start_on(workload).unwrap_or_default().first() == Some(host)
     };
     workload.is_down()
         && workload.unmanaged_ms.is_none()

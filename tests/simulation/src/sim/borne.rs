@@ -59,7 +59,8 @@ pub(super) fn disturb(rng: &mut Rng, setup: &Setup) -> (Vec<Micros>, Timeline) {
     let (cluster, mut line) = (setup.cluster(), Timeline::new());
     let certain = |time: palisade_proto::Duration| ms(time.0) * (1_000_000 - setup.drift_ppm) / 1_000_000;
     let bears = cluster.tolerance();
-    let (cable, late_port) = (certain(bears.cable), certain(cluster.timing.outage_delay()));
+    let (cable, late_port) =
+        (certain(bears.cable), certain(cluster.timing.outage_delay()).saturating_sub(ms(setup.lease)));
     let network = bears.network.map_or(late_port * 3, certain);
     let unplug = |host: usize, from: Micros, until: Micros, line: &mut Timeline| {
         isolate(setup, from, until, host, line);

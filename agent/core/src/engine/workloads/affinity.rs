@@ -34,7 +34,7 @@ impl Engine {
         let placed = || self.workloads.place.get(&id).map(|on| on.host);
         let keeps = |on: &&Incarnation| {
             let only_looks = **on == self.me && self.workloads.here.get(&id) == Some(&LocalWorkload::Unseen);
-            self.is_busy(**on, id) && !self.refuses(**on, id) && !only_looks
+            self.is_busy(**on, id) && (self.is_unmanaged(id) || !self.refuses(**on, id)) && !only_looks
         };
         migrates_to.or_else(placed).or_else(|| self.quorum.view().iter().find(keeps).map(|on| on.host))
     }

@@ -5,6 +5,7 @@
 //! clients away from the new holder.
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -120,7 +121,7 @@ impl Keeping {
     /// Adds the address again as soon as its network is back. Says whether it did.
     async fn bring_back(&self, place: &AddressPlace, changes: &Changes) -> bool {
         let (ip, since) = (self.configured.ip, Instant::now());
-        while since.elapsed() < RETURN_WAIT {
+        while since.elapsed() < RETURN_WAIT || self.options.addresses.is_disarmed.load(Ordering::Relaxed) {
             let at = interfaces::again(&place.at).filter(|at| at.is_up);
             if let Some(at) = at.filter(|at| !place.has_own || self.has_own(at)) {
                 let wanted = lock(&self.is_wanted);

@@ -101,6 +101,7 @@ impl Executor {
             Observed::Stopped if self.guests.is_awaited(id) => return None,
             Observed::Stopped => RunState::Stopped,
             Observed::Partly { what } => RunState::Partly(what),
+            Observed::Left { what } if self.checks.is_suspended(id) => RunState::Partly(what),
             // The workload has ended only when the rest is cleared away, too.
             Observed::Left { what } => {
                 tracing::warn!(
