@@ -34,7 +34,7 @@ pub struct AdminState {
     pub disarm_unknown: bool,
     /// Hosts in maintenance, and until when each was said to be, on this boot's clock.
     pub maintenance: BTreeMap<HostId, Time>,
-    /// The same for unmanaged workloads.
+    /// Unmanaged workloads, and until when each was said to be.
     #[serde(default)]
     pub unmanaged: BTreeMap<WorkloadId, Time>,
 }

@@ -132,7 +132,7 @@ pub struct Bears {
     pub cable_ms: u64,
     /// For how long all hosts may be cut off. `None`: for any time.
     pub network_ms: Option<u64>,
-    /// The same for people.
+    /// Both times in words.
     pub words: String,
 }
 

@@ -62,7 +62,7 @@ impl Engine {
         Some(absence.from.after(delay)).filter(|end| self.now < *end)
     }
 
-    /// The same, while nothing suggests that the host is off.
+    /// Until when a lost host is waited for, because nothing suggests that it is off.
     pub(in crate::engine) fn awaited_until(&self, who: Incarnation) -> Option<Time> {
         self.delay_ends(who).filter(|_| !self.fences.running.contains_key(&who))
     }
