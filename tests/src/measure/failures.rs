@@ -104,6 +104,7 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
                 clients::death(&lab, "a")
             };
             row("power lost", Some(1400), &|phase| once(ready(&as_init)?, phase))?
+                & row("power lost, no fence_delay", Some(1400), &|phase| once(ready(&at_once)?, phase))?
                 & row("power lost, Pacemaker", None, &|phase| once(ready_pacemaker()?, phase))?
         }
         Failure::Cable => {
