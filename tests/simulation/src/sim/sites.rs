@@ -122,6 +122,8 @@ impl World {
         else {
             return;
         };
+        // What this order stops is not the harm of a disturbance.
+        self.expects_no_harm = false;
         for on in sites.hosts_at(1 - site, self.machines.len()) {
             self.operator_orders_site(on, 1 - site, false);
             self.operator_orders_site(on, site, true);
