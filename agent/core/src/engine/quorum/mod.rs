@@ -2,6 +2,7 @@
 
 mod pause;
 mod rank;
+mod reset;
 mod site_change;
 mod state;
 mod view;

@@ -1,0 +1,63 @@
+//! The watchdog of a lost host, which is a proof once it must have reset that host.
+
+use palisade_ladder::Proof;
+use palisade_proto::mutant::Mutant;
+use palisade_proto::{Duration, Heartbeat, Incarnation, Time, mutant};
+
+use crate::engine::Engine;
+use crate::engine::workloads::echoes;
+
+impl Engine {
+    pub(super) fn prove_by_watchdog(&mut self) {
+        let absent: Vec<Incarnation> = self
+            .electorate
+            .living()
+            .filter(|who| *who != self.me && !self.quorum.view.contains(who))
+            .collect();
+        for who in absent {
+            let Some((from, bound)) = self.watchdog_runs_since(who) else { continue };
+            match Proof::watchdog_expired(who, self.now.since(from), bound, self.now) {
+                Some(proof) => self.bury(proof),
+                None => self.wake_at(from.after(bound)),
+            }
+        }
+    }
+
+    /// "watchdog: h has been quorate **without any gap** with x not in V for x's bound, counted from the later of that and the
+    /// first time h heard x say it is admitted." Since when this counts, and the bound; `None` where it proves nothing.
+    pub(in crate::engine) fn watchdog_runs_since(&self, who: Incarnation) -> Option<(Time, Duration)> {
+        let since = self.quorum.since.filter(|_| self.is_quorate(self.now))?;
+        // An earlier process of this host may have echoed another bound since a delayed heartbeat.
+        let is_recent = |said: &&Heartbeat| {
+            self.watchdog.first_seq == 0
+                || echoes(said, self.me, self.watchdog.first_seq)
+                || mutant::on(Mutant::WatchdogOldBoundCounts)
+        };
+        let said = self
+            .heartbeat_of(who)
+            .filter(is_recent)
+            .map(|said| said.watchdog_bound)
+            .filter(|bound| bound.0 > 0);
+        let bound = said.or_else(|| self.unsaid_bound())?;
+        // Silence it must be: a host that still speaks has a watchdog that did not fire.
+        if self.hears(who).is_some() {
+            return None;
+        }
+        let assumed = mutant::on(Mutant::WatchdogNeverArmed).then_some(since);
+        let armed = self.peers.get(who.host).and_then(|peer| peer.armed_since).or(assumed)?;
+        let outside = self.quorum.outside_since.get(&who).copied().or(assumed)?;
+        let spoke = self.accepted(who.host).map_or(armed, |last| last.at);
+        let from = since.max(outside).max(armed).max(spoke);
+        let bound = match &self.cluster.watchdog {
+            Some(watchdog) if mutant::on(Mutant::WatchdogBoundOnce) => watchdog.timeout,
+            Some(_) | None => bound,
+        };
+        Some((from, bound))
+    }
+
+    /// The bound for a host that has never reported a watchdog. Only a broken rule assumes one like ours.
+    fn unsaid_bound(&self) -> Option<palisade_proto::Duration> {
+        let ours = self.cluster.watchdog.as_ref().filter(|_| mutant::on(Mutant::WatchdogNeverArmed))?;
+        Some(ours.bound(self.timing().drift))
+    }
+}
