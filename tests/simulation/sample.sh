@@ -10,7 +10,7 @@ case $1 in
     all) options=$(seeds 20000) ;;
     harmless) options="$(seeds 300) --plot $1" ;;
     sites | large-sites | guests) options="$(seeds 5000) --plot $1" ;;
-    borne | delayed) options="$(seeds 100000) --plot $1" ;;
+    borne | delayed | single) options="$(seeds 100000) --plot $1" ;;
     disks) options="$(seeds 20000) --plot $1" ;;
     copied-guests | forecast) options="$(seeds 100000) --plot $1" ;;
     # One seed in five has such watchdogs.

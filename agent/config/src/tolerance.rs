@@ -1,9 +1,10 @@
-//! Which disturbances a configuration bears without harm to a workload (PROTOCOL, "Brief disturbances"). The simulation holds the engine to
-//! these times.
+//! Which disturbances a configuration bears without harm to a workload (PROTOCOL, "Brief disturbances"), and how soon it recovers from a
+//! failure. The simulation holds the engine to these times.
 
 use core::fmt;
 
 use palisade_ladder::Effect;
+use palisade_ladder::attempt::{FIRST_READING, FLICKER, SECOND_READING};
 use palisade_proto::Duration;
 
 use crate::cluster::{Cluster, OnQuorumLoss};
@@ -43,7 +44,55 @@ impl fmt::Display for Tolerance {
     }
 }
 
+/// The longest times from the failure of one host until its workloads begin to start on another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recovery {
+    /// Without the time that its fence device needs.
+    pub by_power: Duration,
+    /// If its fence device fails with it. `None`: no watchdog proves anything.
+    pub by_watchdog: Option<Duration>,
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "within {}, plus the time that its fence device needs", self.by_power)?;
+        self.by_watchdog
+            .map_or(Ok(()), |time| write!(f, ". If that device fails too, within {time} by its watchdog"))
+    }
+}
+
 impl Cluster {
+    /// `None`: the other hosts would have no quorum.
+    #[must_use]
+    pub fn recovery(&self) -> Option<Recovery> {
+        let (timing, has_sites) = (&self.timing, !self.sites.is_empty());
+        if self.hosts.len() + usize::from(self.witness.is_some()) < 3 || self.hosts.len() < 2 {
+            return None;
+        }
+        // The loss is noticed, and the old votes end. A witness that answers after a silence holds a fence for `suspect`.
+        let witness =
+            self.witness.as_ref().map_or(0, |_| timing.witness_delay(has_sites).0 + timing.suspect.0);
+        let quorate = timing.suspect.0 + timing.voter_lease().0 + timing.heartbeat.0 + witness;
+        // The workload is placed and claimed when the dead host has left the electorate.
+        let placed = timing.voter_lease().0 + timing.heartbeat.0;
+        let spared = if has_sites { self.gives_way_after().0 + timing.lease.0 } else { 0 };
+        let read = FIRST_READING.0 + FLICKER.0 + SECOND_READING.0;
+        let in_all = |proof: u64| {
+            let time = timing.drift.stretch(Duration(proof.saturating_add(quorate + placed)));
+            Duration::secs(time.0.div_ceil(1000))
+        };
+        let proves = self
+            .watchdog
+            .as_ref()
+            .filter(|it| it.runs_while_frozen && self.on_quorum_loss == OnQuorumLoss::Stop);
+        Some(Recovery {
+            by_power: in_all(timing.fence_delay.0.max(spared).saturating_add(read)),
+            by_watchdog: proves.map(|it| {
+                in_all(it.bound(timing.drift).0.saturating_add(timing.drift.stretch(timing.patience()).0))
+            }),
+        })
+    }
+
     /// What this cluster bears.
     #[must_use]
     pub fn tolerance(&self) -> Tolerance {

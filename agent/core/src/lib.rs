@@ -10,6 +10,7 @@ pub mod engine;
 pub mod guest;
 pub mod health;
 pub mod input;
+pub mod owed_power;
 pub mod persisted;
 pub mod record;
 pub mod replay;

@@ -72,7 +72,10 @@ impl Journal {
 
     pub fn orders(self, after_ms: u64, host: &str, device: &str) -> Self {
         let (victim, device) = (who(host), device.to_owned());
-        self.says(after_ms, record::OrderIntended { victim, device, command: Command::Off, attempt: 1 })
+        self.says(
+            after_ms,
+            record::OrderIntended { victim, device, command: Command::Off, attempt: 1, owes_power: false },
+        )
     }
 
     pub fn answers(self, after_ms: u64, host: &str, device: &str, command: Command, answer: &str) -> Self {

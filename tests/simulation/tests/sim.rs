@@ -18,7 +18,7 @@ fn seeds(share: u64) {
 macro_rules! shares {
     ($($name:ident $share:literal)*) => {
         $(
-            /// I0, P, I1, I2, I3, I4, SAFE-1, SAFE-2, SAFE-3, SAFE-8, SAFE-9 over a share of the seeds.
+            /// I0, P, I1, I2, I3, I4, I7, SAFE-1, SAFE-2, SAFE-3, SAFE-8, SAFE-9 over a share of the seeds.
             #[test]
             fn $name() {
                 seeds($share);
@@ -47,6 +47,12 @@ fn seeds_of_harmless_histories_fence_nobody() {
 fn seeds_with_a_delay_bear_what_is_promised() {
     passes(sim::Plot::Borne, 0..40);
     passes(sim::Plot::Delayed, 0..40);
+}
+
+/// I8: a single failure is recovered within the stated time.
+#[test]
+fn seeds_with_a_single_failure_recover_in_time() {
+    passes(sim::Plot::Single, 0..60);
 }
 
 /// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::mutant::{self, Mutant};
 use crate::time::voter_length;
 use crate::voter::{Refusal, Voter};
-use crate::{Ask, AskKind, Drift, Duration, Incarnation, Seq, Time, Verdict};
+use crate::{Ask, AskKind, Drift, Duration, Incarnation, Seq, Time, Verdict, Votes};
 
 /// PROTOCOL, "Witness": "has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s). Every quorate host sends a beacon
 /// each 5 s."
@@ -31,6 +31,7 @@ pub struct Arbiter<const HOSTS: usize, const LIVES: usize> {
     heard: Vec<Heard, LIVES, u8>,
     /// Since when no beacon and no ordinary ask has said that an electorate lives, as far as this process could hear.
     quiet_since: Time,
+    votes: Votes<HOSTS>,
 }
 
 /// The last that an incarnation asked.
@@ -71,6 +72,7 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
             voter: Voter::new(started, voter_length(lease, drift)),
             heard: Vec::new(),
             quiet_since: started,
+            votes: Votes::new(started),
         }
     }
 
@@ -79,7 +81,7 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
     /// # Errors
     /// Why it says nothing; nothing has changed then.
     pub fn handle(&mut self, ask: &Ask, now: Time) -> Result<Verdict, Ignored> {
-        if ask.kind != AskKind::Beacon && !ask.view.contains(ask.from) {
+        if !matches!(ask.kind, AskKind::Beacon | AskKind::Votes) && !ask.view.contains(ask.from) {
             return Err(Ignored::NotInOwnView);
         }
         if mutant::on(Mutant::WitnessSkipsSilence) {
@@ -99,6 +101,10 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
         Ok(match ask.kind {
             // "W answers each beacon."
             AskKind::Beacon => Verdict::Noted,
+            AskKind::Votes => {
+                let voted = now.since(self.votes.left_out_at(ask.from.host));
+                Verdict::Voted(u32::try_from(voted.0).unwrap_or(u32::MAX))
+            }
             AskKind::Ordinary { incumbent } => {
                 // "during the Ls after its silent period it grants only asks marked incumbent. (Else a witness restart can
                 // hand a running split to the loser, and both fence.)"
@@ -144,7 +150,10 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
 
     fn grant(&mut self, ask: &Ask, now: Time) -> Verdict {
         match self.voter.grant(ask.from, ask.view.as_slice(), now) {
-            Ok(()) => Verdict::Granted,
+            Ok(()) => {
+                self.votes.note(ask.view.as_slice(), now);
+                Verdict::Granted
+            }
             Err(Refusal::SilentPeriod) => Verdict::Silent,
             Err(Refusal::Conflict { .. }) => Verdict::Conflict,
             // handle() has checked the view against its sender; the rest is a lack of room.

@@ -18,6 +18,7 @@ pub mod quorum;
 pub mod seal;
 pub mod time;
 pub mod voter;
+pub mod votes;
 pub mod wire;
 
 pub use arbiter::{Arbiter, Ignored};
@@ -26,3 +27,4 @@ pub use message::{Ask, AskKind, Founding, Heartbeat, Names, Seq, Verdict, Witnes
 pub use quorum::Needed;
 pub use time::{Drift, Duration, Time};
 pub use voter::{Refusal, Voter};
+pub use votes::Votes;

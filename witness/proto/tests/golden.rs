@@ -111,11 +111,15 @@ fn heartbeats() {
     guests.copies[0].migration = CopyMigration::Invites;
     guests.notice_ages =
         [(2, 255), (9, 0)].map(|(id, age)| NoticeAge { workload: WorkloadId(id), age }).into_iter().collect();
-    let offs = Heartbeat { offs: Offs { expected: 0b10, possible: 1 << 31 }, ..guests.clone() };
+    let offs = Heartbeat { offs: Offs::orders(0b10, 1 << 31), ..guests.clone() };
     let mut unmanaged = offs.clone();
     let one = palisade_proto::message::Unmanaged { workload: WorkloadId(9), left_s: 7200 };
     unmanaged.admin_orders.unmanaged = [one].into_iter().collect();
     unmanaged.admin_orders.is_acknowledged = true;
+    let owed = Heartbeat {
+        offs: Offs { owed: 0b100, confirmed: 0b1000, voted_ms: 61_000, ..offs.offs },
+        ..offs.clone()
+    };
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -131,6 +135,7 @@ fn heartbeats() {
         (guests, include_str!("golden/heartbeat-guests.hex")),
         (offs, include_str!("golden/heartbeat-offs.hex")),
         (unmanaged, include_str!("golden/heartbeat-unmanaged.hex")),
+        (owed, include_str!("golden/heartbeat-owed.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();
@@ -155,6 +160,7 @@ fn asks() {
         (ask(AskKind::Ordinary { incumbent: true }, &[a]), include_str!("golden/ask-incumbent.hex")),
         (ask(AskKind::Cold, &[a, b]), include_str!("golden/ask-cold.hex")),
         (ask(AskKind::Beacon, &[]), include_str!("golden/ask-beacon.hex")),
+        (ask(AskKind::Votes, &[]), include_str!("golden/ask-votes.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_ask(&ask, &mut out).unwrap();
@@ -175,15 +181,20 @@ fn answers() {
         Verdict::OtherTiming,
         Verdict::Full,
     ];
+    same(&written_answers(&verdicts), include_str!("golden/answers.hex"));
+    same(&written_answers(&[Verdict::Voted(61_000)]), include_str!("golden/answer-voted.hex"));
+}
+
+fn written_answers(verdicts: &[Verdict]) -> Vec<u8> {
     let mut written = Vec::new();
-    for verdict in verdicts {
+    for &verdict in verdicts {
         let answer = WitnessAnswer { start: [0x77; 8], seq: 3, to: name(0, 0xa1), ask: 90_000_002, verdict };
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_answer(&answer, &mut out).unwrap();
         assert_eq!(decode_answer(answer.start, answer.seq, &out[..len]), Ok(answer));
         written.extend_from_slice(&out[..len]);
     }
-    same(&written, include_str!("golden/answers.hex"));
+    written
 }
 
 #[cfg(feature = "seal")]

@@ -212,10 +212,13 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
                 ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
             },
             None if host.is_rebooting => {
-                Problem::alarm(format!("{} was fenced, and is rebooting", host.name))
+                Problem::alarm(format!("{} is powered on, and has not joined the cluster yet", host.name))
             }
             None if host.state == HostState::Joining => {
                 Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
+            }
+            None if host.state == HostState::Dead && host.has_left => {
+                Problem::alarm(format!("{} has left the cluster", host.name))
             }
             None if host.state == HostState::Dead => {
                 Problem::alarm(format!("{} is not connected, and is confirmed off", host.name))

@@ -46,12 +46,19 @@ pub struct OrderIntended {
     pub command: Command,
     /// The number of this attempt at this device. A reading before the order counts as an attempt.
     pub attempt: u32,
+    /// Whether this order may take power that the host has, and is to get back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub owes_power: bool,
 }
 
 impl Record for OrderIntended {
     fn sentence(&self) -> String {
         let Self { victim, device, command, .. } = self;
         format!("fence {victim}: this host sends `{}` to {device}", name(*command))
+    }
+
+    fn keep_decision(&mut self) {
+        self.owes_power = false;
     }
 
     fn hosts(&self) -> Vec<&str> {

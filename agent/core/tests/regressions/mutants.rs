@@ -5,8 +5,8 @@
 use palisade_proto::mutant::{Mutant, break_rule};
 
 use crate::{
-    budget, copies, disturbances, drills, migration, neighbours, orders_under_way as offs, outside, power,
-    power_down, quorum, sites, split_brain,
+    budget, copies, disturbances, drills, migration, neighbours, orders_under_way as offs, outside,
+    owed_power, power, power_down, quorum, restarts, sites, split_brain, voters,
 };
 
 #[test]
@@ -91,6 +91,26 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyLossAfterBoot => copies::safe_13_a_host_that_has_booted_alone_accepts_no_loss,
             Mutant::CopyLossUntold => {
                 copies::safe_13_the_configuration_accepts_the_loss_of_the_last_writes_only
+            }
+            Mutant::OwedOnlyByProof => owed_power::ce69_a_host_that_leaves_before_it_goes_off_is_powered_on,
+            Mutant::OwedUnwritten => {
+                owed_power::ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_host
+            }
+            Mutant::OwedUntold => owed_power::ce69_the_other_members_take_over_what_a_dead_one_owed,
+            Mutant::ReadingsNeedQuorum => owed_power::ce71_the_readings_after_an_order_need_no_quorum,
+            Mutant::VotersUnasked | Mutant::VotesUndated => {
+                voters::ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait
+            }
+            Mutant::VotersOfAnotherElectorate => {
+                voters::ce70_the_voters_of_a_smaller_electorate_rule_nothing_out
+            }
+            Mutant::WatchdogBoundUnwritten => restarts::ce72_the_wait_for_a_watchdog_begins_anew_and_ends,
+            Mutant::BootDatesFences => restarts::ce72_a_fence_from_before_the_boot_keeps_its_age,
+            Mutant::DeadRunsUntold => {
+                split_brain::ce73_a_host_that_is_counted_as_dead_with_a_workload_raises_the_alarm
+            }
+            Mutant::RivalWithoutQuorumWins => {
+                split_brain::ce73_a_side_without_a_quorum_gives_way_to_one_that_serves
             }
             Mutant::StaysOffForEver => power_down::a_host_that_is_on_again_is_not_said_to_stay_off,
             Mutant::SiteAlarmsEach => sites::rule_8_a_site_that_stays_dark_has_one_alarm,

@@ -37,7 +37,7 @@ pub(crate) fn live(
 }
 
 /// Host a of three, whose BMC has accepted the order to power c off.
-fn ordered_off() -> (Bench, Incarnation, Incarnation) {
+pub(crate) fn ordered_off() -> (Bench, Incarnation, Incarnation) {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
     live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());

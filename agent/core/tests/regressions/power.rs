@@ -13,10 +13,10 @@ use crate::budget::join;
 use crate::common::{Bench, answer_readings, life};
 
 /// I4: an off is under way when its victim speaks as a new life: that life loses its power to it. The fence is over then, and
-/// whoever ordered the off gives the power back (found by exploration: nobody did) - but not to a host that has left.
+/// whoever ordered the off gives the power back, also if that life has left meanwhile.
 #[test]
 fn power_that_a_fence_cut_in_vain_comes_back() {
-    for (presence, powered_on) in [(Presence::Joining, true), (Presence::Left, false)] {
+    for presence in [Presence::Joining, Presence::Left] {
         let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.live(2_500, &[b, c]);
@@ -33,10 +33,7 @@ fn power_that_a_fence_cut_in_vain_comes_back() {
         let is_on = |bench: &Bench| bench.orders.iter().any(|order| order.command == Command::On);
         assert!(!is_on(&bench));
         bench.live(31_000, &[b]);
-        assert_eq!(is_on(&bench), powered_on);
-        if !powered_on {
-            continue;
-        }
+        assert!(is_on(&bench));
         // It is read back, and tried again.
         let on = *bench.orders.iter().rfind(|order| order.command == Command::On).unwrap();
         bench.answer(&on, Response::Acknowledged);

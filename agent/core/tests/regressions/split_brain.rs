@@ -48,6 +48,7 @@ fn ce59_of_two_clusters_the_smaller_one_ends_and_of_equal_ones_the_higher_foundi
         let mut bench = running(0, &ours);
         live(&mut bench, 200, &[b], Reading::On, |word| {
             (word.found, word.speaks) = (Some(Founding { decider: life(9, 9), epoch }), speaks);
+            word.quorate = true;
             (word.view, word.electorate) =
                 (theirs.iter().copied().collect(), theirs.iter().copied().collect());
             runs_too(word);
@@ -68,4 +69,37 @@ pub(crate) fn ce59_of_two_members_that_run_one_workload_the_higher_one_kills_it(
         });
         assert_eq!(outcome(&bench), (1, host == 1));
     }
+}
+
+/// The first heartbeat that a thawed host reads is older than the start of its workload elsewhere.
+#[test]
+pub(crate) fn ce73_a_host_that_is_counted_as_dead_with_a_workload_raises_the_alarm() {
+    let members = [life(1, 1), life(2, 1)];
+    for (mut bench, alarms) in [(running(0, &members), 1), (Bench::new(3, "", &members), 0)] {
+        let me = bench.me();
+        live(&mut bench, 500, &members, Reading::On, |word| word.dead = [me].into_iter().collect());
+        let raised = bench.recorded(
+            |event| matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::SplitBrain)),
+        );
+        assert_eq!((raised, bench.engine.is_leaving()), (alarms, true));
+    }
+}
+
+#[test]
+pub(crate) fn ce73_a_side_without_a_quorum_gives_way_to_one_that_serves() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let rival = |epoch, quorate| {
+        move |word: &mut Heartbeat| {
+            (word.found, word.quorate) = (Some(Founding { decider: life(9, 9), epoch }), quorate);
+            (word.view, word.electorate) = ([b].into_iter().collect(), [b].into_iter().collect());
+            runs_too(word);
+        }
+    };
+    let mut unquorate = running(0, &[c]);
+    unquorate.wait(2_500);
+    live(&mut unquorate, 200, &[b], Reading::On, rival(9, true));
+    assert_eq!(outcome(&unquorate), (1, true));
+    let mut serving = running(0, &[]);
+    live(&mut serving, 200, &[b], Reading::On, rival(1, false));
+    assert_eq!(outcome(&serving), (1, false));
 }

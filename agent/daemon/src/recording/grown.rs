@@ -13,6 +13,14 @@ pub(super) const OLDEST: u32 = 15;
 
 /// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
 const GROWN: &[(u32, &str, usize)] = &[
+    (29, "Absence", 5),
+    (29, "Fences", 13),
+    (29, "Flight", 6),
+    (29, "LostHosts", 10),
+    (29, "Offs", 2),
+    (29, "OffsUnderWay", 4),
+    (29, "Peer", 9),
+    (29, "Saved", 32),
     (28, "AdminOrders", 4),
     (28, "AdminState", 5),
     (28, "LostHosts", 9),

@@ -1,6 +1,8 @@
 //! From nothing to a living agent: who this host is, which life it goes on with, and every part set up before the first
 //! packet. Each failure is one message with the way out.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -8,10 +10,11 @@ use std::{fs, io};
 
 use palisade_core::admin::AdminState;
 use palisade_core::config::Cluster;
+use palisade_core::owed_power;
 use palisade_core::persisted::{Awakening, Birth, Saved, SavedState, awaken, life_name};
 use palisade_core::record::{self, Event};
 use palisade_journal::Line;
-use palisade_proto::{Time, WorkloadId};
+use palisade_proto::{HostId, Time, WorkloadId};
 
 use super::setup::Setup;
 use crate::identity::{self, BootId};
@@ -93,6 +96,11 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         // And what they drained or keep out stays so.
         let now = Time(birth.first_seq / 1000);
         saved.admin_state = last_admin_state(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
+        // A host that waits for its power is no reason not to start.
+        let owed = owed_power(Path::new(JOURNAL_DIR), &setup.cluster);
+        let owed = owed
+            .inspect_err(|error| tracing::warn!(%error, "cannot read the last fences from the audit log"));
+        saved.power_owed = owed.into_iter().flatten().map(|host| (host, now)).collect();
     }
     Ok(Born { birth, awakening, state_file })
 }
@@ -127,6 +135,24 @@ fn last_desired(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
 fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
     let event = last_orders(dir, "wished")?;
     Ok(event.and_then(|event| AdminState::recorded(&event, cluster, now)).unwrap_or_default())
+}
+
+/// The hosts that an order of an earlier boot has powered off, and that the journal does not show with their power again.
+fn owed_power(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
+    let (mut orders, mut owed) = (BTreeMap::new(), BTreeSet::new());
+    palisade_journal::last_matching(dir, "\"owes_power\":true", |line| {
+        orders.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.n);
+        true
+    })?;
+    let Some((first, last)) = orders.values().min().zip(orders.values().max()) else { return Ok(owed) };
+    palisade_journal::scan_raw(dir, *first, |bytes, _, n| {
+        let line = serde_json::from_slice::<Line>(bytes);
+        if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
+            owed_power::note(&mut owed, &event, cluster);
+        }
+        if n >= *last && owed.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    Ok(owed)
 }
 
 /// The newest record of operators' orders of this kind.

@@ -33,24 +33,26 @@ pub(super) fn first_seq(host: usize, process: u64) -> u64 {
     ((host as u64 + 1) << SEQ_OWNER_BITS) | (process << SEQ_PROCESS_BITS)
 }
 
-/// Fields that decide nothing, by type.
+/// Fields that decide nothing in a scene, by type. The ages of votes only shorten a wait that no scene sits out.
 const LEFT_OUT: &[(&str, &[&str])] = &[
     ("Engine", &["wake", "alarms", "clones", "next_ticket", "life", "digest", "machine"]),
     ("Quorum", &["told_votes"]),
     ("WitnessLink", &["pending", "answered", "verdict", "next_beacon", "refused_since"]),
-    ("LostHosts", &["fence_times", "expected_back"]),
+    ("LostHosts", &["fence_times", "before_boot", "expected_back", "powered"]),
     ("Delays", &["returns", "disturbed_until"]),
     ("Workloads", &["desired"]),
     // The program answers at once, so no order is open between two steps.
     ("LocalCopy", &["last_order", "asked_to_wait", "waits"]),
     ("OwnHealth", &["storages"]),
     ("Watchdog", &["next_feed", "next_arm", "first_seq"]),
-    ("Fences", &["next_order", "paths", "recorded"]),
+    ("Fences", &["next_order", "paths", "recorded", "votes", "witness_voted"]),
+    ("OffsUnderWay", &["gap_start"]),
+    ("Offs", &["voted_ms"]),
     ("Reads", &["rejected"]),
     ("Cold", &["consent_since", "asks_since"]),
     ("Running", &["setbacks"]),
-    ("Saved", &["life", "fences", "desired_version"]),
-    ("Arbiter", &["quiet_since", "lease", "drift"]),
+    ("Saved", &["life", "fences", "fences_before_boot", "desired_version"]),
+    ("Arbiter", &["quiet_since", "lease", "drift", "votes"]),
     ("Heard", &["at"]),
     (
         "Heartbeat",

@@ -41,6 +41,12 @@ impl Setup {
         Self { fence_delay, grace, watchdog: self.watchdog.map(|_| 10), ..self }
     }
 
+    /// This cluster without probes, and with `fence_delay` or without.
+    pub(super) fn plainly_sound(self, rng: &Rng) -> Self {
+        let setup = Self { probes: false, grace: 3000, watchdog: self.watchdog.map(|_| 10), ..self };
+        if rng.aside(102).chance(500) { setup.with_delay(rng) } else { setup }
+    }
+
     /// This cluster without probes. One in five has the timing of an older file.
     pub(super) fn sound(self, rng: &Rng) -> Self {
         let mut aside = rng.aside(101);

@@ -106,8 +106,22 @@ impl World {
             let is_promised =
                 is_in_time && self.clocks_keep_bound() && !self.truth.was_fenced_by_operator(host);
             self.machines[host].cut_by = is_promised.then_some(CutBy { host: by, given });
+            self.machines[host].is_switched_off =
+                is_in_time && self.clocks_keep_bound() && given.victim_boot.is_some();
             self.check_one_stays_on(host);
         }
+    }
+
+    /// I7: whether our order has taken the power of this host, and neither a setting nor an operator says that it stays off. Then no person
+    /// powers it on. A cluster that has also lost a host for good may lack the quorum for that.
+    pub(super) fn is_owed_power(&self, host: usize) -> bool {
+        let machine = &self.machines[host];
+        machine.is_switched_off
+            && !machine.power
+            && !machine.is_kept_off
+            && self.setup.after_off_on
+            && self.setup.quarantine_after == 0
+            && self.machines.iter().all(|machine| !machine.broken)
     }
 
     /// I5: the agents' own orders never leave a cluster without a powered host.

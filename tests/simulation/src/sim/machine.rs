@@ -7,7 +7,7 @@ use palisade_core::engine::Engine;
 use palisade_core::health::Board;
 use palisade_core::persisted::Saved;
 use palisade_ladder::Command;
-use palisade_proto::{Incarnation, WorkloadId};
+use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::ailing::PROBES;
 use super::chassis::{CutBy, Readers};
@@ -92,6 +92,12 @@ pub(super) struct Machine {
     pub(super) power_lost: Micros,
     /// The order that took it, if I5 covers that order.
     pub(super) cut_by: Option<CutBy>,
+    /// An order took it, in time and from a host that had power when the order was sent.
+    pub(super) is_switched_off: bool,
+    /// An operator has ever confirmed it off, or asked for its maintenance.
+    pub(super) is_kept_off: bool,
+    /// The hosts whose power this one owes by its journal.
+    pub(super) journal_owes: BTreeSet<HostId>,
     pub(super) readers: Readers,
     /// Its board is beyond repair: it never has power again.
     pub(super) broken: bool,
@@ -156,6 +162,9 @@ impl Machine {
             power_since: 0,
             power_lost: 0,
             cut_by: None,
+            is_switched_off: false,
+            is_kept_off: false,
+            journal_owes: BTreeSet::new(),
             readers: Readers::default(),
             broken: false,
             boot: 0,

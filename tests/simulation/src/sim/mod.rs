@@ -35,6 +35,7 @@ mod plots;
 mod rng;
 mod setup;
 pub mod shrink;
+mod single;
 pub mod sites;
 pub mod sweep;
 mod timeline;
@@ -129,6 +130,7 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
         Some(Plot::LargeSites) => setup.with_sites(&rng, true),
         Some(Plot::Forecast) => Setup { chassis: Chassis::default(), ..setup.with_constraints(&rng) },
         Some(Plot::Borne) => setup.sound(&rng),
+        Some(Plot::Single) => Setup { isolation: None, ..setup.plainly_sound(&rng) },
         _ => setup,
     };
     let setup = if is_delayed { setup.with_delay(&rng) } else { setup };
@@ -138,13 +140,15 @@ fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Wo
     }
     let faults = timeline.into_iter().enumerate();
     // A history needs its end.
-    let kept = faults
-        .filter(|(at, (_, fault))| happens(*at) || matches!(fault, Fault::Heal { .. } | Fault::Loss { .. }));
+    let kept = faults.filter(|(at, (_, fault))| {
+        happens(*at) || matches!(fault, Fault::Heal { .. } | Fault::Loss { .. } | Fault::RecoveryIsDue { .. })
+    });
     let timeline = kept.map(|(_, fault)| fault).collect();
     let mut world = World::new(setup, &boots, timeline, rng, tracing);
     if history.plot == Some(Plot::Harmless) {
         world.expect_unbroken_quorum();
     }
+    world.is_timed |= history.plot == Some(Plot::Single);
     world.expects_no_harm = history.plot == Some(Plot::Borne);
     world.expects_no_common_cause = history.plot == Some(Plot::Ailing);
     world

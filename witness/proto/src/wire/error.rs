@@ -173,7 +173,7 @@ pub enum DecodeError {
     SuccessorsCount,
     /// Version 10 with nothing that needs it, or not with one age for each copy.
     AgesCount,
-    /// Version 11 without an order to power off.
+    /// Version 11 without an order to power off, or version 13 with nothing new.
     NoOffs,
     /// Version 12 with nothing new, or with unmanaged workloads that are not in strictly rising order.
     UnmanagedNotRising,
@@ -247,7 +247,7 @@ impl fmt::Display for DecodeError {
             }
             Self::AgesCount => f.write_str("the ages of the notices in the message do not match its list of copied workloads"),
             Self::UnmanagedNotRising => f.write_str("the unmanaged workloads in a heartbeat of version 12 are missing or not sorted"),
-            Self::NoOffs => f.write_str("a heartbeat of version 11 must report an order to power off, but this one reports none"),
+            Self::NoOffs => f.write_str("a heartbeat of version 11 or 13 must report on orders to power off, but this one does not"),
             Self::FailedProbesNotRising => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }

@@ -20,6 +20,8 @@ const FORGIVEN_ONE_IN: u64 = 10;
 const FLAPS: (usize, Duration) = (3, Duration::secs(3600));
 /// Checks and probes have so many times `fence_delay` to recover from a disturbance.
 const DELAYS_TO_RECOVER: u64 = 3;
+/// A gap of so many times `suspect` may be the restart of a switch. A shorter one is a late answer.
+const SUSPECTS_IN_AN_OUTAGE: u64 = 3;
 
 /// The members that are absent, or have been.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -46,6 +48,9 @@ struct Absence {
     is_loss: bool,
     /// This host has had a quorum without it.
     was_outvoted: bool,
+    /// The gap was over too soon for the restart of a switch.
+    #[serde(default)]
+    was_gap_brief: bool,
 }
 
 impl Engine {
@@ -55,7 +60,12 @@ impl Engine {
         let left = Duration(timing.fence_delay.times(DELAYS_IN_ALL).0.saturating_sub(absence.used.0));
         let delay = match () {
             () if mutant::on(Mutant::DelayIgnored) => return None,
-            () if absence.follows_gap && !mutant::on(Mutant::DelayShortAfterGap) => timing.outage_delay(),
+            () if absence.follows_gap
+                && !absence.was_gap_brief
+                && !mutant::on(Mutant::DelayShortAfterGap) =>
+            {
+                timing.outage_delay()
+            }
             () if mutant::on(Mutant::DelayForEver) => timing.fence_delay,
             () => timing.fence_delay.min(left),
         };
@@ -109,10 +119,13 @@ impl Engine {
         }
         let (gap_since, is_quorate) =
             (self.quorum.lost_since().filter(|_| self.is_in_gap()), self.is_quorate(now));
+        let is_outage = gap_since
+            .is_some_and(|since| now >= since.after(self.timing().suspect.times(SUSPECTS_IN_AN_OUTAGE)));
         let delays = &mut self.lost.delays;
         let ended_gap = std::mem::replace(&mut delays.gap_since, gap_since).filter(|_| gap_since.is_none());
         for absence in delays.absent.values_mut() {
             absence.follows_gap |= gap_since.is_some();
+            absence.was_gap_brief &= !is_outage;
             absence.was_outvoted |= is_quorate;
             if let Some(since) = ended_gap {
                 absence.from = absence.from.after(now.since(since.max(absence.from)));
@@ -140,6 +153,7 @@ impl Engine {
             follows_gap: false,
             is_loss: lost.is_some() && !is_away && !self.is_disarmed(),
             was_outvoted: false,
+            was_gap_brief: true,
         };
         self.lost.delays.absent.insert(who, absence);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_ladder::attempt::FLICKER;
-use palisade_ladder::{Abandoned, After, DeviceId, Effect, Fence, Level, Opening, Plan};
+use palisade_ladder::{Abandoned, After, Command, DeviceId, Effect, Fence, Level, Opening, Plan};
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
@@ -131,23 +131,19 @@ impl Engine {
             .running
             .iter()
             .filter(|(who, running)| {
-                !running.power.has_proven() && !self.is_wanted(**who, &running.authority)
+                !running.power.has_proven()
+                    && !self.is_wanted(**who, &running.authority)
+                    && !self.reads_back(**who)
             })
             .map(|(who, _)| *who)
             .collect();
-        for who in unwanted {
-            self.abandon(who);
-            let what = format!("completing the fence of {}", self.name(who.host));
-            let (why, reason) = match () {
-                () if self.electorate.is_dead(who) => ("the host is confirmed off", Hindrance::Dead),
-                () if self.quorum.view().contains(&who) => {
-                    ("the host is reachable again", Hindrance::Returned)
-                }
-                () if self.is_disarmed() => ("an operator has disarmed fencing", Hindrance::Disarmed),
-                () if !self.is_quorate(self.now) => ("this host has lost its quorum", Hindrance::QuorumLost),
-                () => ("this host is no longer the coordinator", Hindrance::NotCoordinator),
-            };
-            self.withhold(who.host, (what, WithheldStep::Fence), (why.to_owned(), reason));
+        unwanted.into_iter().for_each(|who| self.give_up_fence(who));
+        for who in self.fences.running.keys().copied().filter(|who| self.reads_back(*who)).collect::<Vec<_>>()
+        {
+            let flights =
+                self.fences.flights.values_mut().filter(|flight| flight.purpose == Purpose::Fence(who));
+            // SAFE-2: what has not left yet does not leave under the next quorum either.
+            flights.for_each(|flight| flight.is_void = true);
         }
         self.give_up_isolations();
         let outside = self.electorate.living().filter(|who| !self.quorum.view().contains(who));
@@ -155,11 +151,49 @@ impl Engine {
         holds.into_iter().for_each(|end| self.wake_at(end));
     }
 
+    fn give_up_fence(&mut self, who: Incarnation) {
+        let authority = self.fences.running.get(&who).map(|running| running.authority.clone());
+        self.abandon(who);
+        let what = format!("completing the fence of {}", self.name(who.host));
+        let is_automatic = authority == Some(Authority::Coordinator);
+        let is_of_outsider = authority == Some(Authority::OperatorOfOutsider);
+        let (why, reason) = match () {
+            () if is_of_outsider && !self.is_out(who.host) => {
+                ("the host has joined again", Hindrance::Returned)
+            }
+            () if !is_of_outsider && self.electorate.is_dead(who) => {
+                ("the host is confirmed off", Hindrance::Dead)
+            }
+            () if is_automatic && self.quorum.view().contains(&who) => {
+                ("the host is reachable again", Hindrance::Returned)
+            }
+            () if is_automatic && self.is_disarmed() => {
+                ("an operator has disarmed fencing", Hindrance::Disarmed)
+            }
+            () if !self.is_quorate(self.now) => ("this host has lost its quorum", Hindrance::QuorumLost),
+            () => ("this host is no longer the coordinator", Hindrance::NotCoordinator),
+        };
+        self.withhold(who.host, (what, WithheldStep::Fence), (why.to_owned(), reason));
+    }
+
+    /// Whether a fence goes on without a quorum: its order has been sent, and the readings after it change nothing.
+    fn reads_back(&self, who: Incarnation) -> bool {
+        !self.is_quorate(self.now)
+            && self.is_admitted()
+            && !self.departure.has_begun()
+            && self.has_off_under_way(who)
+            && self.electorate.is_living(who)
+            && !mutant::on(Mutant::ReadingsNeedQuorum)
+    }
+
     pub(super) fn is_wanted(&self, who: Incarnation, authority: &Authority) -> bool {
         match authority {
             Authority::Coordinator => self.is_to_fence(who) && self.is_victim(who) && !self.is_disarmed(),
             Authority::Operator => {
                 self.is_quorate(self.now) && !self.is_about_to_leave() && self.electorate.is_living(who)
+            }
+            Authority::OperatorOfOutsider => {
+                self.is_quorate(self.now) && !self.is_about_to_leave() && self.is_out(who.host)
             }
         }
     }
@@ -174,14 +208,11 @@ impl Engine {
         let cut_in_vain = running.power.has_cut() && !running.power.has_proven();
         let owed = running.power.has_proven() && !running.power.is_done();
         let Abandoned { in_flight, settled_at, .. } = running.power.abandon(self.now);
-        if cut_in_vain {
+        if cut_in_vain && running.authority != Authority::OperatorOfOutsider {
             self.spend_budget(who);
-            if self.hears_another_life(who) {
-                self.lost.power_owed.insert(who.host, settled_at.max(self.now));
-            }
         }
-        if owed {
-            self.lost.power_owed.insert(who.host, settled_at.max(self.now));
+        if owed || (cut_in_vain && !mutant::on(Mutant::OwedOnlyByProof)) {
+            self.lost.owe_power(who.host, settled_at.max(self.now));
         }
         self.cancel(Purpose::Fence(who), true, &in_flight);
     }
@@ -210,9 +241,8 @@ impl Engine {
         }
     }
 
-    /// Whether the host has come back by itself: only then may the cluster give its power back. A technician may be working on a host
-    /// that an operator has confirmed dead.
-    pub(in crate::engine) fn hears_another_life(&self, who: Incarnation) -> bool {
+    /// Whether the host has come back by itself.
+    pub(super) fn hears_another_life(&self, who: Incarnation) -> bool {
         self.accepted(who.host).is_some_and(|last| {
             let now = last.heartbeat.from;
             now != who && !self.electorate.is_dead(now) && last.heartbeat.presence != Presence::Left
@@ -317,6 +347,8 @@ impl Engine {
         because: String,
         reason: FenceReason,
     ) {
+        // An earlier fence of this life may still be giving its power back.
+        self.abandon(who);
         let plan =
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
         self.forget_reading_ahead(who.host);
@@ -411,7 +443,10 @@ impl Engine {
                 self.begin_isolation(who);
             }
             let Some(running) = self.fences.running.get(&who) else { continue };
-            if running.power.is_done() {
+            // Nothing waits for the fence of a host that is no member, so it must not strike long after the operator has given up.
+            let has_failed =
+                running.authority == Authority::OperatorOfOutsider && running.power_failed == Some(u8::MAX);
+            if running.power.is_done() || has_failed {
                 self.abandon(who);
                 continue;
             }
@@ -429,6 +464,11 @@ impl Engine {
             return false;
         };
         if let Some(order) = chain.poll_order(now) {
+            if order.command == Command::Off && effect == Effect::Power && !self.is_quorate(now) {
+                self.withdraw_order(who, order.device);
+                self.give_up_fence(who);
+                return false;
+            }
             self.intend(Purpose::Fence(who), order);
             return true;
         }
@@ -437,6 +477,12 @@ impl Engine {
             return true;
         }
         false
+    }
+
+    fn withdraw_order(&mut self, who: Incarnation, device: DeviceId) {
+        if let Some(running) = self.fences.running.get_mut(&who) {
+            running.power.withdraw(device, self.now);
+        }
     }
 
     /// The configuration changed: device ids mean something else now.

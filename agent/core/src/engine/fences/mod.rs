@@ -2,11 +2,13 @@
 
 mod budget;
 mod delay;
+mod doubt;
 mod fence;
 mod isolation;
 mod offs;
 mod orders;
 mod outcomes;
+mod owed;
 mod peer_firewall;
 mod power_failure;
 mod restore;
@@ -17,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_ladder::{Command, DeviceId, Effect, Fence, Opening, Order, Reading};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, HostId, Incarnation, Seq, Time};
+use palisade_proto::{Duration, HostId, Incarnation, MAX_HOSTS, Seq, Time, Votes};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{OrderId, Ticket};
@@ -58,13 +60,27 @@ pub(crate) struct Fences {
     /// The last reading of each device since its last order. The journal gets no repetitions.
     #[serde(default)]
     recorded: BTreeMap<DeviceId, Reading>,
+    /// The votes of this process for other hosts.
+    #[serde(default)]
+    votes: Votes<MAX_HOSTS>,
+    /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
+    #[serde(default)]
+    witness_voted: Option<(Seq, Time, Duration)>,
 }
 
 impl Fences {
-    pub(crate) fn restore(saved: &Saved) -> Self {
+    pub(crate) fn restore(saved: &Saved, now: Time) -> Self {
         let offs =
             if mutant::on(Mutant::OffUnwritten) { OffsUnderWay::default() } else { saved.offs.clone() };
-        Self { offs, ..Self::default() }
+        Self { offs, votes: Votes::new(now), ..Self::default() }
+    }
+
+    pub(crate) fn note_vote(&mut self, view: &[Incarnation], now: Time) {
+        self.votes.note(view, now);
+    }
+
+    pub(crate) fn note_witness_voted(&mut self, ask: Seq, now: Time, voted: Duration) {
+        self.witness_voted = Some((ask, now, voted));
     }
 
     pub(crate) fn offs(&self) -> &OffsUnderWay {
@@ -96,6 +112,8 @@ pub(crate) enum Authority {
     Coordinator,
     /// An operator at this quorate host.
     Operator,
+    /// An operator, for a host that is no member, and may hang in its shutdown or boot. No workload waits for this fence.
+    OperatorOfOutsider,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -155,6 +173,9 @@ struct Flight {
     /// The order to power off that still stands if the device rejects this one.
     #[serde(default)]
     earlier_off: Option<OwnOff>,
+    /// The quorum under which it was given has ended. Its answer still counts.
+    #[serde(default)]
+    is_void: bool,
 }
 
 /// Something that a host is to get back.
@@ -244,9 +265,8 @@ impl PeerFirewall {
 pub(crate) struct LostHosts {
     /// Which lives lost their power by a fence, and when (SAFE-8).
     fence_times: Vec<(Incarnation, Time)>,
-    /// Hosts whose power an order of this life cut, or may have, and no fence is to give back: a cold start's, and those of a
-    /// fence that ended otherwise. It comes back once there is a quorum, and no earlier than then. What a power failure has taken comes back
-    /// [`power_failure::WITH_THE_MAINS`].
+    /// Hosts whose power an order cut, or may have, and no running fence is to give back, with the earliest time for that. What a power failure
+    /// has taken comes back [`power_failure::WITH_THE_MAINS`].
     power_owed: BTreeMap<HostId, Time>,
     /// Hosts that were fenced too often: until one of their lives is counted again, or an operator lets them return.
     quarantined: BTreeSet<HostId>,
@@ -266,13 +286,24 @@ pub(crate) struct LostHosts {
     expected_back: BTreeMap<HostId, Time>,
     #[serde(default)]
     delays: delay::Delays,
+    /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
+    #[serde(default)]
+    before_boot: BTreeMap<Incarnation, Duration>,
+    /// Hosts that are no members, and whose power has read on since.
+    #[serde(default)]
+    powered: BTreeSet<HostId>,
 }
 
 impl LostHosts {
     pub(crate) fn restore(saved: &Saved) -> Self {
         Self {
             fence_times: saved.fences.clone(),
-            power_owed: BTreeMap::new(),
+            power_owed: saved
+                .power_owed
+                .iter()
+                .copied()
+                .filter(|_| !mutant::on(Mutant::OwedUnwritten))
+                .collect(),
             quarantined: saved.quarantined.iter().copied().collect(),
             pardoned: BTreeSet::new(),
             counts_from: BTreeMap::new(),
@@ -281,6 +312,8 @@ impl LostHosts {
             coordinates_since: None,
             expected_back: BTreeMap::new(),
             delays: delay::Delays::default(),
+            before_boot: saved.fences_before_boot.iter().copied().collect(),
+            powered: BTreeSet::new(),
         }
     }
 
@@ -288,17 +321,30 @@ impl LostHosts {
         &self.fence_times
     }
 
+    pub(crate) fn fences_before_boot(&self) -> Vec<(Incarnation, Duration)> {
+        self.before_boot.iter().map(|(who, before)| (*who, *before)).collect()
+    }
+
+    /// Each fenced life, and how long ago its fence was.
+    pub(crate) fn fences_ago(&self, now: Time) -> impl Iterator<Item = (Incarnation, Duration)> {
+        self.fence_times.iter().map(move |(who, time)| {
+            let before = self.before_boot.get(who).map_or(0, |before| before.0);
+            (*who, Duration(now.since(*time).0.saturating_add(before)))
+        })
+    }
+
     pub(crate) fn quarantined(&self) -> &BTreeSet<HostId> {
         &self.quarantined
     }
 
-    /// An order of this life cut the power of a host, or may have. It is given back from `at` on.
-    pub(crate) fn owe_power(&mut self, host: HostId, at: Time) {
-        self.power_owed.insert(host, at);
+    /// An order cut the power of a host, or may have. It is given back no earlier than `at`.
+    fn owe_power(&mut self, host: HostId, at: Time) {
+        self.power_owed.insert(host, self.owed_from(host).map_or(at, |from| from.max(at)));
     }
 
-    pub(crate) fn owes_nothing(&mut self, host: HostId) {
-        self.power_owed.remove(&host);
+    /// From when on a host is owed the power that an order has taken.
+    fn owed_from(&self, host: HostId) -> Option<Time> {
+        self.power_owed.get(&host).copied().filter(|at| *at != power_failure::WITH_THE_MAINS)
     }
 
     /// Notes whether this host is the coordinator.

@@ -1,15 +1,12 @@
 //! Orders to power off that may still take effect (PROTOCOL, "Orders under way"). An order cannot be recalled, and a BMC needs up to 20 s.
 //!
-//! Decides: which hosts are told of such an order, when this host leaves for one, and when it must not send one itself (I5). Never: that a
-//! host is dead.
-
-use std::collections::BTreeSet;
+//! Decides: which hosts are told of such an order, and when this host leaves for one. Never: that a host is dead.
 
 use palisade_ladder::attempt::{SETTLE_DEADLINES, may_have_acted};
 use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
 use palisade_proto::message::{Offs, Presence};
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::wire::OFFS_VERSION;
+use palisade_proto::wire::{OFFS_VERSION, OWED_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::outcomes::answer_in_words;
@@ -53,7 +50,7 @@ impl Engine {
         before
     }
 
-    fn reads_before_off(&self, purpose: Purpose) -> Option<Reading> {
+    pub(super) fn reads_before_off(&self, purpose: Purpose) -> Option<Reading> {
         match purpose {
             Purpose::Fence(victim) => self.fences.running.get(&victim)?.power.reads(),
             Purpose::Cold(host) => self.cold.last_reading(host),
@@ -91,12 +88,21 @@ impl Engine {
         self.fences.offs.own.iter().any(|off| off.victim == who && off.is_expected)
     }
 
+    /// Whether an order of this host to power this life off can still take effect.
+    pub(super) fn has_off_under_way(&self, who: Incarnation) -> bool {
+        self.fences.offs.own.iter().any(|off| off.victim == who && self.now < off.until)
+    }
+
     /// Takes the orders of which another host tells. They outlast its life.
     pub(in crate::engine) fn hear_of_offs(&mut self, said: &Heartbeat) {
         let (others, me) = (!bit(said.from.host), self.me);
-        let offs = Offs { expected: said.offs.expected & others, possible: said.offs.possible & others };
+        let orders = Offs::orders(said.offs.expected & others, said.offs.possible & others);
+        // The debts of a dead life have been taken over already.
+        let offs =
+            Offs { owed: if self.electorate.is_living(said.from) { said.offs.owed } else { 0 }, ..orders };
         let named = self.cluster.hosts.iter().filter(|host| offs.names(host.id));
         let until = named.map(|host| self.now.after(self.power_timeout(host.id))).max();
+        let until = until.or((offs.owed != 0).then_some(self.now));
         let known = &mut self.fences.offs;
         known.heard.retain(|heard| heard.from != said.from);
         known.heard.extend(until.map(|until| HeardOffs { from: said.from, offs, until }));
@@ -121,72 +127,21 @@ impl Engine {
             && self.own_offs().names(who.host)
     }
 
-    fn own_offs(&self) -> Offs {
+    pub(super) fn own_offs(&self) -> Offs {
         let own = || self.fences.offs.own.iter().filter(|off| self.now < off.until);
         let hosts = |is_expected| {
             own()
                 .filter(|off| off.is_expected == is_expected)
                 .fold(0, |hosts, off| hosts | bit(off.victim.host))
         };
-        Offs { expected: hosts(true), possible: hosts(false) }
+        Offs::orders(hosts(true), hosts(false))
     }
 
-    fn offs_under_way(&self) -> Offs {
+    pub(super) fn offs_under_way(&self) -> Offs {
         let heard = self.fences.offs.heard.iter().filter(|heard| self.now < heard.until);
-        heard.fold(self.own_offs(), |all, HeardOffs { offs, .. }| Offs {
-            expected: all.expected | offs.expected,
-            possible: all.possible | offs.possible,
+        heard.fold(self.own_offs(), |all, HeardOffs { offs, .. }| {
+            Offs::orders(all.expected | offs.expected, all.possible | offs.possible)
         })
-    }
-
-    /// Whether this host has been without a quorum for so long that other hosts may have had one.
-    pub(super) fn is_in_gap(&self) -> bool {
-        // A majority waits for a lease when it drops a host that is still heard. No order for all of it fits into that time.
-        let (view, voters) = (self.quorum.view().len(), self.electorate.counted().len());
-        let gap = self.timing().suspect.times(if view < voters && view * 2 > voters { 2 } else { 1 });
-        self.is_admitted() && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(gap))
-    }
-
-    /// The quorum is back. Until the other members have been heard, any of them may have ordered this host off.
-    pub(in crate::engine) fn note_gap_end(&mut self) {
-        self.note_gap();
-        let known = &mut self.fences.offs;
-        if !known.unheard.is_empty() && known.gap_end.is_none() {
-            known.gap_end = Some((self.now, self.next_seq));
-            self.dirty = true;
-        }
-    }
-
-    /// A member that dies during the gap may have sent an order before.
-    pub(in crate::engine) fn note_gap(&mut self) {
-        if self.is_in_gap() && !self.replays_older_fences {
-            self.begin_gap();
-        }
-    }
-
-    /// A new process of a member does not know for how long its host has been without a quorum.
-    pub(in crate::engine) fn begin_gap(&mut self) {
-        let others: BTreeSet<Incarnation> =
-            self.electorate.counted().iter().copied().filter(|who| *who != self.me).collect();
-        let has_left =
-            |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.presence == Presence::Left);
-        let others: Vec<Incarnation> = others.into_iter().filter(|who| !has_left(who)).collect();
-        self.fences.offs.unheard.extend(others);
-        self.fences.offs.gap_end = None;
-    }
-
-    /// Whether an order to power this member off may be under way.
-    fn may_lose_power(&self, who: Incarnation) -> bool {
-        let says_so = match who == self.me {
-            true => !self.fences.offs.unheard.is_empty() && !mutant::on(Mutant::OffAfterGap),
-            false => self.heartbeat_of(who).is_some_and(|said| said.offs.names(who.host)),
-        };
-        says_so || self.offs_under_way().names(who.host)
-    }
-
-    /// I5: whether a host of the view is sure to keep its power, so that this host may power another one off.
-    pub(in crate::engine) fn one_stays_on(&self) -> bool {
-        self.quorum.view().iter().any(|who| !self.may_lose_power(*who))
     }
 
     /// For the heartbeat.
@@ -194,23 +149,23 @@ impl Engine {
         if self.knows_older_agent(OFFS_VERSION) || mutant::on(Mutant::OffUntold) {
             return Offs::default();
         }
-        let Offs { expected, possible } = self.own_offs();
+        let Offs { expected, possible, .. } = self.own_offs();
         let itself = |is_so: bool| if is_so { bit(self.me.host) } else { 0 };
-        Offs {
-            expected: expected | itself(self.departure.is_for_power_off()),
-            possible: possible | itself(self.quorum.view().len() > 1 && self.may_lose_power(self.me)),
+        let orders = Offs::orders(
+            expected | itself(self.departure.is_for_power_off()),
+            possible | itself(self.quorum.view().len() > 1 && self.may_lose_power(self.me)),
+        );
+        if self.knows_older_agent(OWED_VERSION) {
+            return orders;
         }
+        let confirmed = self.fences.offs.confirmed.iter().fold(0, |hosts, host| hosts | bit(*host));
+        Offs { owed: self.told_owed(), confirmed, voted_ms: self.told_votes_ms(), ..orders }
     }
 
     pub(super) fn run_offs(&mut self) {
-        self.note_gap();
-        let (now, takes) = (self.now, self.power_timeout(self.me.host));
-        let known = &mut self.fences.offs;
-        known.heard.retain(|heard| now < heard.until);
-        if known.gap_end.take_if(|(at, _)| now >= at.after(takes) || known.unheard.is_empty()).is_some() {
-            known.unheard.clear();
-            self.dirty = true;
-        }
+        self.run_doubt();
+        let now = self.now;
+        self.fences.offs.heard.retain(|heard| now < heard.until || heard.offs.owed != 0);
         if self.expects_off(self.me.host) && !mutant::on(Mutant::OffIgnored) {
             self.leave_for_power_off();
         }
@@ -219,7 +174,7 @@ impl Engine {
         }
     }
 
-    /// Follows an order whose fence was given up, until the host is off or the time is over. Then the host is owed its power.
+    /// Follows an order whose fence was given up, until the host is off or the time is over.
     fn watch_off(&mut self, off: OwnOff) {
         let host = off.victim.host;
         let is_awaited = self
@@ -255,11 +210,6 @@ impl Engine {
                 took_ms: 0,
                 code: Some((&answer).into()),
             });
-        }
-        // A host that was silent all the time may have been confirmed dead by an operator, who may be at the open machine.
-        let last = self.accepted(host).filter(|last| last.at >= off.sent);
-        if off.is_expected && last.is_some_and(|last| self.hears(last.heartbeat.from).is_none()) {
-            self.lost.owe_power(host, self.now);
         }
     }
 }

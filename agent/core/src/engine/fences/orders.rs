@@ -23,6 +23,9 @@ impl Engine {
                     device: self.device_name(order.device),
                     command: order.command,
                     attempt: order.attempt,
+                    owes_power: order.command == Command::Off
+                        && self.effect_of(order.device) == Effect::Power
+                        && self.reads_before_off(purpose) != Some(Reading::Off),
                 };
                 let ticket = self.record_intent(event);
                 self.fences.intended.retain(|_, intended| {
@@ -68,7 +71,7 @@ impl Engine {
                     .filter(|running| is_power || !self.only_switches(running));
                 let is_harmless = |running: &&Running| {
                     !is_power
-                        || running.authority == Authority::Operator
+                        || running.authority != Authority::Coordinator
                         || self.only_looks(victim)
                         || self.one_stays_on()
                 };
@@ -133,9 +136,10 @@ impl Engine {
         let stands = self.stands_until(purpose, order.command);
         let id = self.send_to_device(purpose.host(), order.device, order.command, order.deadline, stands);
         let Order { device, command, attempt, .. } = order;
-        self.fences
-            .flights
-            .insert(id, Flight { purpose, device, command, attempt, sent: self.now, earlier_off });
+        self.fences.flights.insert(
+            id,
+            Flight { purpose, device, command, attempt, sent: self.now, earlier_off, is_void: false },
+        );
     }
 
     pub(super) fn chain_of(
@@ -190,7 +194,7 @@ impl Engine {
     #[must_use]
     pub fn order_stands_until(&self, id: OrderId) -> Option<Time> {
         let flight = self.fences.flights.get(&id)?;
-        let stands = self.may_switch(flight.purpose, flight.device, flight.command);
+        let stands = !flight.is_void && self.may_switch(flight.purpose, flight.device, flight.command);
         stands.then(|| self.stands_until(flight.purpose, flight.command)).flatten()
     }
 

@@ -28,7 +28,11 @@ impl Engine {
                 if !proof.kills() {
                     return self.isolate(proof);
                 }
-                self.bury(proof);
+                match self.electorate.is_living(who) {
+                    true => self.bury(proof),
+                    false => self.record(self.death(&proof)),
+                }
+                self.lost.powered.remove(&who.host);
                 let settled_at =
                     self.fences.running.get(&who).map_or(now, |running| running.power.settled_at());
                 self.note_off_proven(who.host, settled_at);
@@ -56,6 +60,8 @@ impl Engine {
                     }
                     let what = format!("powering {name} on again");
                     self.withhold(who.host, (what, WithheldStep::PowerBack), (why, reason));
+                } else if !self.is_quorate(now) {
+                    self.lost.owe_power(who.host, settled_at.max(now));
                 } else if let Some(running) = self.fences.running.get_mut(&who) {
                     running.power.give_back(now);
                 }
@@ -158,8 +164,8 @@ impl Engine {
                 {
                     running.power_failed = Some(u8::MAX);
                 }
-                // The fence devices were only asked. The alarm about the fence budget says what helps.
-                if self.only_looks(who) {
+                // The fence devices were only asked, and the alarm about the fence budget says what helps. Or no workload waits for this fence.
+                if self.only_looks(who) || !self.electorate.is_living(who) {
                     return;
                 }
                 let remedy = self.way_out(who);
@@ -173,6 +179,11 @@ impl Engine {
                 };
                 self.alarms.raise_for(&mut self.actions, key, what);
             }
+            // Unless another device of this fence has failed.
+            Outcome::Restored { .. } if !self.alarms.stands(power_alarm(who.host)) => {
+                self.lost.power_owed.remove(&who.host);
+                self.lost.powered.insert(who.host);
+            }
             Outcome::Restored { .. } => {}
             Outcome::NotRestored { device, setback } => {
                 let what = format!(
@@ -181,7 +192,7 @@ impl Engine {
                 );
                 self.alarms.raise_for(&mut self.actions, power_alarm(who.host), what);
                 // Tried again until it is back, or nobody wants it any more.
-                self.lost.power_owed.insert(who.host, now);
+                self.lost.owe_power(who.host, now);
             }
         }
     }

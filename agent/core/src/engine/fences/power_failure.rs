@@ -99,6 +99,9 @@ impl Engine {
     pub(super) fn note_reads_off(&mut self, device: DeviceId) {
         let Some(device) = self.cluster.devices.get(usize::from(device.0)) else { return };
         let (host, effect) = (device.fences, device.effect);
+        if effect == Effect::Power {
+            self.lost.powered.remove(&host);
+        }
         let returns = self.is_wanted_back(host) && effect == Effect::Power;
         if returns && !self.fences.restores.contains_key(&(host, effect)) && self.may_restore(host, effect) {
             self.begin_restore(host, effect, Incarnation::new(host, [0; 8]));
@@ -111,13 +114,15 @@ impl Engine {
         if let Some(device) = device.filter(|device| device.effect == Effect::Power)
             && !mutant::on(Mutant::StaysOffForEver)
         {
-            self.alarms.clear(&mut self.actions, power_alarm(device.fences));
+            let host = device.fences;
+            self.alarms.clear(&mut self.actions, power_alarm(host));
+            self.lost.powered.extend(Some(host).filter(|host| self.is_out(*host) && !self.has_left(*host)));
         }
     }
 
     /// Whether a host has left the cluster, and nobody wants it back.
     pub(super) fn stays_away(&self, host: HostId) -> bool {
-        self.has_left(host) && !self.is_wanted_back(host)
+        self.has_left(host) && !self.is_wanted_back(host) && self.lost.owed_from(host).is_none()
     }
 
     /// Whether a host was powered on, or let return, so recently that it may still boot.

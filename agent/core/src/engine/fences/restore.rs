@@ -18,60 +18,6 @@ use crate::record::AlarmCode;
 pub(super) const BACK_WITHIN: Duration = Duration::secs(15 * 60);
 
 impl Engine {
-    /// A host that lost its power to an order of ours and has no fence any more gets it back, unless it is still to be fenced or
-    /// has left since, or is in maintenance: nobody powers on what people may have their hands in.
-    pub(super) fn return_owed_power(&mut self) {
-        if self.lost.power_owed.is_empty() || !self.is_quorate(self.now) {
-            return;
-        }
-        let owed: Vec<(HostId, Time)> = self.lost.power_owed.iter().map(|(host, at)| (*host, *at)).collect();
-        for (host, settled_at) in owed {
-            if self.is_to_be_fenced(host) || self.is_quarantined(host) || self.expects_off(host) {
-                continue;
-            }
-            // An off that was never answered may lie in the device's queue.
-            if self.now < settled_at {
-                self.wake_at(settled_at);
-                continue;
-            }
-            self.lost.power_owed.remove(&host);
-            let asked = self.lost.pardoned.contains(&host);
-            let wanted = asked || self.cluster.fencing.after_off == AfterOff::On;
-            if wanted && !self.stays_away(host) && !self.keeps_out(host) {
-                self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
-            }
-        }
-    }
-
-    /// Whether an order of this cluster may have taken the power that this life lacks: the present fence's, an earlier one's, or one
-    /// of a coordinator that is gone. Whoever was off before any order was switched off by somebody, who may be at the open machine.
-    pub(super) fn may_have_cut(&self, who: Incarnation) -> bool {
-        self.fences.running.get(&who).is_some_and(|running| running.power.has_cut())
-            || self.has_spent_budget(who)
-            || self.is_exempt(who)
-            || self.may_be_fenced_by_another(who)
-    }
-
-    /// A coordinator tells nobody about an order without a proof. Its successor knows only that the coordinator had a quorum without
-    /// the victim, with enough hosts for a quorum. A process that has counted the victim from its beginning, and has not
-    /// stood with it, follows itself.
-    fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
-        let lost = self.quorum.outside_since(who);
-        if lost.is_none() && self.peers.counted_since(who).is_none() {
-            return true;
-        }
-        let suspect = self.timing().suspect;
-        let peers = self.peers.all().filter_map(|peer| peer.accepted.as_ref());
-        peers.filter(|last| lost.is_none_or(|lost| last.at.after(suspect) >= lost)).any(|last| {
-            let (said, view) = (&last.heartbeat, &last.heartbeat.view);
-            said.from != who
-                && self.switcher_among(view.iter(), who.host) == Some(said.from)
-                && !view.contains(who)
-                && said.electorate.contains(who)
-                && view.len() >= self.cluster.needed(said.electorate.iter().map(|who| who.host)).least(true)
-        })
-    }
-
     /// Says that a host stays as it was found, and the way out; as words for the record.
     pub(super) fn leave_off(&mut self, host: HostId) -> String {
         let name = self.name(host).to_owned();
@@ -103,8 +49,8 @@ impl Engine {
     pub(in crate::engine) fn is_up(&mut self, host: HostId) {
         self.lost.pardoned.remove(&host);
         self.lost.quarantined.remove(&host);
-        self.drop_restore(host, Effect::Power);
-        self.lost.power_owed.remove(&host);
+        self.note_has_power(host);
+        self.lost.powered.remove(&host);
         self.lost.expected_back.remove(&host);
         self.alarms.clear(&mut self.actions, power_alarm(host));
         self.alarms.clear(&mut self.actions, (host, AlarmCode::HostNotBack));
@@ -145,8 +91,10 @@ impl Engine {
         }
     }
 
+    /// Whether a host that is no member has its power, by a reading or by the last fence.
     pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
-        self.lost.expected_back.get(&host).is_some_and(|since| self.now < since.after(BACK_WITHIN))
+        self.lost.powered.contains(&host)
+            || self.lost.expected_back.get(&host).is_some_and(|since| self.now < since.after(BACK_WITHIN))
     }
 
     /// Whether a fence ended the last life of that host, and nothing that is known keeps the next one from beginning. What does is an
@@ -163,16 +111,6 @@ impl Engine {
             && !self.fences.restores.contains_key(&(host, Effect::Power))
             && !self.fences.running.keys().any(|who| who.host == host)
             && !self.alarms.stands(power_alarm(host))
-    }
-
-    /// An operator says that it is dead: it is not switched on by any order of before.
-    pub(in crate::engine) fn forget_power_of(&mut self, host: HostId) {
-        let running: Vec<Incarnation> =
-            self.fences.running.keys().copied().filter(|who| who.host == host).collect();
-        running.into_iter().for_each(|who| self.abandon(who));
-        self.drop_restore(host, Effect::Power);
-        self.lost.power_owed.remove(&host);
-        self.note_off_proven(host, Time(u64::MAX));
     }
 
     fn is_to_be_fenced(&self, host: HostId) -> bool {
@@ -221,7 +159,7 @@ impl Engine {
         self.alarms.clear(&mut self.actions, restore_alarm(host, effect));
         match effect {
             Effect::Power => {
-                self.lost.power_owed.insert(host, settled_at);
+                self.lost.owe_power(host, settled_at);
             }
             Effect::Storage | Effect::Network
                 if self.electorate.is_dead(whom) || self.heartbeat_of(whom).is_none() =>
@@ -278,12 +216,9 @@ impl Engine {
         let under_way: Vec<(HostId, Effect)> = self.fences.restores.keys().copied().collect();
         for (host, effect) in under_way {
             if !self.may_restore(host, effect) {
+                let stays_away = self.stays_away(host);
                 self.drop_restore(host, effect);
-                // It is up, or away for good.
-                if self.stays_away(host)
-                    || self.keeps_out(host)
-                    || self.quorum.view().iter().any(|who| who.host == host)
-                {
+                if stays_away && effect == Effect::Power {
                     self.lost.power_owed.remove(&host);
                 }
                 continue;
@@ -381,6 +316,8 @@ impl Engine {
         self.fences.restores.remove(&key);
         self.alarms.clear(&mut self.actions, alarm);
         if effect == Effect::Power {
+            self.lost.power_owed.remove(&host);
+            self.lost.powered.insert(host);
             self.alarms.clear(&mut self.actions, power_alarm(host));
         }
     }

@@ -41,9 +41,13 @@ impl Engine {
         self.switches(who.host) && coordinator.is_some_and(|said| !said.view.contains(who))
     }
 
-    /// SAFE-2: whether this host has only the power to switch in this fence, because another host is the coordinator.
+    /// SAFE-2: whether this fence is only about the power, and isolates nothing.
     pub(super) fn only_switches(&self, running: &Running) -> bool {
-        running.authority == Authority::Coordinator && !self.is_coordinator(self.now)
+        match running.authority {
+            Authority::Coordinator => !self.is_coordinator(self.now),
+            Authority::Operator => !self.is_quorate(self.now),
+            Authority::OperatorOfOutsider => true,
+        }
     }
 
     /// A coordinator that gives way to another one goes on with the power, and leaves the isolation to that host.

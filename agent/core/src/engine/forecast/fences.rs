@@ -73,10 +73,9 @@ impl Forecast<'_> {
     /// Why this member would send no order to any fence device.
     fn withheld_by(&self, by: Incarnation) -> Option<FenceObstacle> {
         let (engine, fencing) = (self.engine, &self.engine.cluster.fencing);
-        let recent =
-            engine.lost.fence_times().iter().filter(|(_, at)| self.now < at.after(fencing.budget_window));
+        let recent = engine.lost.fences_ago(self.now).filter(|(_, ago)| *ago < fencing.budget_window);
         let fenced: BTreeSet<Incarnation> =
-            recent.map(|(who, _)| *who).chain(self.lives.iter().copied()).collect();
+            recent.map(|(who, _)| who).chain(self.lives.iter().copied()).collect();
         match self.report(by) {
             _ if fencing.mode == FencingMode::Shadow => Some(FenceObstacle::Shadow),
             _ if engine.is_disarmed() => Some(FenceObstacle::Disarmed),

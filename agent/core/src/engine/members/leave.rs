@@ -116,6 +116,7 @@ impl Engine {
                 self.support.void();
             }
             if self.is_admitted() {
+                self.begin_gap(self.quorum.lost_since().unwrap_or(self.now));
                 self.save();
                 self.membership.presence = Presence::Away;
                 self.quorum.leave_view();

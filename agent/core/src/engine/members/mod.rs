@@ -11,7 +11,8 @@ use std::collections::btree_map::Values;
 use std::sync::Arc;
 
 use palisade_proto::message::{Echo, Grant, Presence};
-use palisade_proto::{Founding, Heartbeat, HostId, Incarnation, Seq, Time};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, Founding, Heartbeat, HostId, Incarnation, Seq, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::action::{ExitKind, Ticket};
@@ -41,6 +42,9 @@ pub(crate) struct Peer {
     /// The life of it that was reported as a member of another cluster.
     #[serde(default)]
     rival: Option<Incarnation>,
+    /// The limit of its watchdog that this host may rely on, with the life that has announced it.
+    #[serde(default)]
+    pub(crate) watchdog_bound: Option<(Incarnation, Duration)>,
 }
 
 /// The last packet accepted from a host.
@@ -103,6 +107,19 @@ impl Peers {
 
     pub(crate) fn all(&self) -> Values<'_, HostId, Peer> {
         self.known.values()
+    }
+
+    pub(crate) fn watchdog_bounds(&self) -> impl Iterator<Item = (Incarnation, Duration)> {
+        self.all().filter_map(|peer| peer.watchdog_bound.filter(|_| peer.armed_since.is_some()))
+    }
+
+    /// Takes the limits that the previous process had heard. They count from `now`.
+    pub(crate) fn remember_watchdogs(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
+        for (who, bound) in bounds.iter().filter(|_| !mutant::on(Mutant::WatchdogBoundUnwritten)) {
+            if let Some(peer) = self.known.get_mut(&who.host) {
+                (peer.watchdog_bound, peer.armed_since) = (Some((*who, *bound)), Some(now));
+            }
+        }
     }
 
     /// Since when this process has counted a member that joined.

@@ -100,6 +100,11 @@ impl Quorum {
         self.self_fenced
     }
 
+    /// Whether workloads have been killed since the quorum was lost, and their writes may still be on their way.
+    pub(crate) fn has_killed_writers(&self) -> bool {
+        self.self_fenced && self.may_write
+    }
+
     /// Whether the witness votes for this host.
     pub(crate) fn has_witness(&self) -> bool {
         self.told_votes.1

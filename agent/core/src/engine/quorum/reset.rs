@@ -27,17 +27,8 @@ impl Engine {
     /// first time h heard x say it is admitted." Since when this counts, and the bound; `None` where it proves nothing.
     pub(in crate::engine) fn watchdog_runs_since(&self, who: Incarnation) -> Option<(Time, Duration)> {
         let since = self.quorum.since.filter(|_| self.is_quorate(self.now))?;
-        // An earlier process of this host may have echoed another bound since a delayed heartbeat.
-        let is_recent = |said: &&Heartbeat| {
-            self.watchdog.first_seq == 0
-                || echoes(said, self.me, self.watchdog.first_seq)
-                || mutant::on(Mutant::WatchdogOldBoundCounts)
-        };
-        let said = self
-            .heartbeat_of(who)
-            .filter(is_recent)
-            .map(|said| said.watchdog_bound)
-            .filter(|bound| bound.0 > 0);
+        let known = self.peers.get(who.host).and_then(|peer| peer.watchdog_bound);
+        let said = known.filter(|(life, _)| *life == who).map(|(_, bound)| bound);
         let bound = said.or_else(|| self.unsaid_bound())?;
         // Silence it must be: a host that still speaks has a watchdog that did not fire.
         if self.hears(who).is_some() {
@@ -45,7 +36,7 @@ impl Engine {
         }
         let assumed = mutant::on(Mutant::WatchdogNeverArmed).then_some(since);
         let armed = self.peers.get(who.host).and_then(|peer| peer.armed_since).or(assumed)?;
-        let outside = self.quorum.outside_since.get(&who).copied().or(assumed)?;
+        let outside = self.quorum.outside_since.get(&who).copied().unwrap_or(self.started);
         let spoke = self.accepted(who.host).map_or(armed, |last| last.at);
         let from = since.max(outside).max(armed).max(spoke);
         let bound = match &self.cluster.watchdog {
@@ -53,6 +44,18 @@ impl Engine {
             Some(_) | None => bound,
         };
         Some((from, bound))
+    }
+
+    /// The limit that counts for the sender after this heartbeat. `None`: it has none. It is saved before the heartbeat is echoed.
+    pub(in crate::engine) fn watchdog_bound_after(&self, said: &Heartbeat) -> Option<Duration> {
+        let bound = Some(said.watchdog_bound).filter(|bound| bound.0 > 0)?;
+        let first_seq = self.watchdog.first_seq;
+        if first_seq == 0 || echoes(said, self.me, first_seq) || mutant::on(Mutant::WatchdogOldBoundCounts) {
+            return Some(bound);
+        }
+        // The heartbeat may be a delayed one, and an earlier process of this host may have echoed another limit since.
+        let known = self.peers.get(said.from.host)?.watchdog_bound.filter(|(life, _)| *life == said.from);
+        known.map(|(_, known)| known.max(bound))
     }
 
     /// The bound for a host that has never reported a watchdog. Only a broken rule assumes one like ours.

@@ -27,6 +27,9 @@ impl Engine {
         // Only an answer to an ask of this process says that the witness is there now.
         let Some(asked) = self.witness.pending.remove(&answer.ask) else { return };
         self.witness.answered = self.witness.answered.max(Some(asked));
+        if let Verdict::Voted(ms) = answer.verdict {
+            return self.fences.note_witness_voted(answer.ask, self.now, Duration(ms.into()));
+        }
         self.witness.rejects = matches!(answer.verdict, Verdict::OtherTiming | Verdict::Full);
         let awaited = self.witness.awaited.take();
         if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect)) {
@@ -49,7 +52,8 @@ impl Engine {
             | Verdict::Conflict
             | Verdict::ElectorateLives
             | Verdict::OtherTiming
-            | Verdict::Full => {}
+            | Verdict::Full
+            | Verdict::Voted(_) => {}
         }
         if self.witness.verdict != Some(answer.verdict) && answer.verdict != Verdict::Noted {
             self.witness.verdict = Some(answer.verdict);
@@ -76,6 +80,9 @@ impl Engine {
     /// As often as a heartbeat goes, but at once when the view has changed or the hesitation is over.
     fn ask_for_support(&mut self) {
         if self.is_admitted() && self.may_ask_witness() {
+            if self.wants_witness_votes() {
+                self.ask(AskKind::Votes, Names::new());
+            }
             let view = self.quorum.view.iter().copied().collect();
             let kind = AskKind::Ordinary { incumbent: self.support.is_incumbent(self.now) };
             let seq = self.ask(kind, view);
@@ -153,7 +160,7 @@ impl Engine {
 pub(super) fn verdict_in_words(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Granted => "the witness votes for this host and for the hosts that this host can reach",
-        Verdict::Noted => "the witness has recorded that this host is running",
+        Verdict::Noted | Verdict::Voted(_) => "the witness has recorded that this host is running",
         Verdict::Silent => "the witness has just started, and cannot vote yet",
         Verdict::IncumbentsOnly => {
             "the witness has just started, and votes only for hosts that had its vote before"

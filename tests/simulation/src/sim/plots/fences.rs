@@ -122,3 +122,38 @@ pub(super) fn watchdog_alone(rng: &mut Rng, setup: &Setup, begin: Micros, _: Mic
         }
     }
 }
+
+/// A host is silent for a moment or is fenced by hand. Its BMC answers nothing while it switches, and others are disturbed just then.
+pub(in crate::sim) fn stutter(
+    rng: &mut Rng,
+    setup: &Setup,
+    begin: Micros,
+    length: Micros,
+    line: &mut Timeline,
+) {
+    let (host, at) = (rng.index(setup.hosts), begin + rng.below(length));
+    let other = (host + 1 + rng.index(setup.hosts - 1)) % setup.hosts;
+    let mut ordered = at;
+    if rng.chance(300) {
+        line.push((at, Fault::OperatorFence { on: other, victim: host }));
+    } else {
+        ordered += ms(setup.suspect + setup.fence_delay);
+        isolate(setup, at, ordered + ms(rng.scale(100, setup.lease * 4)), host, line);
+    }
+    let (from, stalls) = (at + rng.below(ordered - at + ms(setup.lease)), ms(rng.scale(200, 6000)));
+    line.push((from, Fault::Bmc { host, mode: BmcMode::Deaf(ms(rng.scale(5, setup.deadline / 2))) }));
+    line.push((from.max(ordered) + stalls, Fault::Bmc { host, mode: BmcMode::Fine(ms(10)) }));
+    let (when, down) =
+        (ordered + rng.below(stalls + ms(setup.chassis.off_takes)), ms(rng.scale(20, setup.lease * 2)));
+    match rng.below(6) {
+        0 => line.push((when, Fault::AgentRestart { host: other, down })),
+        1 => line.push((when, Fault::AgentCrash { host: other, down, after_actions: rng.index(6) })),
+        2 => line.push((when, Fault::Leave { host: other, back: Some(down) })),
+        3 => line.push((when, Fault::PowerLoss { host: other, back: Some(down) })),
+        4 => {
+            line.push((when, Fault::WitnessWay { host: other, cut: true }));
+            line.push((when + down, Fault::WitnessWay { host: other, cut: false }));
+        }
+        _ => {}
+    }
+}

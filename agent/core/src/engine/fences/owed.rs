@@ -1,0 +1,156 @@
+//! Power that an order has taken, and that is owed to its host (PROTOCOL, "Owed power").
+//!
+//! Decides: who owes it, and when it is given back or owed no more. Never: powers on a host that was off before any order.
+
+use std::collections::BTreeMap;
+
+use palisade_ladder::Effect;
+use palisade_proto::message::Presence;
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::wire::OWED_VERSION;
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
+
+use crate::admin::bit;
+use crate::config::AfterOff;
+use crate::engine::Engine;
+
+impl Engine {
+    /// For the state file: all hosts that are owed their power, also by a fence or a cold start under way.
+    pub(in crate::engine) fn owed_power(&self) -> BTreeMap<HostId, Time> {
+        let fences = self.fences.running.iter().filter(|(_, running)| running.power.has_cut());
+        let fenced = fences.map(|(who, running)| (who.host, running.power.settled_at()));
+        let forced = self.cold.forced().into_iter().map(|host| (host, Time(0)));
+        fenced.chain(forced).chain(self.lost.power_owed.clone()).collect()
+    }
+
+    /// For the heartbeat. Each member knows by itself what a power failure has taken.
+    pub(super) fn told_owed(&self) -> u32 {
+        let is_told =
+            |at: &Time| *at != super::power_failure::WITH_THE_MAINS && !mutant::on(Mutant::OwedUntold);
+        let owed =
+            self.owed_power().into_iter().filter(|(host, at)| is_told(at) && !self.is_quarantined(*host));
+        owed.fold(0, |hosts, (host, _)| hosts | bit(host))
+    }
+
+    /// This life is admitted. A cluster that has run meanwhile has taken over what earlier lives owed.
+    pub(in crate::engine) fn owe_power_as_member(&mut self) {
+        if self.cold.lock() != self.membership.found() {
+            let earlier: Vec<HostId> = self.lost.power_owed.keys().copied().collect();
+            for host in
+                earlier.into_iter().filter(|host| self.lost.owed_from(*host).is_some()).collect::<Vec<_>>()
+            {
+                self.lost.power_owed.remove(&host);
+            }
+        }
+        self.cold.forced().into_iter().for_each(|host| self.lost.owe_power(host, self.now));
+    }
+
+    /// Takes over what dead members owed.
+    fn inherit_owed_power(&mut self) {
+        let dead = self.fences.offs.heard.iter_mut().filter(|heard| !self.electorate.is_living(heard.from));
+        let owed =
+            dead.fold(0, |owed, heard| owed | std::mem::take(&mut heard.offs.owed)) & !bit(self.me.host);
+        for host in self.cluster.hosts.iter().filter(|host| owed & bit(host.id) != 0) {
+            self.lost.owe_power(host.id, self.now);
+        }
+    }
+
+    /// Gives the power back, unless the host has it, is still to be fenced, or is to stay off.
+    pub(super) fn return_owed_power(&mut self) {
+        self.inherit_owed_power();
+        for host in self.lost.power_owed.keys().copied().collect::<Vec<_>>() {
+            let Some(from) = self.lost.owed_from(host) else { continue };
+            if self.offs_under_way().names(host) {
+                self.lost.owe_power(host, self.now);
+                continue;
+            }
+            let is_wanted =
+                self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
+            let is_ours = is_wanted
+                && !self.keeps_out(host)
+                && self.cluster.host(host).is_some()
+                && self.cluster.reaches_power(self.me.host, host);
+            // A host that has spoken well after the last order has its power.
+            let spoke = self
+                .accepted(host)
+                .filter(|last| self.hears(last.heartbeat.from).is_some())
+                .map(|last| last.at);
+            if !is_ours || spoke.is_some_and(|at| at >= from.after(self.timing().suspect)) {
+                self.owe_nothing(host);
+            } else if self.now < from {
+                // An order that was never answered may lie in the device's queue.
+                self.wake_at(from);
+            } else if spoke.is_none() && !self.is_quarantined(host) && self.may_restore(host, Effect::Power) {
+                self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
+            }
+        }
+    }
+
+    fn owe_nothing(&mut self, host: HostId) {
+        self.drop_restore(host, Effect::Power);
+        self.lost.power_owed.remove(&host);
+    }
+
+    /// A life of this host is counted, so it has its power, unless an order can still take that.
+    pub(super) fn note_has_power(&mut self, host: HostId) {
+        let owed = self.lost.owed_from(host).filter(|_| self.offs_under_way().names(host));
+        self.owe_nothing(host);
+        self.lost.power_owed.extend(owed.map(|from| (host, from)));
+        self.fences.offs.confirmed.remove(&host);
+    }
+
+    /// An operator says that a host is off, and may be at the open machine: no earlier order powers it on.
+    pub(in crate::engine) fn forget_power_of(&mut self, host: HostId) {
+        let running: Vec<Incarnation> =
+            self.fences.running.keys().copied().filter(|who| who.host == host).collect();
+        running.into_iter().for_each(|who| self.abandon(who));
+        self.owe_nothing(host);
+        self.fences.offs.heard.iter_mut().for_each(|heard| heard.offs.owed &= !bit(host));
+        self.note_off_proven(host, Time(u64::MAX));
+    }
+
+    /// An operator's word is the proof of a death. The other members have to know that.
+    pub(in crate::engine) fn note_confirmed(&mut self, host: HostId) {
+        self.forget_power_of(host);
+        self.fences.offs.confirmed.insert(host);
+    }
+
+    /// Whether a death of which a member tells rests on an operator's word. Beside an older agent, any silent one may.
+    pub(in crate::engine) fn is_confirmed_by(&self, said: &Heartbeat, dead: Incarnation) -> bool {
+        if !self.knows_older_agent(OWED_VERSION) {
+            return said.offs.confirmed & bit(dead.host) != 0;
+        }
+        let has_left = self.heartbeat_of(dead).is_some_and(|last| last.presence == Presence::Left);
+        !said.fenced.contains(dead) && !has_left && !self.hears_another_life(dead)
+    }
+
+    /// Whether an order of this cluster may have taken the power that this life lacks: the present fence's, an earlier one's, or one
+    /// of a coordinator that is gone. Whoever was off before any order was switched off by somebody, who may be at the open machine.
+    pub(super) fn may_have_cut(&self, who: Incarnation) -> bool {
+        self.fences.running.get(&who).is_some_and(|running| running.power.has_cut())
+            || self.lost.owed_from(who.host).is_some()
+            || self.has_spent_budget(who)
+            || self.is_exempt(who)
+            || self.may_be_fenced_by_another(who)
+    }
+
+    /// A coordinator tells nobody about an order without a proof. Its successor knows only that the coordinator had a quorum without
+    /// the victim, with enough hosts for a quorum. A process that has counted the victim from its beginning, and has not
+    /// stood with it, follows itself.
+    fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
+        let lost = self.quorum.outside_since(who);
+        if lost.is_none() && self.peers.counted_since(who).is_none() {
+            return true;
+        }
+        let suspect = self.timing().suspect;
+        let peers = self.peers.all().filter_map(|peer| peer.accepted.as_ref());
+        peers.filter(|last| lost.is_none_or(|lost| last.at.after(suspect) >= lost)).any(|last| {
+            let (said, view) = (&last.heartbeat, &last.heartbeat.view);
+            said.from != who
+                && self.switcher_among(view.iter(), who.host) == Some(said.from)
+                && !view.contains(who)
+                && said.electorate.contains(who)
+                && view.len() >= self.cluster.needed(said.electorate.iter().map(|who| who.host)).least(true)
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! A host that an order has switched off gets its power back (PROTOCOL, "Owed power" and counterexample 69).
+
+use std::collections::BTreeSet;
+
+use palisade_core::action::{Action, Request, RequestRefused};
+use palisade_core::owed_power;
+use palisade_core::persisted::SavedState;
+use palisade_core::record::Event;
+use palisade_ladder::{Command, Failure, Reading, Response};
+use palisade_proto::message::Presence;
+use palisade_proto::wire::HEARTBEAT_VERSION;
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
+
+use crate::common::{Bench, WITNESS, life};
+use crate::orders_under_way::{live, ordered_off};
+
+pub(crate) fn fence(bench: &mut Bench, host: HostId) -> Result<String, RequestRefused> {
+    let request = Request::Fence { host, reason: "hangs".to_owned(), by: "root".to_owned() };
+    let answer = bench.engine.handle_request(request, Time(bench.now));
+    bench.drain();
+    answer
+}
+
+fn leaves(bench: &mut Bench, who: Incarnation, says: impl Fn(&mut Heartbeat)) {
+    let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
+    (word.presence, word.speaks) = (Presence::Left, HEARTBEAT_VERSION);
+    says(&mut word);
+    bench.hear(word);
+}
+
+/// What a boot of this host would find in its journal.
+fn owed_by_the_journal(bench: &Bench) -> Vec<u8> {
+    let mut owed = BTreeSet::new();
+    for (_, action) in &bench.done {
+        if let Action::Record { event, .. } = action {
+            owed_power::note(&mut owed, event, &bench.cluster);
+        }
+    }
+    owed.into_iter().map(HostId::number).collect()
+}
+
+/// The BMC answers nothing while it switches, so the host's own word is the first proof.
+#[test]
+pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
+    let (mut bench, b, c) = ordered_off();
+    leaves(&mut bench, c, |_| ());
+    for order in std::mem::take(&mut bench.orders) {
+        bench.engine.handle_device(order.id, Err(Failure::NoAnswer { waited_ms: 3_000 }), Time(bench.now));
+    }
+    assert!(bench.is_dead(c) && bench.ons().is_empty());
+    live(&mut bench, 4_000, &[b], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2]);
+    live(&mut bench, 2_000, &[b], Reading::On, |_| ());
+    assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state_in_words(), "rebooting");
+    // Somebody switches it off again.
+    live(&mut bench, 60_000, &[b], Reading::Off, |_| ());
+    assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![2], vec![]));
+}
+
+#[test]
+pub(crate) fn ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_host() {
+    let (mut bench, b, c) = ordered_off();
+    leaves(&mut bench, c, |_| ());
+    live(&mut bench, 300, &[b], Reading::On, |_| ());
+    assert_eq!(owed_by_the_journal(&bench), [2]);
+    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
+    live(&mut bench, 5_000, &[b], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2]);
+}
+
+#[test]
+pub(crate) fn ce69_the_other_members_take_over_what_a_dead_one_owed() {
+    let (mut bench, b, c) = ordered_off();
+    assert_eq!(bench.told().offs.owed, 0b100);
+
+    let d = life(3, 1);
+    bench = Bench::new(4, "", &[b, c, d]);
+    live(&mut bench, 2_500, &[b, c, d], Reading::On, |_| ());
+    live(&mut bench, 3_000, &[b, d], Reading::Off, |word| {
+        word.dead = [c].into_iter().collect();
+        word.offs.owed = if word.from == b { 0b100 } else { 0 };
+    });
+    assert!(bench.ons().is_empty());
+    leaves(&mut bench, b, |word| word.offs.owed = 0b100);
+    live(&mut bench, 3_000, &[d], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2]);
+}
+
+#[test]
+fn only_an_operators_word_cancels_the_debt_of_another_member() {
+    for (confirmed, speaks, ons) in [(0, HEARTBEAT_VERSION, 1), (0b100, HEARTBEAT_VERSION, 0), (0, 12, 0)] {
+        let (mut bench, b, c) = ordered_off();
+        live(&mut bench, 40_000, &[b], Reading::Unknown, |word| {
+            (word.dead, word.offs.confirmed, word.speaks) = ([c].into_iter().collect(), confirmed, speaks);
+        });
+        assert_eq!(bench.ons().len(), ons, "{confirmed} in version {speaks}");
+    }
+}
+
+#[test]
+fn a_host_that_outlives_the_order_is_owed_nothing() {
+    let (mut bench, b, c) = ordered_off();
+    live(&mut bench, 35_000, &[b, c], Reading::On, |_| ());
+    leaves(&mut bench, c, |_| ());
+    live(&mut bench, 35_000, &[b], Reading::Off, |_| ());
+    assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![], vec![]));
+}
+
+/// The witness is down, so the quorum ends with the power of b.
+#[test]
+pub(crate) fn ce71_the_readings_after_an_order_need_no_quorum() {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, WITNESS, &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    fence(&mut bench, b.host).unwrap();
+    live(&mut bench, 500, &[b], Reading::On, |_| ());
+    live(&mut bench, 1_200, &[], Reading::On, |_| ());
+    assert!(!bench.engine.is_quorate(Time(bench.now)));
+    live(&mut bench, 2_000, &[], Reading::Off, |_| ());
+    assert!(
+        bench.is_dead(b) && bench.engine.is_quorate(Time(bench.now)) && !bench.engine.has_fenced_itself()
+    );
+    assert_eq!((bench.offs(), bench.ons()), (vec![1], vec![1]));
+}
+
+#[test]
+fn no_second_order_is_sent_without_a_quorum() {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, WITNESS, &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    fence(&mut bench, b.host).unwrap();
+    live(&mut bench, 500, &[b], Reading::On, |_| ());
+    live(&mut bench, 90_000, &[], Reading::On, |_| ());
+    assert_eq!(bench.recorded(|event| matches!(event, Event::OrderIntended(_))), 1);
+}
+
+fn after_a_leave() -> (Bench, Incarnation, Incarnation) {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    leaves(&mut bench, c, |_| ());
+    live(&mut bench, 3_000, &[b], Reading::On, |_| ());
+    (bench, b, c)
+}
+
+#[test]
+fn an_operator_switches_a_host_off_and_on_that_hangs_in_its_shutdown() {
+    let (mut bench, b, c) = after_a_leave();
+    fence(&mut bench, c.host).unwrap();
+    live(&mut bench, 500, &[b], Reading::On, |_| ());
+    live(&mut bench, 1_000, &[b], Reading::Off, |_| ());
+    assert_eq!((bench.offs(), bench.ons()), (vec![2], vec![2]));
+    assert_eq!(bench.recorded(|event| matches!(event, Event::Dead(dead) if dead.proof == "power_off")), 1);
+    assert!(bench.saved.fences.is_empty(), "it spends no budget");
+}
+
+#[test]
+fn such_a_fence_does_not_strike_when_the_bmc_is_repaired() {
+    let (mut bench, b, c) = after_a_leave();
+    fence(&mut bench, c.host).unwrap();
+    for _ in 0..600 {
+        for order in std::mem::take(&mut bench.orders) {
+            let answer = match order.command {
+                Command::Read => Ok(Response::Reads(Reading::On)),
+                _ => Err(Failure::Refused { code: "0xc0".to_owned() }),
+            };
+            bench.engine.handle_device(order.id, answer, Time(bench.now));
+        }
+        bench.live(50, &[b]);
+    }
+    assert_eq!(bench.recorded(|event| matches!(event, Event::FenceFailed(_))), 1);
+    let sent = bench.offs().len();
+    live(&mut bench, 70_000, &[b], Reading::On, |_| ());
+    assert_eq!((bench.offs().len(), bench.ons()), (sent, vec![]));
+}

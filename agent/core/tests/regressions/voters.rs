@@ -1,0 +1,91 @@
+//! After a time without a quorum, the voters say whether another host can have had one (PROTOCOL, counterexample 70).
+
+use palisade_ladder::Reading;
+use palisade_proto::{AskKind, Heartbeat, Time, Verdict, WitnessAnswer};
+
+use crate::common::{Bench, WITNESS, life};
+use crate::orders_under_way::live;
+
+const FOR_LONG: u32 = 3_600_000;
+
+/// No host is heard. The witness votes for this one, and says so much of its earlier votes. An older one says nothing of them.
+fn with_witness(bench: &mut Bench, ms: u64, voted: Option<u32>) {
+    for _ in 0..ms / 50 {
+        live(bench, 50, &[], Reading::On, |_| ());
+        for ask in std::mem::take(&mut bench.asks) {
+            let verdict = match ask.kind {
+                AskKind::Votes => voted.map(Verdict::Voted),
+                AskKind::Beacon => Some(Verdict::Noted),
+                _ => Some(Verdict::Granted),
+            };
+            let Some(verdict) = verdict else { continue };
+            let answer = WitnessAnswer { start: [1; 8], seq: ask.seq, to: bench.me(), ask: ask.seq, verdict };
+            bench.engine.handle_answer(&answer, Time(bench.now));
+            bench.drain();
+        }
+    }
+}
+
+/// A pair whose other host is silent, and whose witness has not answered for a while.
+fn after_a_gap(timing: &str) -> Bench {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, &format!("{timing}{WITNESS}"), &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[], Reading::On, |_| ());
+    bench.asks.clear();
+    bench
+}
+
+#[test]
+pub(crate) fn ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait() {
+    for (voted, is_fenced) in [(Some(FOR_LONG), true), (Some(2_000), false), (None, false)] {
+        let mut bench = after_a_gap("");
+        with_witness(&mut bench, 3_000, voted);
+        assert_eq!(bench.offs() == [1], is_fenced, "{voted:?}");
+    }
+}
+
+#[test]
+fn a_late_witness_is_not_taken_for_the_restart_of_a_switch() {
+    let mut bench = after_a_gap("[timing]\nfence_delay = \"10s\"\n");
+    with_witness(&mut bench, 11_000, Some(FOR_LONG));
+    assert_eq!(bench.offs(), [1]);
+}
+
+#[test]
+fn so_does_a_host_that_has_voted_for_no_other_one() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for (voted_ms, is_fenced) in [(FOR_LONG, true), (2_000, false)] {
+        let mut bench = Bench::new(3, "", &[b, c]);
+        live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+        live(&mut bench, 2_500, &[], Reading::On, |_| ());
+        live(&mut bench, 3_000, &[b], Reading::On, |word| {
+            (word.offs.possible, word.offs.voted_ms) = (0b10, voted_ms);
+        });
+        assert_eq!(bench.offs() == [2], is_fenced, "{voted_ms}");
+    }
+}
+
+#[test]
+fn a_host_tells_its_votes_only_while_all_of_its_view_are_in_doubt() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    assert_eq!(bench.told().offs.voted_ms, 0);
+    live(&mut bench, 2_500, &[], Reading::On, |_| ());
+    live(&mut bench, 500, &[b], Reading::On, |word| word.offs.possible = 0b10);
+    assert!(bench.told().offs.voted_ms > 5_000, "{:?}", bench.told().offs);
+}
+
+/// Hosts b and c had a quorum without the witness, and c has left since.
+#[test]
+pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, WITNESS, &[b, c]);
+    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    live(&mut bench, 2_500, &[], Reading::On, |_| ());
+    let left = |word: &mut Heartbeat| word.presence = palisade_proto::message::Presence::Left;
+    live(&mut bench, 50, &[c], Reading::On, left);
+    with_witness(&mut bench, 10_000, Some(FOR_LONG));
+    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.offs().is_empty());
+}
