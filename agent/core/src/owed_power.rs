@@ -4,11 +4,26 @@
 
 use std::collections::BTreeSet;
 
+use palisade_ladder::attempt::SETTLE_DEADLINES;
 use palisade_ladder::{Command, Effect};
-use palisade_proto::HostId;
+use palisade_proto::{Duration, HostId, Time};
 
 use crate::config::Cluster;
 use crate::record::{Basis, DeviceAnswer, Event, HostLife};
+
+/// How long an order to power this host off can take effect.
+pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
+    let takes =
+        |device: &crate::config::Device| device.power_timeout.max(device.deadline.times(SETTLE_DEADLINES));
+    let power = cluster.devices_of(host).filter(|device| device.effect == Effect::Power);
+    power.map(takes).max().unwrap_or_default()
+}
+
+/// For the state of the first life of a boot. Each order may still take effect.
+#[must_use]
+pub fn after_boot(owed: &BTreeSet<HostId>, cluster: &Cluster, now: Time) -> Vec<(HostId, Time)> {
+    owed.iter().map(|host| (*host, now.after(power_timeout(cluster, *host)))).collect()
+}
 
 /// Takes the next record of the journal.
 pub fn note(owed: &mut BTreeSet<HostId>, event: &Event, cluster: &Cluster) {

@@ -132,7 +132,21 @@ fn no_second_order_is_sent_without_a_quorum() {
     fence(&mut bench, b.host).unwrap();
     live(&mut bench, 500, &[b], Reading::On, |_| ());
     live(&mut bench, 90_000, &[], Reading::On, |_| ());
-    assert_eq!(bench.recorded(|event| matches!(event, Event::OrderIntended(_))), 1);
+    assert_eq!(bench.offs(), [1]);
+}
+
+/// The agent restarts before it has its proof, and has no quorum for another order.
+#[test]
+fn power_is_given_back_without_a_quorum() {
+    let b = life(1, 1);
+    let mut bench = Bench::new(2, WITNESS, &[b]);
+    live(&mut bench, 2_500, &[b], Reading::On, |_| ());
+    fence(&mut bench, b.host).unwrap();
+    live(&mut bench, 500, &[b], Reading::On, |_| ());
+    let saved = SavedState::Found(Box::new(bench.saved.clone()));
+    let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
+    live(&mut bench, 35_000, &[], Reading::Off, |_| ());
+    assert_eq!((bench.offs(), bench.ons()), (vec![], vec![1]));
 }
 
 fn after_a_leave() -> (Bench, Incarnation, Incarnation) {

@@ -100,7 +100,7 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         let owed = owed_power(Path::new(JOURNAL_DIR), &setup.cluster);
         let owed = owed
             .inspect_err(|error| tracing::warn!(%error, "cannot read the last fences from the audit log"));
-        saved.power_owed = owed.into_iter().flatten().map(|host| (host, now)).collect();
+        saved.power_owed = owed_power::after_boot(&owed.unwrap_or_default(), &setup.cluster, now);
     }
     Ok(Born { birth, awakening, state_file })
 }

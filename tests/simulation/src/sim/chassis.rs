@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use palisade_core::owed_power;
+use palisade_core::record::Event as Record;
 use palisade_ladder::attempt::FLICKER;
 use palisade_ladder::{Command, Reading};
 
@@ -106,8 +108,8 @@ impl World {
             let is_promised =
                 is_in_time && self.clocks_keep_bound() && !self.truth.was_fenced_by_operator(host);
             self.machines[host].cut_by = is_promised.then_some(CutBy { host: by, given });
-            self.machines[host].is_switched_off =
-                is_in_time && self.clocks_keep_bound() && given.victim_boot.is_some();
+            let is_owed = is_in_time && self.clocks_keep_bound() && given.victim_boot.is_some();
+            self.machines[host].switched_off_by = is_owed.then_some(CutBy { host: by, given });
             self.check_one_stays_on(host);
         }
     }
@@ -116,12 +118,27 @@ impl World {
     /// powers it on. A cluster that has also lost a host for good may lack the quorum for that.
     pub(super) fn is_owed_power(&self, host: usize) -> bool {
         let machine = &self.machines[host];
-        machine.is_switched_off
+        // PROTOCOL, "Owed power", rule 4.
+        let is_forgotten = |by: CutBy| {
+            self.machines[by.host].boot != by.given.by_boot && machine.was_back_at.contains(&by.host)
+        };
+        machine.switched_off_by.is_some_and(|by| !is_forgotten(by))
             && !machine.power
             && !machine.is_kept_off
             && self.setup.after_off_on
             && self.setup.quarantine_after == 0
             && self.machines.iter().all(|machine| !machine.broken)
+    }
+
+    /// What the next boot of this host will read in its journal.
+    pub(super) fn note_owed_power(&mut self, host: usize, event: &Record) {
+        let before = self.machines[host].journal_owes.clone();
+        owed_power::note(&mut self.machines[host].journal_owes, event, &self.cluster);
+        if matches!(event, Record::View(_) | Record::Admitted(_)) {
+            for back in &before - &self.machines[host].journal_owes {
+                self.machines[back.index()].was_back_at.insert(host);
+            }
+        }
     }
 
     /// I5: the agents' own orders never leave a cluster without a powered host.

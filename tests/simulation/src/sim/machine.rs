@@ -92,8 +92,10 @@ pub(super) struct Machine {
     pub(super) power_lost: Micros,
     /// The order that took it, if I5 covers that order.
     pub(super) cut_by: Option<CutBy>,
-    /// An order took it, in time and from a host that had power when the order was sent.
-    pub(super) is_switched_off: bool,
+    /// The order that took it, if I7 covers that order.
+    pub(super) switched_off_by: Option<CutBy>,
+    /// The hosts in whose view it has been again after their order to power it off.
+    pub(super) was_back_at: BTreeSet<usize>,
     /// An operator has ever confirmed it off, or asked for its maintenance.
     pub(super) is_kept_off: bool,
     /// The hosts whose power this one owes by its journal.
@@ -162,7 +164,8 @@ impl Machine {
             power_since: 0,
             power_lost: 0,
             cut_by: None,
-            is_switched_off: false,
+            switched_off_by: None,
+            was_back_at: BTreeSet::new(),
             is_kept_off: false,
             journal_owes: BTreeSet::new(),
             readers: Readers::default(),

@@ -2,8 +2,8 @@
 //!
 //! Decides: which hosts are told of such an order, and when this host leaves for one. Never: that a host is dead.
 
-use palisade_ladder::attempt::{SETTLE_DEADLINES, may_have_acted};
-use palisade_ladder::{Command, DeviceId, Effect, Failure, Reading, Response};
+use palisade_ladder::attempt::may_have_acted;
+use palisade_ladder::{Command, DeviceId, Failure, Reading, Response};
 use palisade_proto::message::{Offs, Presence};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::{OFFS_VERSION, OWED_VERSION};
@@ -21,11 +21,7 @@ use crate::record::{self, AlarmCode};
 impl Engine {
     /// How long an order to power this host off can take effect.
     pub(in crate::engine) fn power_timeout(&self, host: HostId) -> Duration {
-        let takes = |device: &crate::config::Device| {
-            device.power_timeout.max(device.deadline.times(SETTLE_DEADLINES))
-        };
-        let power = self.cluster.devices_of(host).filter(|device| device.effect == Effect::Power);
-        power.map(takes).max().unwrap_or_default()
+        crate::owed_power::power_timeout(&self.cluster, host)
     }
 
     /// An order to power off is about to leave. Returns the order that it follows at this device.
@@ -38,7 +34,11 @@ impl Engine {
         // An operator who fences a member waits for the proof by its power, and a host that reads off has nothing to give up.
         let may_expect = reads != Some(Reading::Off) && !self.quorum.view().contains(&victim);
         let is_expected = may_expect && (reads == Some(Reading::On) || (verifies && works));
+        let follows = before.is_some() || self.heard_offs().names(victim.host);
+        let is_repeated =
+            (follows && reads != Some(Reading::Off)) || before.is_some_and(|before| before.is_repeated);
         self.fences.offs.own.push(OwnOff {
+            is_repeated,
             victim,
             device,
             sent: self.now,
@@ -79,8 +79,14 @@ impl Engine {
     /// The host is proven off. An order that was never answered can still take effect until `settled_at`.
     pub(super) fn note_off_proven(&mut self, host: HostId, settled_at: Time) {
         for off in self.fences.offs.own.iter_mut().filter(|off| off.victim.host == host) {
-            (off.until, off.is_expected) = (off.until.min(settled_at), false);
+            (off.until, off.is_expected) =
+                (if off.is_repeated { off.until } else { off.until.min(settled_at) }, false);
         }
+    }
+
+    /// Whether another order than the one that has been seen to work could still take the power of this host.
+    pub(super) fn may_strike_again(&self, host: HostId) -> bool {
+        self.fences.offs.own.iter().any(|off| off.victim.host == host && off.is_repeated)
     }
 
     /// Whether an earlier order of this host may have powered this life off.
@@ -138,8 +144,13 @@ impl Engine {
     }
 
     pub(super) fn offs_under_way(&self) -> Offs {
+        let (own, heard) = (self.own_offs(), self.heard_offs());
+        Offs::orders(own.expected | heard.expected, own.possible | heard.possible)
+    }
+
+    fn heard_offs(&self) -> Offs {
         let heard = self.fences.offs.heard.iter().filter(|heard| self.now < heard.until);
-        heard.fold(self.own_offs(), |all, HeardOffs { offs, .. }| {
+        heard.fold(Offs::default(), |all, HeardOffs { offs, .. }| {
             Offs::orders(all.expected | offs.expected, all.possible | offs.possible)
         })
     }
@@ -194,7 +205,8 @@ impl Engine {
             return own.for_each(|own| own.until = until);
         }
         let is_fenced = self.fences.running.keys().any(|who| who.host == host);
-        let is_off = off.is_expected && !is_fenced && self.reads_off(host, off.sent, CONFIRMING);
+        let is_off =
+            off.is_expected && !off.is_repeated && !is_fenced && self.reads_off(host, off.sent, CONFIRMING);
         if !is_off && self.now < off.until {
             return self.wake_at(off.until);
         }

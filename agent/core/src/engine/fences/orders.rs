@@ -25,7 +25,8 @@ impl Engine {
                     attempt: order.attempt,
                     owes_power: order.command == Command::Off
                         && self.effect_of(order.device) == Effect::Power
-                        && self.reads_before_off(purpose) != Some(Reading::Off),
+                        && (self.reads_before_off(purpose) != Some(Reading::Off)
+                            || self.lost.owed_from(purpose.host()).is_some()),
                 };
                 let ticket = self.record_intent(event);
                 self.fences.intended.retain(|_, intended| {
@@ -222,7 +223,9 @@ impl Engine {
             self.wall_stands_until(who, command)
         } else if opens_own {
             Some(Time(u64::MAX))
-        } else if matches!(purpose, Purpose::Cold(host) if self.may_confirm_off(host)) {
+        } else if matches!(purpose, Purpose::Cold(host) if self.may_confirm_off(host))
+            || matches!(purpose, Purpose::Restore(host, Effect::Power) if self.pays_without_quorum(host))
+        {
             Some(self.now.after(self.timing().lease))
         } else if command == Command::Off && !self.is_admitted() {
             self.cold.consent_until()

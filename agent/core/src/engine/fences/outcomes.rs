@@ -60,7 +60,7 @@ impl Engine {
                     }
                     let what = format!("powering {name} on again");
                     self.withhold(who.host, (what, WithheldStep::PowerBack), (why, reason));
-                } else if !self.is_quorate(now) {
+                } else if !self.is_quorate(now) || self.may_strike_again(who.host) {
                     self.lost.owe_power(who.host, settled_at.max(now));
                 } else if let Some(running) = self.fences.running.get_mut(&who) {
                     running.power.give_back(now);

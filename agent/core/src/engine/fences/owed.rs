@@ -13,6 +13,7 @@ use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
 use crate::admin::bit;
 use crate::config::AfterOff;
 use crate::engine::Engine;
+use crate::persisted::HeardOffs;
 
 impl Engine {
     /// For the state file: all hosts that are owed their power, also by a fence or a cold start under way.
@@ -45,11 +46,16 @@ impl Engine {
         self.cold.forced().into_iter().for_each(|host| self.lost.owe_power(host, self.now));
     }
 
-    /// Takes over what dead members owed.
+    /// Takes over what dead members owed. Without a quorum, this host cannot prove a death, so a member's silence is enough.
     fn inherit_owed_power(&mut self) {
-        let dead = self.fences.offs.heard.iter_mut().filter(|heard| !self.electorate.is_living(heard.from));
+        let is_gone = |heard: &HeardOffs| {
+            !self.electorate.is_living(heard.from) || (self.is_in_gap() && self.hears(heard.from).is_none())
+        };
+        let owing = self.fences.offs.heard.iter().filter(|heard| heard.offs.owed != 0 && is_gone(heard));
+        let gone: Vec<Incarnation> = owing.map(|heard| heard.from).collect();
+        let gone = self.fences.offs.heard.iter_mut().filter(|heard| gone.contains(&heard.from));
         let owed =
-            dead.fold(0, |owed, heard| owed | std::mem::take(&mut heard.offs.owed)) & !bit(self.me.host);
+            gone.fold(0, |owed, heard| owed | std::mem::take(&mut heard.offs.owed)) & !bit(self.me.host);
         for host in self.cluster.hosts.iter().filter(|host| owed & bit(host.id) != 0) {
             self.lost.owe_power(host.id, self.now);
         }
@@ -86,6 +92,19 @@ impl Engine {
         }
     }
 
+    /// SAFE-2: whether this host gives power back although it has no quorum. Only the return of that host may bring a quorum back.
+    pub(super) fn pays_without_quorum(&self, host: HostId) -> bool {
+        self.is_in_gap() && !self.departure.has_begun() && self.lost.owed_from(host).is_some()
+    }
+
+    /// Whether the order may never have arrived: the host went silent with its device, as when its cord is pulled.
+    pub(super) fn is_debt_in_doubt(&self, host: HostId) -> bool {
+        let last = self.electorate.deaths().iter().rfind(|death| death.who.host == host);
+        let has_left = self.accepted(host).is_some_and(|last| last.heartbeat.presence == Presence::Left);
+        let is_fenced = self.is_out(host) && (has_left || last.is_some_and(|death| death.fenced));
+        self.lost.owed_from(host).is_some() && !self.lost.pardoned.contains(&host) && !is_fenced
+    }
+
     fn owe_nothing(&mut self, host: HostId) {
         self.drop_restore(host, Effect::Power);
         self.lost.power_owed.remove(&host);
@@ -93,7 +112,8 @@ impl Engine {
 
     /// A life of this host is counted, so it has its power, unless an order can still take that.
     pub(super) fn note_has_power(&mut self, host: HostId) {
-        let owed = self.lost.owed_from(host).filter(|_| self.offs_under_way().names(host));
+        let owed =
+            self.lost.owed_from(host).filter(|from| self.now < *from || self.offs_under_way().names(host));
         self.owe_nothing(host);
         self.lost.power_owed.extend(owed.map(|from| (host, from)));
         self.fences.offs.confirmed.remove(&host);

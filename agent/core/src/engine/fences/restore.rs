@@ -193,9 +193,10 @@ impl Engine {
     pub(super) fn may_restore(&self, host: HostId, effect: Effect) -> bool {
         match effect {
             Effect::Power => {
-                self.is_quorate(self.now)
+                let is_fenced = self.fences.running.keys().any(|who| who.host == host);
+                ((self.is_quorate(self.now) && !self.is_to_be_fenced(host))
+                    || (self.pays_without_quorum(host) && !is_fenced))
                     && self.cluster.fencing.mode == FencingMode::Enforce
-                    && !self.is_to_be_fenced(host)
                     && !self.stays_away(host)
                     && !self.keeps_out(host)
                     && !self.quorum.view().iter().any(|who| who.host == host)
@@ -290,6 +291,9 @@ impl Engine {
             let again_at = restore.again_at;
             self.wake_at(again_at);
             self.note_unsettled(host, effect, settled_at);
+            if effect == Effect::Power && self.is_debt_in_doubt(host) {
+                return;
+            }
             let name = self.name(host);
             let what = match effect {
                 Effect::Power => format!("{name} cannot be powered on again ({failed}): power it on by hand"),
@@ -317,7 +321,7 @@ impl Engine {
         self.alarms.clear(&mut self.actions, alarm);
         if effect == Effect::Power {
             self.lost.power_owed.remove(&host);
-            self.lost.powered.insert(host);
+            self.lost.powered.extend(Some(host).filter(|host| self.is_out(*host)));
             self.alarms.clear(&mut self.actions, power_alarm(host));
         }
     }
