@@ -171,6 +171,8 @@ class Bmc(bmc.Bmc):
         return self.order(1)
 
     def get_power_state(self):
+        with open(self.state / "calls", "a") as calls:
+            calls.write("get power\n")
         return self.power
 
 

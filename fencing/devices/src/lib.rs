@@ -21,6 +21,7 @@ pub mod lun;
 pub mod nft;
 pub mod plug;
 mod process;
+mod recent;
 pub mod redfish;
 pub mod route;
 pub mod scsi;

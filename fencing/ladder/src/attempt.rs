@@ -525,8 +525,11 @@ impl DeviceAttempt {
             || mutant::on(Mutant::OneReadingProves);
         let end = since.after(lasts);
         let pause = if self.is_power() { Duration(lasts.0 / 4) } else { lasts };
+        // A reading that is asked before the end and answered after it proves nothing, and holds up the one that does.
+        let next = now.after(pause);
+        let next = if next.after(now.since(asked)) <= end { next } else { end.max(now) };
         // A reading may be as old as its question.
-        (!is_second || (lasts > Duration(0) && asked < end)).then(|| end.min(now.after(pause)).max(now))
+        (!is_second || (lasts > Duration(0) && asked < end)).then_some(next)
     }
 
     fn reach(&mut self, already_off: bool, answered_at: Time, read_at: Time) {

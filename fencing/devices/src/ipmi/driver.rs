@@ -22,6 +22,7 @@ use super::message::{
 use super::session::{Copies, Lost, NotOrdered, ORDER_COPIES_MAX, Session};
 use super::trouble::Trouble;
 use super::{IpmiConfig, Settings};
+use crate::recent::Recent;
 use crate::text::hex;
 use crate::warrant::DATAGRAM_LIFE;
 use crate::{Device, Warrant};
@@ -49,6 +50,7 @@ pub struct Ipmi {
     logged_in: Option<Session>,
     steps: u64,
     unsettled: Option<Unsettled>,
+    recent: Recent<Reading>,
     pace: Pace,
     /// Depends on the present command.
     spare: Spare,
@@ -102,6 +104,7 @@ impl Ipmi {
             logged_in: None,
             steps: 0,
             unsettled: None,
+            recent: Recent::none(),
             pace: Pace::default(),
             spare: Spare::Sessions,
             silent: false,
@@ -110,10 +113,15 @@ impl Ipmi {
     }
 
     async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
+        let before = self.recent.take();
         match command {
-            Command::Off => self.order(ChassisControl::PowerDown, warrant).await,
-            Command::On => self.order(ChassisControl::PowerUp, warrant).await,
-            Command::Read => Ok(Response::Reads(self.read_power().await?)),
+            Command::Off => self.order(ChassisControl::PowerDown, before, warrant).await,
+            Command::On => self.order(ChassisControl::PowerUp, before, warrant).await,
+            Command::Read => {
+                let power = self.read_power().await?;
+                self.recent.set(Some(power));
+                Ok(Response::Reads(power))
+            }
             Command::Prove => Ok(Response::Proven(self.prove().await?)),
         }
     }
@@ -135,7 +143,13 @@ impl Ipmi {
             .unwrap_or_else(|| Err(self.refused("Get Chassis Status", answer.completion)))
     }
 
-    async fn order(&mut self, control: ChassisControl, warrant: &Warrant) -> Result<Response, Failure> {
+    /// `before`: the reading that was taken just before.
+    async fn order(
+        &mut self,
+        control: ChassisControl,
+        before: Option<Reading>,
+        warrant: &Warrant,
+    ) -> Result<Response, Failure> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check()?;
         // An order that ended before its first copy left nothing behind.
@@ -169,10 +183,15 @@ impl Ipmi {
         if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.copies.out <= 1) {
             self.unsettled = None;
         }
-        self.order_answered(control, answer.completion).await
+        self.order_answered(control, before, answer.completion).await
     }
 
-    async fn order_answered(&mut self, control: ChassisControl, completion: u8) -> Result<Response, Failure> {
+    async fn order_answered(
+        &mut self,
+        control: ChassisControl,
+        before: Option<Reading>,
+        completion: u8,
+    ) -> Result<Response, Failure> {
         match completion {
             OK => Ok(Response::Acknowledged),
             // The BMC has taken a copy of this very order before; its acknowledgement was lost.
@@ -184,6 +203,9 @@ impl Ipmi {
                     ChassisControl::PowerDown => Reading::Off,
                     ChassisControl::PowerUp => Reading::On,
                 };
+                if before == Some(wanted) {
+                    return Ok(Response::AlreadySo);
+                }
                 match self.read_power().await? {
                     power if power == wanted => Ok(Response::AlreadySo),
                     Reading::On | Reading::Off | Reading::Unknown => {

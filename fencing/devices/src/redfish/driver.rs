@@ -1,7 +1,7 @@
 //! The device: commands to one system of one Redfish service.
 //!
-//! Each order is preceded by a reading of the system in the same breath, so that it goes to the system that the configuration
-//! names (SAFE-4). An order is sent once; whether one that was not answered took effect, only a later reading tells.
+//! Each order directly follows a reading of the system, so that it goes to the system that the configuration names (SAFE-4). That is the
+//! reading of the previous command, or else one of its own. An order is sent once; whether one that was not answered took effect, only a later reading tells.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use super::RedfishConfig;
 use super::http::{Connection, Reply};
 use super::resource::{self, Collection, Root, System, path_of};
 use super::session::{Identification, Shown};
+use crate::recent::Recent;
 use crate::text::clean;
 use crate::{Device, Warrant};
 
@@ -31,6 +32,7 @@ pub struct Redfish {
     login: Identification,
     /// Where the system with the configured UUID was found.
     pub(super) system: Option<String>,
+    recent: Recent<System>,
     answers: u64,
 }
 
@@ -55,15 +57,21 @@ impl Redfish {
         let config = Arc::new(config);
         let connection = Connection::new(config.settings.address, config.tls.clone());
         let login = Identification::new(Arc::clone(&config));
-        Self { config, connection, login, system: None, answers: 0 }
+        Self { config, connection, login, system: None, recent: Recent::none(), answers: 0 }
     }
 
     async fn carry_out(&mut self, command: Command, warrant: &Warrant) -> Result<Response, Failure> {
         match command {
-            Command::Read => Ok(Response::Reads(self.read_system().await?.power)),
+            Command::Read => {
+                let system = self.read_system().await;
+                self.recent.set(system.clone().ok());
+                Ok(Response::Reads(system?.power))
+            }
             Command::Off => self.order("ForceOff", Reading::Off, warrant).await,
             Command::On => self.order("On", Reading::On, warrant).await,
             Command::Prove => {
+                self.recent.set(None);
+                self.login.set_bound(false);
                 let System { power, reset, .. } = self.read_system().await?;
                 // Some services allow only what would change something. Whether the login's role may reset, none has to tell.
                 let may_fence = reset.is_some_and(|reset| power == Reading::Off || reset.allows("ForceOff"));
@@ -90,7 +98,11 @@ impl Redfish {
     ) -> Result<Response, Failure> {
         // SAFE-2: not even a login for an order that may not be given any more.
         warrant.check()?;
-        let system = self.read_system().await?;
+        let allows = |system: &System| system.reset.as_ref().is_some_and(|reset| reset.allows(reset_type));
+        let system = match self.just_read().await?.filter(allows) {
+            Some(system) => system,
+            None => self.read_system().await?,
+        };
         let Some(reset) = system.reset else {
             return Err(Failure::Refused {
                 code: "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset".to_owned(),
@@ -125,10 +137,13 @@ impl Redfish {
             return Ok(Response::Acknowledged);
         }
         // Services refuse an order for what is so already with codes of their own; whether that was the reason, only a reading says.
-        let already = matches!(
-            reply.status,
-            StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR
-        ) && self.read_system().await.is_ok_and(|system| system.power == wanted);
+        let already = match reply.status {
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if system.power == wanted => true,
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => {
+                self.read_system().await.is_ok_and(|system| system.power == wanted)
+            }
+            _ => false,
+        };
         if already {
             return Ok(Response::AlreadySo);
         }
@@ -139,13 +154,31 @@ impl Redfish {
         Err(self.refused(reset_type, &reply))
     }
 
+    /// The system, by the reading of the previous command. The ladder does not wait for a slow one, so it may still be under way.
+    async fn just_read(&mut self) -> Result<Option<System>, Failure> {
+        let late = self.connection.finish_reading().await;
+        let recent = self.recent.take();
+        let (Some((asked, reply)), Some(path)) = (late, self.system.clone()) else { return Ok(recent) };
+        let is_system =
+            reply.status.is_success() && asked.trim_end_matches('/') == path.trim_end_matches('/');
+        match System::parse(&reply.body) {
+            Ok(system) if is_system => self.identified(system, path).await.map(Some),
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
     /// The system, as it is now; it is the one with the configured UUID.
     async fn read_system(&mut self) -> Result<System, Failure> {
         let path = match &self.system {
             Some(path) => path.clone(),
             None => self.find_system().await?,
         };
-        let mut system = self.system_at(&path).await?;
+        let system = self.system_at(&path).await?;
+        self.identified(system, path).await
+    }
+
+    /// SAFE-4: the system that was read at `path`, if it has the configured identity.
+    async fn identified(&mut self, mut system: System, path: String) -> Result<System, Failure> {
         if let Some(stranger) = self.not_this_one(&system, true).await? {
             self.system = None;
             return Err(stranger);
@@ -222,10 +255,16 @@ impl Redfish {
             None => {}
         }
         // OpenBMC tells only the UUID of its service, which it keeps until a factory reset.
+        if is_meant && self.login.is_bound() {
+            return Ok(None);
+        }
         let reply = self.read(ROOT).await?;
         let of_service = resource::uuid(self.body::<Root>("the service root", &reply)?.uuid);
         match () {
-            () if is_told(&of_service) && of_service.is_same_uuid(uuid) && is_meant => Ok(None),
+            () if is_told(&of_service) && of_service.is_same_uuid(uuid) && is_meant => {
+                self.login.set_bound(true);
+                Ok(None)
+            }
             () if is_told(&of_service) && of_service.is_same_uuid(uuid) => {
                 untold("UUID", "write its path in `system`, because the service has several".to_owned())
             }

@@ -48,8 +48,8 @@ pub(crate) struct Connection {
     service: Service,
     /// Taken for the time of a request, so that an order whose future is dropped takes its connection with it.
     idle: Option<Sender>,
-    /// A reading under way, since when. It outlives a command that is cut off, so that the next one finds its connection.
-    reading: Option<(JoinSet<Exchanged>, Instant)>,
+    /// A reading under way, since when, and of which path. It outlives a command that is cut off, so that the next one finds its connection.
+    reading: Option<(JoinSet<Exchanged>, Instant, String)>,
 }
 
 /// Where a service is, and how it shows that it is the right one.
@@ -100,7 +100,7 @@ impl Connection {
                 Err(failure) => (Err(failure), None),
             }
         });
-        let (task, _) = self.reading.insert((task, Instant::now()));
+        let (task, ..) = self.reading.insert((task, Instant::now(), path.to_owned()));
         let ended = task.join_next().await;
         self.reading = None;
         let (reply, sender) = ended.and_then(Result::ok).unwrap_or((Err(Failure::Cancelled), None));
@@ -109,13 +109,14 @@ impl Connection {
     }
 
     /// Waits for what an earlier command has left behind, for as long as it deserves.
-    async fn finish_reading(&mut self) {
-        let Some((task, since)) = &mut self.reading else { return };
+    /// Returns its path and its reply, unless it was asked longer ago than that.
+    pub(crate) async fn finish_reading(&mut self) -> Option<(String, Reply)> {
+        let (task, since, _) = self.reading.as_mut()?;
         let ended = time::timeout_at(*since + IDLE_WAIT, task.join_next()).await;
-        self.reading = None;
-        if let Ok(Some(Ok((_, sender)))) = ended {
-            self.idle = sender;
-        }
+        let (_, since, path) = self.reading.take()?;
+        let Ok(Some(Ok((reply, sender)))) = ended else { return None };
+        self.idle = sender;
+        (since.elapsed() <= IDLE_WAIT).then_some((path, reply.ok()?))
     }
 
     /// One request that changes something, sent once at the most, unless `may` says otherwise once the connection stands, right

@@ -71,7 +71,7 @@ struct RawReset {
 }
 
 /// A ComputerSystem, as far as a fence needs it.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct System {
     /// 32 lower-case hexadecimal digits; empty if the service tells none.
     pub(super) uuid: Identity,
@@ -82,7 +82,7 @@ pub(super) struct System {
 }
 
 /// How the system is switched.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reset {
     pub(super) target: String,
     /// `None`: the service does not say.

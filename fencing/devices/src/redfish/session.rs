@@ -45,6 +45,8 @@ struct Session {
     authority: Authority,
     /// Deleted when the agent takes its leave.
     location: Option<String>,
+    /// The service has shown the configured UUID within this session.
+    is_bound: bool,
 }
 
 /// The connection comes back; no session: the service has none to give.
@@ -128,6 +130,17 @@ impl Identification {
         (self.basic_refused, self.basic_until) = (true, None);
     }
 
+    /// SAFE-4: whether the service has shown the configured UUID within the present session. No other service accepts its token.
+    pub(super) fn is_bound(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.is_bound)
+    }
+
+    pub(super) fn set_bound(&mut self, is_bound: bool) {
+        if let Some(session) = &mut self.session {
+            session.is_bound = is_bound;
+        }
+    }
+
     /// The service knows the session no more.
     pub(super) fn forget_session(&mut self) {
         self.session = None;
@@ -139,7 +152,7 @@ impl Identification {
             return;
         }
         // Best effort: a service forgets an idle session by itself.
-        if let Some(Session { authority, location: Some(location) }) = self.session.take() {
+        if let Some(Session { authority, location: Some(location), .. }) = self.session.take() {
             drop(connection.send_if(|| true, Method::DELETE, &location, Some(&authority), None).await);
         }
     }
@@ -230,7 +243,7 @@ async fn log_in(
     };
     let mut token = token.clone();
     token.set_sensitive(true);
-    Ok(Some(Session { authority: (TOKEN, token), location: location(&reply) }))
+    Ok(Some(Session { authority: (TOKEN, token), location: location(&reply), is_bound: false }))
 }
 
 /// Services allow a handful of sessions; DSP8011 has a message for when they are used up.

@@ -79,6 +79,24 @@ async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
     assert!(matches!(run(&mut device, Command::Off).await, Err(Failure::PrivilegeTooLow { .. })));
 }
 
+/// SAFE-4: a reading, the order, and two readings after it. Each further request delays the recovery.
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn a_fence_takes_four_requests() {
+    let bmc = Bmc::pyghmi();
+    bmc.knob("strict", "");
+    let mut device = bmc.device(CipherSuite::Suite17);
+    assert!(run(&mut device, Command::Prove).await.is_ok());
+    let served = || bmc.calls("get power") + bmc.calls("set power 0");
+    let mut requests = Vec::new();
+    for is_off in [false, true] {
+        let before = served();
+        outcome::fence(&mut device, is_off).await;
+        requests.push(served() - before);
+    }
+    assert_eq!(requests, [4, 4]);
+}
+
 #[tokio::test]
 #[ignore = "needs pyghmi"]
 async fn a_busy_bmc_is_asked_again_and_then_named() {

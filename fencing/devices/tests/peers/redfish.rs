@@ -93,6 +93,76 @@ async fn one_session_and_one_connection_serve_many_commands_and_are_given_back()
     assert!(fake.state().tokens.is_empty(), "the session is deleted");
 }
 
+/// SAFE-4: a reading, the order, and two readings after it. Each further request delays the recovery.
+#[tokio::test]
+async fn a_fence_takes_four_requests() {
+    let mut requests = Vec::new();
+    // The last two are known only by the UUID of their service, as with OpenBMC.
+    for (power, uuid, identity) in
+        [("On", UUID, UUID), ("Off", UUID, UUID), ("On", "", SERVICE), ("Off", "", SERVICE)]
+    {
+        let fake = Fake::start().await;
+        fake.goes(Wrong::RefusesSame);
+        fake.state().power = power;
+        fake.state().uuid = uuid;
+        let mut device = device(fake.address, None, "session", "secret", identity);
+        assert!(run(&mut device, Command::Prove).await.is_ok());
+        fake.state().requests = 0;
+        outcome::fence(&mut device, power == "Off").await;
+        requests.push(fake.state().requests);
+    }
+    assert_eq!(requests, [4; 4]);
+}
+
+/// SAFE-4: it must show the configured identity all the same.
+#[tokio::test]
+async fn an_order_uses_the_reading_that_the_ladder_has_not_waited_for() {
+    for (uuid, requests) in [(UUID, 2), (OTHER, 1)] {
+        let fake = Fake::start().await;
+        let mut device = with_session(&fake);
+        assert!(run(&mut device, Command::Prove).await.is_ok());
+        let go = Arc::new(Notify::new());
+        fake.state().slow_reading = Some(Arc::clone(&go));
+        fake.state().uuid = uuid;
+        fake.state().requests = 0;
+        assert!(within(&mut device, Command::Read, Duration::from_millis(300)).await.is_err());
+        fake.state().slow_reading = None;
+        go.notify_one();
+        assert_eq!(run(&mut device, Command::Off).await.is_ok(), uuid == UUID);
+        assert_eq!(fake.state().requests, requests);
+    }
+}
+
+#[tokio::test]
+async fn safe_4_the_service_shows_its_uuid_in_each_session_and_at_each_test() {
+    let fake = Fake::start().await;
+    fake.state().uuid = "";
+    let mut device = device(fake.address, None, "session", "secret", SERVICE);
+    let mut requests = async |command| {
+        fake.state().requests = 0;
+        assert!(run(&mut device, command).await.is_ok());
+        fake.state().requests
+    };
+    requests(Command::Prove).await;
+    assert_eq!((requests(Command::Read).await, requests(Command::Prove).await), (1, 2));
+    fake.state().tokens.clear();
+    assert_eq!(requests(Command::Read).await, 5, "the rejected one, two to log in, the system, the service");
+}
+
+#[tokio::test]
+async fn safe_4_no_order_relies_on_a_reading_that_a_later_one_contradicts() {
+    for later in [Command::Read, Command::Prove] {
+        let fake = Fake::start().await;
+        let mut device = with_session(&fake);
+        assert_eq!(run(&mut device, Command::Read).await, Ok(Response::Reads(Reading::On)));
+        fake.state().uuid = OTHER;
+        for command in [later, Command::Off] {
+            assert!(matches!(run(&mut device, command).await, Err(Failure::WrongIdentity { .. })));
+        }
+        assert!(fake.state().orders.is_empty());
+    }
+}
+
 #[tokio::test]
 async fn a_session_that_has_ended_is_opened_anew_within_the_command() {
     let fake = Fake::start().await;

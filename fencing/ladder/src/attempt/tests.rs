@@ -196,6 +196,31 @@ fn a_bmc_must_read_off_for_longer_than_it_can_do_so_wrongly() {
     assert_eq!(proven_after(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
 }
 
+/// SAFE-4: two readings that are `FLICKER` apart, and between them only those that delay nothing.
+#[test]
+fn a_slow_bmc_is_not_asked_for_a_reading_that_proves_nothing() {
+    for (answers_in, readings) in [(0, 5), (150, 3), (400, 2), (1500, 2)] {
+        let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
+        let mut course = DeviceAttempt::new(device, Goal::Off(Opening::CutAtOnce), 0, NOW, Time(100_000));
+        let (mut now, mut asked) = (NOW, Vec::new());
+        while let Some(order) = course.poll_order(now) {
+            let answer = match order.command {
+                Command::Read => {
+                    asked.push(now);
+                    Response::Reads(Reading::Off)
+                }
+                Command::Off | Command::On | Command::Prove => Response::Acknowledged,
+            };
+            now = now.after(Duration(answers_in));
+            course.handle_answer(order.command, order.attempt, Ok(answer), now);
+            now = course.wake().unwrap_or(now);
+        }
+        assert_eq!((word(&course), asked.len()), ("REACHED", readings), "{answers_in} ms");
+        let first_answered = asked[0].after(Duration(answers_in));
+        assert_eq!(asked.last(), Some(&first_answered.after(FLICKER)), "{answers_in} ms");
+    }
+}
+
 /// SAFE-8: the BMC switches at once, so no reading after the order can correct the look.
 #[test]
 fn one_wrong_look_does_not_make_a_running_host_already_off() {

@@ -47,3 +47,40 @@ pub fn name(failure: &Failure) -> &'static str {
         Failure::Cancelled => "cancelled",
     }
 }
+
+/// Fences a host with `device` until the proof. `has_read_off`: the host was read before the fence, and was off. The ladder's clock jumps
+/// over each pause.
+pub async fn fence(device: &mut impl Device, has_read_off: bool) {
+    use palisade_ladder::{After, DeviceId, Effect, Fence, Level, Opening, Outcome, Plan, PlannedDevice};
+    use palisade_proto::{HostId, Incarnation, Time};
+
+    let long = palisade_proto::Duration::secs(30);
+    let planned = PlannedDevice {
+        id: DeviceId(0),
+        deadline: long,
+        retries: 1,
+        doubted: false,
+        power_timeout: long,
+        verifies: false,
+        has_read_off,
+    };
+    let plan = Plan {
+        effect: Effect::Power,
+        levels: vec![Level { devices: vec![planned] }],
+        opening: Opening::LookFirst,
+        after_off: After::Off,
+        order_deadline: long,
+        follows_order: false,
+    };
+    let mut now = Time(0);
+    let mut fence = Fence::new(Incarnation::new(HostId::new(0).unwrap(), [1; 8]), plan, now);
+    while let Some(order) = fence.poll_order(now) {
+        let answer = within(device, order.command, Duration::from_millis(long.0)).await;
+        fence.handle_answer(order.device, order.command, order.attempt, answer, now);
+        if let Some(outcome) = fence.poll_outcome() {
+            return assert!(matches!(outcome, Outcome::Proven(_)), "{outcome:?}");
+        }
+        now = fence.wake().unwrap();
+    }
+    panic!("the fence has ended without an outcome");
+}

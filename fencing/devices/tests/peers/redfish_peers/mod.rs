@@ -268,6 +268,7 @@ pub(crate) struct State {
     pub(crate) logins: usize,
     pub(crate) tokens: Vec<String>,
     pub(crate) connections: usize,
+    pub(crate) requests: usize,
     /// A login is answered only when this is notified.
     pub(crate) slow_login: Option<Arc<Notify>>,
     /// A reading of the system, likewise.
@@ -293,6 +294,7 @@ impl Fake {
             logins: 0,
             tokens: vec![],
             connections: 0,
+            requests: 0,
             slow_login: None,
             slow_reading: None,
             host: String::new(),
@@ -339,6 +341,7 @@ async fn serve(mut stream: TcpStream, state: Arc<Mutex<State>>) {
         let (wrong, slow_login, slow_reading) = {
             let mut state = state.lock().unwrap();
             state.host.clone_from(&request.host);
+            state.requests += 1;
             (state.wrong, state.slow_login.clone(), state.slow_reading.clone())
         };
         served += 1;
