@@ -286,7 +286,9 @@ impl Fences {
 
     fn reprove(&self, device: &Device, own: bool) -> Reprove {
         let warm = self.warm && !own;
-        let every = if warm && device.kind.keeps_session() { WARM } else { COLD };
+        // This test is how a host notices that a disk has lost its reservation.
+        let is_own_disk = own && device.kind.opened_by_its_host();
+        let every = if is_own_disk || (warm && device.kind.keeps_session()) { WARM } else { COLD };
         Reprove { every, deadline: Duration::from_millis(device.deadline.0), stays: warm }
     }
 

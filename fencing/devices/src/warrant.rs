@@ -54,11 +54,13 @@ pub struct Warrant {
     pub whom: Option<Incarnation>,
     /// Whether other hosts of the cluster are members already, and use what is shared.
     pub others_run: bool,
+    /// The lives that must keep their access to shared disks, this one among them. Empty until this host is a member.
+    pub writers: Vec<Incarnation>,
 }
 
 impl From<Instant> for Warrant {
     fn from(deadline: Instant) -> Self {
-        Self { deadline, send_deadline: None, whom: None, others_run: false }
+        Self { deadline, send_deadline: None, whom: None, others_run: false, writers: Vec::new() }
     }
 }
 
@@ -118,8 +120,7 @@ mod tests {
     async fn safe_2_a_warrant_ends_with_its_deadline_and_with_the_quorum_and_is_renewed_from_outside() {
         let send_deadline = SendDeadline::new(1001, || 1000);
         let deadline = Instant::now() + Duration::from_secs(1);
-        let warrant =
-            Warrant { deadline, send_deadline: Some(send_deadline.clone()), whom: None, others_run: false };
+        let warrant = Warrant { send_deadline: Some(send_deadline.clone()), ..deadline.into() };
         assert!(warrant.holds());
         send_deadline.set(1000);
         assert!(!warrant.holds(), "exactly at its end it is over");

@@ -575,6 +575,7 @@ pub fn may_have_acted(failure: &Failure) -> bool {
         | Failure::PrivilegeTooLow { .. }
         | Failure::WrongIdentity { .. }
         | Failure::NoCommonCipher { .. }
+        | Failure::NotReserved { .. }
         | Failure::Refused { .. } => false,
     }
 }

@@ -180,6 +180,11 @@ pub enum Failure {
     },
     /// The driver was told to stop before an answer came.
     Cancelled,
+    /// A shared disk has no reservation, so every host can write to it. The members make it again.
+    NotReserved {
+        /// Which disk, and which hosts are not registered.
+        detail: String,
+    },
 }
 
 impl fmt::Display for Failure {
@@ -199,6 +204,7 @@ impl fmt::Display for Failure {
             Self::Refused { code } => write!(f, "refused: {code}"),
             Self::Garbage { detail } => write!(f, "answer not understood: {detail}"),
             Self::Cancelled => f.write_str("cancelled"),
+            Self::NotReserved { detail } => f.write_str(detail),
         }
     }
 }

@@ -572,3 +572,71 @@ fn keys_are_taken_only_from_a_life_that_said_that_it_was_admitted() {
     assert!(deaf.last(BMC).is_some(), "its power is tried");
     assert_eq!(deaf.last(SAN), None);
 }
+
+/// a, with reservations, in a cluster with b and c.
+fn member_with_reservations() -> Bench {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut saved = Saved::new(0);
+    (saved.admitted, saved.found) = (true, Some(Founding { decider: life(9, 9), epoch: 1 }));
+    let me = Bench::start(reserved(), SavedState::Found(Box::new(saved.clone())), BEGIN).me();
+    saved.electorate = vec![me, b, c];
+    let mut bench = Bench::start(reserved(), SavedState::Found(Box::new(saved)), BEGIN);
+    bench.live(2_500, &[b, c]);
+    bench
+}
+
+/// The test of a's own device fails: how many orders that device has got since the start.
+fn own_test_fails(bench: &mut Bench, failure: Failure) -> usize {
+    bench.engine.handle_fence_path(OWN, Err(failure), Time(bench.now));
+    bench.drain();
+    bench.orders.iter().filter(|order| order.device == OWN && order.command == Command::On).count()
+}
+
+fn not_reserved() -> Failure {
+    Failure::NotReserved { detail: "the disk is not reserved".to_owned() }
+}
+
+#[test]
+fn a_member_makes_a_lost_reservation_again_and_only_a_test_ends_the_alarm() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = member_with_reservations();
+    assert_eq!(own_test_fails(&mut bench, Failure::NoAnswer { waited_ms: 1 }), 0);
+    assert_eq!(own_test_fails(&mut bench, not_reserved()), 1);
+    assert_eq!(bench.recorded(|event| matches!(event, Event::OrderIntended(_))), 1, "SAFE-5");
+    assert_eq!(bench.engine.writers(), [bench.me(), b, c]);
+    let order = bench.last(OWN).unwrap();
+    bench.answer(&order, Response::Acknowledged);
+    assert!(bench.has_alarm("the disk is not reserved"));
+    assert_eq!(own_test_fails(&mut bench, not_reserved()), 1, "the first order has not settled");
+    bench.live(60_000, &[b, c]);
+    assert_eq!(own_test_fails(&mut bench, not_reserved()), 2);
+}
+
+#[test]
+fn safe_1_a_host_without_a_quorum_does_not_register_again() {
+    let mut bench = member_with_reservations();
+    assert_eq!(own_test_fails(&mut bench, not_reserved()), 1);
+    let order = bench.last(OWN).unwrap();
+    assert!(order.send_until.is_some_and(|until| until.0 < bench.now + 5_000), "{order:?}");
+    bench.wait(5_000);
+    assert_eq!(bench.engine.order_stands_until(order.id), None);
+    let mut bench = member_with_reservations();
+    bench.wait(2_000);
+    assert_eq!(own_test_fails(&mut bench, not_reserved()), 0);
+}
+
+#[test]
+fn a_reservation_waits_for_a_host_that_joins_and_not_for_one_that_is_isolated() {
+    let (b, c, again) = (life(1, 1), life(2, 1), life(2, 2));
+    assert_eq!(Bench::start(reserved(), SavedState::Absent, BEGIN).engine.writers(), []);
+    let mut bench = member_with_reservations();
+    let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
+    word.cut = [c].into_iter().collect();
+    bench.hear(word);
+    assert_eq!(bench.engine.writers(), [bench.me(), b]);
+    bench.live(50, &[b]);
+    let mut word = bench.word(again, bench.now * 1000 + 1, &[]);
+    word.presence = Presence::Joining;
+    bench.hear(word);
+    assert_eq!(bench.engine.writers(), [bench.me(), b, again]);
+}

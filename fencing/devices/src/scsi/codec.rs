@@ -46,7 +46,8 @@ pub struct Reply {
 impl Out {
     pub(super) fn request(self, within: Duration) -> Request {
         let (action, reservation, for_action, persist) = match self {
-            Self::Register { key, instead_of: _, persist } => (0x06, [0; 8], key.0, persist),
+            Self::Register { key, instead_of: None, persist } => (0x06, [0; 8], key.0, persist),
+            Self::Register { key, instead_of: Some(before), persist } => (0x00, before.0, key.0, persist),
             Self::Reserve { key } => (0x01, key.0, [0; 8], false),
             Self::PreemptAndAbort { key, victim } => (0x05, key.0, victim.0, false),
         };
@@ -59,7 +60,8 @@ impl Out {
 
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Register { .. } => "REGISTER AND IGNORE EXISTING KEY",
+            Self::Register { instead_of: None, .. } => "REGISTER AND IGNORE EXISTING KEY",
+            Self::Register { instead_of: Some(_), .. } => "REGISTER",
             Self::Reserve { .. } => "RESERVE",
             Self::PreemptAndAbort { .. } => "PREEMPT AND ABORT",
         }
@@ -244,6 +246,9 @@ mod tests {
         let register = out(Out::Register { key: mine, instead_of: None, persist: true });
         assert_eq!(register.cdb, [0x5f, 0x06, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(register.out, [0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 1, 0, 0, 0]);
+        let replace = out(Out::Register { key: mine, instead_of: Some(theirs), persist: true });
+        assert_eq!(replace.cdb, [0x5f, 0x00, 0x05, 0, 0, 0, 0, 0, 24, 0]);
+        assert_eq!(replace.out, [9, 9, 9, 9, 9, 9, 9, 9, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 1, 0, 0, 0]);
         let reserve = out(Out::Reserve { key: mine });
         assert_eq!(reserve.cdb, [0x5f, 0x01, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(reserve.out, [1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);

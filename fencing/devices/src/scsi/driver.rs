@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 mod open;
 mod refused;
+mod renew;
 
 use super::ScsiConfig;
 use super::io_path::{Fabric, IoPath, Ordered, Talk};
@@ -16,7 +17,7 @@ use super::key::Key;
 use super::meaning::{Capabilities, HostIdentifier, Look, Out, Registrant, Reservation, garbage, more_open};
 use crate::text::clean;
 use crate::{Device, Warrant};
-use refused::{not_reserved, other_kind, shared, unnamed};
+use refused::{half_registered, not_reserved, other_kind, shared, unnamed};
 
 /// For a thread that waits in the kernel; all of it is resident where memory is locked.
 const STACK_BYTES: usize = 128 * 1024;
@@ -108,7 +109,9 @@ impl Job<'_> {
     fn carry_out(&self, command: Command) -> Result<Response, Failure> {
         match command {
             Command::Off => self.off(),
-            Command::On => self.on(),
+            Command::On if self.talk.warrant.writers.is_empty() => self.on(),
+            // SAFE-1: a member may have been isolated, so it never registers as a new life does.
+            Command::On => self.renew(),
             Command::Read => self
                 .luns()?
                 .iter_mut()
@@ -220,6 +223,9 @@ impl Job<'_> {
                 Reservation::None => {
                     return Err(not_reserved(lun.name, &self.config.unregistered(lun.name, &look)));
                 }
+            }
+            if self.is_own() && look.has(self.config.keys().provisional()) {
+                return Err(half_registered(lun.name));
             }
             self.is_registered(&mut lun, &look)?;
             reads = more_open(reads, self.reading(&mut lun)?);

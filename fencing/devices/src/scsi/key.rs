@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0-2 | which cluster: of SHA-256 of its name |
 //! | 3 | the host's id + 1, so that no key is zero (zero means "none": SPC-4 5.13.7) |
-//! | 4-7 | which life: of SHA-256 of cluster and incarnation |
+//! | 4-7 | which life: of SHA-256 of cluster and incarnation. Zero in the provisional key (`driver/renew.rs`) |
 //!
 //! A life that began after an order was given has another key, so the order, however late, finds nothing to take away.
 
@@ -75,6 +75,17 @@ impl Keys {
         prefix.iter_mut().zip(digest.as_ref()).for_each(|(to, from)| *to = *from);
         prefix[3] = host.number().saturating_add(1);
         Self { prefix }
+    }
+
+    /// The key of a host that is registering again, and may not have reached all of its paths yet.
+    pub(crate) fn provisional(self) -> Key {
+        let [a, b, c, d] = self.prefix;
+        Key([a, b, c, d, 0, 0, 0, 0])
+    }
+
+    /// Whether this is the key of one of the host's lives.
+    pub(crate) fn is_final(self, key: Key) -> bool {
+        self.contains(key) && key != self.provisional()
     }
 
     pub(crate) fn contains(self, key: Key) -> bool {

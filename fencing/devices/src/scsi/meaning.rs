@@ -10,7 +10,7 @@ use crate::text::{clean, hex};
 /// What a persistent reservation is asked to become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Out {
-    /// This path (SCSI) or this host (NVMe) has this key from now on; `instead_of` the one that an NVMe host has there. With
+    /// This path (SCSI) or this host (NVMe) has this key from now on. With `instead_of`, only if it has that key now. With
     /// `persist`, also after the target lost its power.
     Register { key: Key, instead_of: Option<Key>, persist: bool },
     /// Write exclusive for registrants.

@@ -5,7 +5,7 @@
 //! host itself). The others take that very key away ([`Command::Off`]: PREEMPT AND ABORT), on every logical unit; what the host had
 //! under way is aborted, and what it sends later, also after it was frozen for an hour, meets a reservation conflict. Off reads a
 //! logical unit only where no key of **any** life of that host is left on any path, and a reservation of our kind stands: without it
-//! everybody may write.
+//! everybody may write. The members make a lost reservation again (`driver/renew.rs`).
 //!
 //! Never: a key taken from a life other than the one that the order names; registering again for another host.
 //!
@@ -73,9 +73,13 @@ impl ScsiConfig {
         let users = self.users.iter().filter(|(.., disks)| disks.luns.iter().any(|its| its == lun));
         let absent = users.filter(|(_, host, _)| {
             let keys = Keys::new(&self.cluster, *host);
-            !look.keys().any(|key| keys.contains(key))
+            !look.keys().any(|key| keys.is_final(key))
         });
         absent.map(|(name, ..)| name.as_str()).collect()
+    }
+
+    fn is_user(&self, host: HostId, lun: &str) -> bool {
+        self.users.iter().any(|(_, user, disks)| *user == host && disks.luns.iter().any(|its| its == lun))
     }
 
     fn keys(&self) -> Keys {

@@ -59,6 +59,25 @@ async fn a_life_opens_its_paths_and_nobody_else_writes() {
     open(&b, &places, life(1, 1)).await;
 }
 
+/// CLEAR takes the reservation and all keys, as the restart of a target without APTPL does.
+#[tokio::test]
+#[ignore = "needs root and tgt"]
+async fn a_member_makes_a_lost_reservation_again() {
+    let (_tgt, places) = Tgt::start(1);
+    let (a, x) = (Host::new("a", &places, 2), Host::new("x", &places, 1));
+    open(&a, &places, life(0, 1)).await;
+    by_hand(&x, 0, REGISTER_AND_IGNORE, [0; 8], [7; 8]);
+    by_hand(&x, 0, CLEAR, [7; 8], [0; 8]);
+    let mut own = device(&a, &places, 0, life(0, 1));
+    assert!(matches!(run(&mut own, Command::Prove, None).await, Err(Failure::NotReserved { .. })));
+    assert!(x.writes(0));
+    let warrant = Warrant { writers: vec![life(0, 1)], ..(Instant::now() + DEADLINE).into() };
+    assert_eq!(own.run(Command::On, warrant).await, Ok(Response::Acknowledged));
+    let tested = run(&mut own, Command::Prove, None).await;
+    assert!(matches!(&tested, Ok(Response::Proven(proven)) if proven.reads == Reading::On), "{tested:?}");
+    assert!(a.writes(0) && a.writes(1) && !x.writes(0));
+}
+
 /// What its kernel could not bring to the disk while it was cut would come now.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
@@ -84,7 +103,7 @@ async fn a_path_is_proven_by_reservation_and_own_key_and_nothing_changes() {
     let (a, b) = (Host::new("a", &places, 1), Host::new("b", &places, 1));
     let mut of_a = device(&b, &places, 0, life(1, 1));
     let refused = run(&mut of_a, Command::Prove, None).await.unwrap_err();
-    assert!(matches!(&refused, Failure::Refused { code } if code.contains("is not reserved")), "{refused}");
+    assert!(matches!(refused, Failure::NotReserved { .. }), "{refused}");
     open(&a, &places, life(0, 1)).await;
     let proven = |outcome| match outcome {
         Ok(Response::Proven(proven)) => proven,

@@ -59,7 +59,7 @@ fn registered_and_read_back(first: &mut Guest, second: &mut Guest) -> Result<()>
         expect(wwid.trim() == DISK.wwid, || format!("/dev/nvme0n1 is {wwid}, want {}", DISK.wwid))?;
         lives(host, DISK, number, 1)?;
     }
-    says(second, "prove 0", "failed: refused: uuid.5a6b0001-0000-4000-8000-00000000000a is not reserved")?;
+    says(second, "prove 0", "failed: uuid.5a6b0001-0000-4000-8000-00000000000a is not reserved")?;
     says(first, "on", "acknowledged")?;
     writes(second, false, "who is not registered could write")?;
     says(second, "prove 0", "failed: refused: uuid.5a6b0001-0000-4000-8000-00000000000a: only 0 of 1 paths")?;

@@ -122,9 +122,12 @@ fn row(device: &Device, Survey { answer, took, transcript }: &Survey) -> String 
             "FAILED: the login was rejected".to_owned()
         }
         Err(DeviceFailure::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
-        Err(DeviceFailure::Refused { .. } | DeviceFailure::Garbage { .. } | DeviceFailure::Cancelled) => {
-            "FAILED: an unexpected answer".to_owned()
-        }
+        Err(
+            DeviceFailure::Refused { .. }
+            | DeviceFailure::Garbage { .. }
+            | DeviceFailure::Cancelled
+            | DeviceFailure::NotReserved { .. },
+        ) => "FAILED: an unexpected answer".to_owned(),
     };
     let model = transcript
         .as_ref()

@@ -245,6 +245,7 @@ fn is_without_ipmi(failure: &DeviceFailure, is_ours: bool) -> bool {
         DeviceFailure::NoAnswer { .. }
         | DeviceFailure::Unreachable { .. }
         | DeviceFailure::NoCommonCipher { .. }
+        | DeviceFailure::NotReserved { .. }
         | DeviceFailure::Refused { .. }
         | DeviceFailure::Garbage { .. } => true,
         DeviceFailure::LoginRefused { .. } => is_ours,

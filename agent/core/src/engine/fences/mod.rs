@@ -11,6 +11,7 @@ mod outcomes;
 mod owed;
 mod peer_firewall;
 mod power_failure;
+mod reservations;
 mod restore;
 mod sites;
 mod unproven;

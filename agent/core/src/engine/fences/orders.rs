@@ -81,6 +81,11 @@ impl Engine {
             (Purpose::Fence(victim), Command::On) => {
                 self.fences.running.contains_key(&victim) && self.is_quorate(self.now)
             }
+            (Purpose::Restore(host, Effect::Storage), Command::On)
+                if host == self.me.host && self.is_admitted() =>
+            {
+                self.may_renew_reservation()
+            }
             (Purpose::Restore(host, effect), Command::On) => self.may_restore(host, effect),
             (Purpose::Cold(host), Command::Off) => self.holds_consent(host) || self.may_confirm_off(host),
             (Purpose::PeerFirewall(who), command) => self.may_switch_wall(who, command),
@@ -218,7 +223,7 @@ impl Engine {
     /// paths, before it is anybody's peer, it needs nobody: that lasts as long as the order.
     fn stands_until(&self, purpose: Purpose, command: Command) -> Option<Time> {
         let opens_own = matches!(purpose, Purpose::Restore(host, Effect::Storage | Effect::Network)
-            if host == self.me.host && self.opens_itself(host));
+            if host == self.me.host && self.opens_itself(host) && !self.is_admitted());
         if let Purpose::PeerFirewall(who) = purpose {
             self.wall_stands_until(who, command)
         } else if opens_own {
@@ -284,6 +289,9 @@ impl Engine {
     /// A fence path was tried without harm: it works, or why not.
     pub fn handle_fence_path(&mut self, device: DeviceId, result: Result<Proven, Failure>, now: Time) {
         self.begin(now);
+        if let Err(Failure::NotReserved { .. }) = result {
+            self.renew_reservation(device);
+        }
         let path = self.fences.paths.entry(device).or_default();
         path.tested = Some(self.now);
         let (error, reads) = match result {

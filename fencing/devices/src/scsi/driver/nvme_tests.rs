@@ -271,3 +271,23 @@ async fn a_lost_order_is_in_doubt_and_a_busy_namespace_is_asked_again() {
     world.state().fails = None;
     assert_eq!(run(&mut of_a, Command::Read, life(0, 1)).await, ON);
 }
+
+#[tokio::test]
+async fn members_register_and_reserve_again_on_a_namespace_that_has_lost_everything() {
+    let world = World::default();
+    let writers = vec![life(0, 1), life(1, 1)];
+    let users = writers.iter().map(|who| (String::new(), who.host, reservations(&[DISK.to_owned()])));
+    for (paths, me) in [([0xa, 0xa], life(0, 1)), ([0xb, 0xb], life(1, 1))] {
+        assert_eq!(world.state().holder, None);
+        let mut own = device(&world, &paths, me.host.number(), me);
+        Arc::make_mut(&mut own.config).users = users.clone().collect();
+        let deadline = Instant::now() + Duration::from_secs(5);
+        assert_eq!(
+            own.run(Command::On, Warrant { writers: writers.clone(), ..deadline.into() }).await,
+            ACKNOWLEDGED
+        );
+    }
+    let state = world.state();
+    assert_eq!(state.holder, Some([0xb; 16]));
+    assert!(state.registered.values().copied().eq(writers.iter().map(|who| Key::of("edge", *who))));
+}

@@ -4,40 +4,49 @@ use std::collections::BTreeSet;
 
 use palisade_ladder::{Failure, Response};
 
-use super::refused::{may_not_register, other_kind, shared};
+use super::refused::{may_not_register, not_own, other_kind, shared};
 use super::{Job, Lun, Me};
 use crate::scsi::io_path::{IoPath, Ordered};
 use crate::scsi::key::Key;
-use crate::scsi::meaning::{Out, Reservation};
+use crate::scsi::meaning::{Capabilities, Look, Out, Reservation};
 
 impl Job<'_> {
     /// Registers this life on each of its own paths, and takes what earlier lives of this host have left.
     pub(super) fn on(&self) -> Result<Response, Failure> {
-        let Some(me) = self.me.filter(|me| me.life.host == self.config.host) else {
-            return Err(Failure::Refused {
-                code: "only the agent of the fenced host can register the paths from that host to the disks. On that host, run `systemctl stop palisade`, then `systemctl start palisade`"
-                    .into(),
-            });
-        };
+        let me = self.own_life()?;
         let mine = self.config.key_of(me.life);
         for mut lun in self.luns()? {
-            if let Some(failure) = lun.silent.take() {
-                // It would stay unregistered, and its disk would fail whenever the kernel chooses that path.
-                return Err(failure);
-            }
+            lun.has_all_paths()?;
             let can = lun.capabilities(self)?;
             self.is_clean(me, &mut lun)?;
-            for path in &mut lun.paths {
-                let instead_of = self.left_there(lun.name, path, mine)?;
-                let out = Out::Register { key: mine, instead_of, persist: can.persists };
-                if path.order(out, self.talk)? == Ordered::Conflict {
-                    return Err(may_not_register(lun.name, path));
-                }
+            self.register(&mut lun, mine, can)?;
+            let look = lun.look(self)?;
+            // Members that are not registered write to the disk now, and would lose it. The last one to register reserves.
+            let is_awaited =
+                self.talk.warrant.others_run && !self.config.unregistered(lun.name, &look).is_empty();
+            if !is_reserved(lun.name, &look)? && !is_awaited {
+                self.reserve(&mut lun, mine)?;
             }
-            self.reserve(&mut lun, mine)?;
             self.clear_earlier_lives(&mut lun, mine)?;
         }
         Ok(Response::Acknowledged)
+    }
+
+    pub(super) fn own_life(&self) -> Result<Me, Failure> {
+        self.me.filter(|me| me.life.host == self.config.host).ok_or_else(not_own)
+    }
+
+    /// Gives each path this key, whether or not the path is registered.
+    pub(super) fn register(&self, lun: &mut Lun<'_>, key: Key, can: Capabilities) -> Result<(), Failure> {
+        for path in &mut lun.paths {
+            let instead_of = self.left_there(lun.name, path, key)?;
+            if path.order(Out::Register { key, instead_of, persist: can.persists }, self.talk)?
+                == Ordered::Conflict
+            {
+                return Err(may_not_register(lun.name, path));
+            }
+        }
+        Ok(())
     }
 
     /// The key of an earlier life, where registrations are the host's (NVMe): it is replaced, and only while it is that one. A key
@@ -70,31 +79,19 @@ impl Job<'_> {
         Err(Failure::Refused { code })
     }
 
-    fn reserve(&self, lun: &mut Lun<'_>, mine: Key) -> Result<(), Failure> {
-        match lun.look(self)?.reservation {
-            Reservation::Ours { .. } => return Ok(()),
-            Reservation::Other { kind } => return Err(other_kind(lun.name, kind)),
-            Reservation::None => {}
-        }
-        // Members that are not registered write to the disk now, and would lose it. The last one to register reserves.
-        if self.talk.warrant.others_run && !self.config.unregistered(lun.name, &lun.look(self)?).is_empty() {
+    pub(super) fn reserve(&self, lun: &mut Lun<'_>, mine: Key) -> Result<(), Failure> {
+        let Some(path) = lun.paths.first_mut() else { return Ok(()) };
+        // After a conflict, another host may have been faster: what stands now is what counts.
+        if path.order(Out::Reserve { key: mine }, self.talk)? == Ordered::Done
+            || is_reserved(lun.name, &lun.look(self)?)?
+        {
             return Ok(());
         }
-        let Some(path) = lun.paths.first_mut() else { return Ok(()) };
-        match path.order(Out::Reserve { key: mine }, self.talk)? {
-            Ordered::Done => Ok(()),
-            // Another host was faster: what stands now is what counts.
-            Ordered::Conflict => match lun.look(self)?.reservation {
-                Reservation::Ours { .. } => Ok(()),
-                Reservation::Other { kind } => Err(other_kind(lun.name, kind)),
-                Reservation::None => Err(Failure::Refused {
-                    code: format!(
-                        "{}: the disk rejected the reservation because of a conflict, but shows no other reservation",
-                        lun.name
-                    ),
-                }),
-            },
-        }
+        let code = format!(
+            "{}: the disk rejected the reservation because of a conflict, but shows no other reservation",
+            lun.name
+        );
+        Err(Failure::Refused { code })
     }
 
     /// A path that this host had in an earlier life (another adapter, another initiator name) would otherwise stay open.
@@ -110,5 +107,21 @@ impl Job<'_> {
             }
         }
         Ok(())
+    }
+}
+
+impl Lun<'_> {
+    /// A silent path would stay unregistered, and its disk would fail whenever the kernel chooses that path.
+    pub(super) fn has_all_paths(&self) -> Result<(), Failure> {
+        self.silent.clone().map_or(Ok(()), Err)
+    }
+}
+
+/// Whether our reservation stands. One of another kind is a failure.
+pub(super) fn is_reserved(lun: &str, look: &Look) -> Result<bool, Failure> {
+    match look.reservation {
+        Reservation::Ours { .. } => Ok(true),
+        Reservation::Other { kind } => Err(other_kind(lun, kind)),
+        Reservation::None => Ok(false),
     }
 }

@@ -33,12 +33,24 @@ pub(super) fn other_kind(lun: &str, kind: u8) -> Failure {
 
 /// `unregistered`: the hosts that use the disk without a key.
 pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> Failure {
-    let hosts = if unregistered.is_empty() { "one host".to_owned() } else { unregistered.join(", ") };
-    let code = format!(
-        "{lun} is not reserved, so even a fenced host could write to it. Run `systemctl stop palisade`, then `systemctl start palisade` on {hosts}, \
-         one host after the other"
+    let lacks = match unregistered {
+        [] => String::new(),
+        hosts => format!(". Not registered: {}", hosts.join(", ")),
+    };
+    let detail = format!(
+        "{lun} is not reserved, so even a fenced host could write to it. The agents reserve it once each member has registered{lacks}. \
+         If this lasts, run `systemctl stop palisade`, then `systemctl start palisade` on one host after the other"
     );
-    Failure::Refused { code }
+    Failure::NotReserved { detail }
+}
+
+pub(super) fn half_registered(lun: &str) -> Failure {
+    Failure::NotReserved { detail: format!("{lun}: this host has not finished registering its paths again") }
+}
+
+pub(super) fn not_own() -> Failure {
+    let code = "only the agent of the fenced host can register the paths from that host to the disks. On that host, run `systemctl stop palisade`, then `systemctl start palisade`";
+    Failure::Refused { code: code.to_owned() }
 }
 
 pub(super) fn unnamed() -> Failure {

@@ -47,6 +47,9 @@ struct State {
     /// Orders that came, by path.
     orders: Vec<&'static str>,
     asked: u32,
+    /// The next order after so many is held up on its way, and ends up in `late`.
+    holds_up_after: Option<usize>,
+    late: Option<(&'static str, Request)>,
 }
 
 #[derive(Clone, Default)]
@@ -103,6 +106,7 @@ impl Path for Route {
         }
         let lost = || Err(Failure::Unreachable { error: "no answer".into() });
         let order = !request.out.is_empty();
+        let sent = state.orders.len();
         let way =
             state.ways.iter_mut().find(|(name, lun, _)| (*name, *lun) == (self.name, self.lun)).unwrap();
         match &mut way.2 {
@@ -122,6 +126,10 @@ impl Path for Route {
             | PathFault::Failover => {}
         }
         let loses = way.2 == PathFault::LosesAnswers && order;
+        if order && state.holds_up_after.take_if(|orders| *orders == sent).is_some() {
+            state.late = Some((self.name, request.clone()));
+            return lost();
+        }
         if order {
             state.orders.push(self.name);
         }
@@ -157,6 +165,10 @@ impl Unit {
                 good(Vec::new())
             }
             (_, _) if self.registered.get(path) != Some(&key(0)) => conflict,
+            (_, 0) => {
+                self.registered.insert(path, key(8));
+                good(Vec::new())
+            }
             (_, 1) => {
                 self.holder = self.holder.or(Some(path));
                 good(Vec::new())
@@ -329,15 +341,116 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
         let me_again = Some(Me { life: me, first_of_boot: false });
         let mut own = Scsi::new(config, me_again, Of(world.clone(), name));
         let deadline = Instant::now() + DEADLINE;
-        let warrant = Warrant { deadline, send_deadline: None, whom: Some(me), others_run: true };
+        let warrant = Warrant { whom: Some(me), others_run: true, ..deadline.into() };
         assert_eq!(own.run(Command::On, warrant).await, Ok(Response::Acknowledged));
         assert_eq!(run(&mut own, Command::Read, me).await, Ok(Response::Reads(Reading::On)));
         assert_eq!(world.state().units[LUN[0]].holder, (name == "c").then_some("c"));
         let proven = run(&mut own, Command::Prove, me).await;
         match name {
-            "a" => assert!(proven.unwrap_err().to_string().contains("on b, c, one host after the other")),
-            "b" => assert!(proven.unwrap_err().to_string().contains("on c, one host after the other")),
+            "a" => assert!(proven.unwrap_err().to_string().contains("Not registered: b, c.")),
+            "b" => assert!(proven.unwrap_err().to_string().contains("Not registered: c.")),
             _ => assert!(matches!(proven, Ok(Response::Proven(_)))),
         }
     }
+}
+
+/// Hosts a, b and c with two paths each, on a disk that has lost its reservation and all keys.
+fn restarted_target() -> World {
+    let world = World::default();
+    for name in ["a1", "a2", "b1", "b2", "c1", "c2"] {
+        world.path(name, LUN[0], PathFault::Well);
+    }
+    world
+}
+
+fn own_device(world: &World, host: u8) -> Scsi<Of> {
+    let luns = [LUN[0].to_owned()];
+    let id = |host| HostId::new(host).unwrap();
+    let mut config = ScsiConfig::new(reservations(&luns), "edge", id(host));
+    config.users = (0..3).map(|host| (host.to_string(), id(host), reservations(&luns))).collect();
+    let me = Me { life: life(host, 1), first_of_boot: true };
+    Scsi::new(config, Some(me), Of(world.clone(), ["a", "b", "c"][usize::from(host)]))
+}
+
+/// `host` does its part, and counts these hosts as members.
+async fn renew(world: &World, host: u8, members: &[u8]) -> Result<Response, Failure> {
+    let writers = members.iter().map(|host| life(*host, 1)).collect();
+    own_device(world, host).run(Command::On, Warrant { writers, ..(Instant::now() + DEADLINE).into() }).await
+}
+
+fn has_holder(world: &World) -> bool {
+    world.state().units[LUN[0]].holder.is_some()
+}
+
+/// Host c is off or isolated, and host 7 does not use the disk.
+#[tokio::test]
+async fn the_last_member_that_registers_again_reserves_the_disk() {
+    let world = restarted_target();
+    for host in [0, 0, 1] {
+        let tested = run(&mut own_device(&world, host), Command::Prove, life(host, 1)).await;
+        assert!(matches!(tested, Err(Failure::NotReserved { .. })), "{tested:?}");
+        assert_eq!(renew(&world, host, &[0, 1, 7]).await, Ok(Response::Acknowledged));
+        assert_eq!(has_holder(&world), host == 1);
+    }
+    assert_eq!(world.keys(LUN[0]), [0, 0, 1, 1].map(|host| Key::of("edge", life(host, 1))));
+    // Only the reservation is lost.
+    world.state().units.get_mut(LUN[0]).unwrap().holder = None;
+    world.state().orders.clear();
+    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert!(has_holder(&world));
+    assert_eq!(world.state().orders, ["a1"]);
+}
+
+#[tokio::test]
+async fn safe_1_a_member_that_was_isolated_does_not_register_again() {
+    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Well).await;
+    assert_eq!(run(&mut of_a, Command::Off, life(0, 1)).await, Ok(Response::Acknowledged));
+    world.state().orders.clear();
+    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert!(world.state().orders.is_empty());
+}
+
+/// Host a hangs in each of its commands in turn. Host b reserves and isolates it if it can, and then the command arrives.
+#[tokio::test]
+async fn safe_1_a_late_command_of_a_member_never_undoes_its_isolation() {
+    for sent in 0..4 {
+        let world = restarted_target();
+        world.state().holds_up_after = Some(sent);
+        assert!(renew(&world, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+        let mut of_a = device(&world, "b", &LUN[..1], 0, life(1, 1));
+        assert!(run(&mut of_a, Command::Off, life(0, 1)).await.is_ok());
+        let before = run(&mut of_a, Command::Read, life(0, 1)).await;
+        let (path, request) = world.state().late.take().unwrap();
+        world.state().units.get_mut(LUN[0]).unwrap().carry_out(path, LUN[0], &request);
+        let after = run(&mut of_a, Command::Read, life(0, 1)).await;
+        assert!(before != Ok(Response::Reads(Reading::Off)) || after == before, "after {sent} commands");
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_was_interrupted_finishes_its_registration() {
+    for sent in 0..4 {
+        let world = restarted_target();
+        world.state().holds_up_after = Some(sent);
+        assert!(renew(&world, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+        let mut own = own_device(&world, 0);
+        assert!(matches!(run(&mut own, Command::Prove, life(0, 1)).await, Err(Failure::NotReserved { .. })));
+        assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(Response::Acknowledged));
+        let tested = run(&mut own, Command::Prove, life(0, 1)).await;
+        assert!(
+            matches!(tested, Ok(Response::Proven(Proven { reads: Reading::On, .. }))),
+            "{sent}: {tested:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn no_disk_is_reserved_while_a_member_cannot_register_one_of_its_paths() {
+    let world = restarted_target();
+    world.path("a3", LUN[0], PathFault::Dead);
+    assert!(matches!(renew(&world, 0, &[0, 1]).await, Err(Failure::Unreachable { .. })));
+    assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(Response::Acknowledged));
+    assert!(!has_holder(&world));
 }

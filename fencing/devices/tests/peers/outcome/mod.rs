@@ -45,6 +45,7 @@ pub fn name(failure: &Failure) -> &'static str {
         Failure::Refused { .. } => "refused",
         Failure::Garbage { .. } => "garbage",
         Failure::Cancelled => "cancelled",
+        Failure::NotReserved { .. } => "not reserved",
     }
 }
 

@@ -244,8 +244,7 @@ impl<'a> Direct<'a> {
         self.under_way.spawn(async move {
             let sent = Instant::now();
             // By hand: no quorum to lose.
-            let warrant =
-                Warrant { deadline: deadline.into(), send_deadline: None, whom: None, others_run: false };
+            let warrant = Warrant::from(tokio::time::Instant::from(deadline));
             let answer = handle.run(order.command, warrant).await;
             Answered { order, answer, took: sent.elapsed() }
         });

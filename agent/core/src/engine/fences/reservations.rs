@@ -1,0 +1,55 @@
+//! A shared disk that has lost its reservation (PROTOCOL, "Isolation").
+//!
+//! Decides: when this member registers again, and whose keys the reservation waits for. Never: that the reservation stands. Only the next
+//! test of the device says that.
+
+use palisade_ladder::attempt::SETTLE_DEADLINES;
+use palisade_ladder::{Command, DeviceId, Effect, Order};
+use palisade_proto::Incarnation;
+use palisade_proto::message::Presence;
+
+use super::Purpose;
+use crate::config::FencingMode;
+use crate::engine::Engine;
+
+impl Engine {
+    /// The test of a device has found a disk without a reservation.
+    pub(super) fn renew_reservation(&mut self, device: DeviceId) {
+        let (host, effect) = (self.me.host, Effect::Storage);
+        let own = self.devices_of(host, effect).find(|(id, _)| *id == device);
+        let Some(takes) = own.map(|(_, device)| device.deadline) else { return };
+        // A command of the previous attempt may still arrive at the disk.
+        let is_unsettled = self.fences.unsettled.get(&(host, effect)).is_some_and(|until| self.now < *until);
+        if is_unsettled || !self.may_renew_reservation() {
+            return;
+        }
+        self.note_unsettled(host, effect, self.now.after(takes.times(SETTLE_DEADLINES + 1)));
+        let order = Order { device, command: Command::On, deadline: self.now.after(takes), attempt: 1 };
+        self.intend(Purpose::Restore(host, effect), order);
+    }
+
+    /// SAFE-1: a host without a quorum may be isolated, and not know it. Its disks show that only while they are reserved.
+    pub(super) fn may_renew_reservation(&self) -> bool {
+        self.is_admitted()
+            && self.is_quorate(self.now)
+            && !self.departure.has_begun()
+            && self.cluster.fencing.mode == FencingMode::Enforce
+    }
+
+    /// The lives that a reservation must not shut out: the members that are not isolated, and the hosts that are joining. Empty until this
+    /// host is a member.
+    #[must_use]
+    pub fn writers(&self) -> Vec<Incarnation> {
+        if self.membership.presence() == Presence::Joining {
+            return Vec::new();
+        }
+        let members = self.electorate.living().filter(|who| !self.electorate.is_cut(*who));
+        let known = self.peers.all().filter_map(|peer| Some(peer.accepted.as_ref()?.heartbeat.from));
+        let joining =
+            known.filter(|who| self.hears(*who).is_some_and(|said| said.presence == Presence::Joining));
+        let mut writers: Vec<Incarnation> = members.chain(joining).chain([self.me]).collect();
+        writers.sort_unstable();
+        writers.dedup();
+        writers
+    }
+}
