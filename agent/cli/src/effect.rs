@@ -35,7 +35,12 @@ impl Waiting {
     }
 
     /// Waits for the effect of an order that was accepted.
-    pub(crate) fn until(&self, mut effect: Effect<'_>) -> Ended {
+    pub(crate) fn until(&self, effect: Effect<'_>) -> Ended {
+        self.until_since(effect, Instant::now())
+    }
+
+    /// Waits for the effect of an accepted order that was sent at `sent`.
+    pub(crate) fn until_since(&self, mut effect: Effect<'_>, sent: Instant) -> Ended {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
@@ -43,7 +48,9 @@ impl Waiting {
         let (mut last, mut told, mut has_bar) = (String::new(), false, false);
         while begun.elapsed() < EFFECT_TIMEOUT {
             let late = begun.elapsed() >= SILENT;
+            effect.set_age(sent.elapsed());
             if let Some(status) = poll(&effect, late) {
+                effect.set_age(sent.elapsed());
                 let bars = bars(&effect, &status);
                 if !bars.is_empty() {
                     // A migration has its own time limit.
@@ -96,7 +103,8 @@ fn poll(effect: &Effect<'_>, late: bool) -> Option<Status> {
     let has_own_host = matches!(
         effect,
         Effect::MayRunAt { .. } | Effect::Answers(_) | Effect::Unmanaged(_) | Effect::Managed(_)
-    ) || effect.host_with_guests(&status).is_some();
+    ) || effect.host_with_guests(&status).is_some()
+        || effect.fence_order().is_some_and(|order| order.is_known_to(&status));
     let coordinator =
         status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);
     coordinator.and_then(|name| socket::status_at(socket, name).ok()).or(Some(status))

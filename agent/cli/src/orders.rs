@@ -3,8 +3,10 @@
 use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::Args;
+use palisade_client::effect::{Effect, FenceOrder};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{HostState, Status, WorkloadStatus};
 use palisade_client::{OrderBody, SOCKET};
@@ -12,6 +14,7 @@ use palisade_core::config::order::Names;
 use palisade_core::config::{Verb, nearest};
 
 use super::command::{Ended, Failure, NO_REASON, print};
+use super::effect::Waiting;
 use super::time::milliseconds;
 use super::{socket, terminal};
 
@@ -89,6 +92,19 @@ fn unknown_losses(error: &AgentError) -> Vec<String> {
 }
 
 pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
+    send_quietly(socket, verb, body)?;
+    if verb.warning.is_some() && !verb.is_for_jobs() {
+        print_how_to_follow(&body.host);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_how_to_follow(name: &str) {
+    print(&format!("To follow what happens, run `palisade why {name}`\n"));
+}
+
+/// Prints only the agent's answer.
+fn send_quietly(socket: &Path, verb: Verb, body: &OrderBody) -> Result<(), Failure> {
     let OrderBody { host: name, to, .. } = body;
     let message = socket::give(socket, verb, body, |missing, known| match verb.names() {
         Names::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
@@ -97,18 +113,25 @@ pub(crate) fn send(socket: &Path, verb: Verb, body: &OrderBody) -> Ended {
         Names::Host | Names::Plan | Names::Backup | Names::Nothing => unknown(name, known),
     })?;
     print(&format!("{message}\n"));
-    if verb.warning.is_some() && !verb.is_for_jobs() {
-        print(&format!("To follow what happens, run `palisade why {name}`\n"));
+    Ok(())
+}
+
+/// Gives the order `fence` or `unfence`, for which the operator types the host's name, and follows it to its end.
+pub(crate) fn give_typed(verb: Verb, options: &TypedOrder, waiting: &Waiting) -> Ended {
+    let (order, sent) = typed_on(Path::new(SOCKET), verb, options)?;
+    if !waiting.waits() {
+        print_how_to_follow(&options.host);
     }
-    Ok(ExitCode::SUCCESS)
+    waiting
+        .until_since(if verb == Verb::Fence { Effect::Fenced(order) } else { Effect::PoweredOn(order) }, sent)
 }
 
-/// Gives a dangerous order, for which the operator types the host's name.
-pub(crate) fn give_typed(verb: Verb, options: &TypedOrder) -> Ended {
-    typed_on(Path::new(SOCKET), verb, options)
-}
-
-fn typed_on(socket: &Path, verb: Verb, options: &TypedOrder) -> Ended {
+/// The accepted order, and when it was sent.
+fn typed_on<'a>(
+    socket: &Path,
+    verb: Verb,
+    options: &'a TypedOrder,
+) -> Result<(FenceOrder<'a>, Instant), Failure> {
     let TypedOrder { host, reason, yes } = options;
     let fences = verb == Verb::Fence;
     let status = look(socket, verb, options).map_err(|failure| {
@@ -120,11 +143,13 @@ fn typed_on(socket: &Path, verb: Verb, options: &TypedOrder) -> Ended {
     if !yes {
         typed("host", host)?;
     }
-    send(socket, verb, &body).map_err(|failure| {
+    let sent = Instant::now();
+    send_quietly(socket, verb, &body).map_err(|failure| {
         // A host does not fence itself, with or without a quorum.
         let no_quorum = fences && !status.quorate && status.host != *host;
         failure.with(no_quorum, "If no host has a quorum, add --direct. The command first explains the risk")
-    })
+    })?;
+    Ok((FenceOrder::new(host, FenceOrder::life_of(&status, host)), sent))
 }
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
@@ -244,7 +269,7 @@ mod tests {
 
     fn order(verb: Verb, host: &str) -> Ended {
         let options = TypedOrder { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
-        typed_on(&agent(&TempDir::new()), verb, &options)
+        typed_on(&agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
     }
 
     #[test]

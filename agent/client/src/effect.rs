@@ -2,6 +2,8 @@
 //!
 //! Decides: from a status, whether the effect is there. Never: gives an order, takes one back, or waits.
 
+mod fence;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use crate::status::{
     CheckState, DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus,
 };
 use crate::words::all_of;
+pub use fence::FenceOrder;
 
 /// For so long, an order is followed. It is longer than a stop and a start by systemd's own limits, of 90 s each.
 pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -56,13 +59,12 @@ pub enum Effect<'a> {
     Member(&'a str),
     /// This host is out of the cluster.
     Out(&'a str),
-    /// A host is proven to run nothing.
-    Fenced {
-        /// The host.
-        host: &'a str,
-        /// Its life before the order.
-        life: Option<String>,
-    },
+    /// A fence has proven a host off, or isolated.
+    Fenced(FenceOrder<'a>),
+    /// A host that may return reads `on`, if a device can power it on.
+    PoweredOn(FenceOrder<'a>),
+    /// A host that may return is a member.
+    Returned(FenceOrder<'a>),
     /// A host is off by an operator's word. It does not matter that its fence has failed.
     Confirmed {
         /// The host.
@@ -113,8 +115,8 @@ impl Progress {
 }
 
 impl<'a> Effect<'a> {
-    /// The effect of an order. `before` is the host that ran its workload, or the life of its host. `None`: a status does not show the effect
-    /// of this order.
+    /// The effect of an order. `before` is the host that ran its workload, or [the life](FenceOrder::life_of) of its host. `None`: a status does not
+    /// show the effect of this order.
     #[must_use]
     pub fn of(wanted: &'a Wanted, before: Option<String>) -> Option<Self> {
         let (name, to) = (wanted.name.as_str(), Some(wanted.to.as_str()).filter(|to| !to.is_empty()));
@@ -128,9 +130,9 @@ impl<'a> Effect<'a> {
             (Verb::Undrain, Self::Undrained(name)),
             (Verb::MaintenanceOn, Self::Out(name)),
             (Verb::MaintenanceOff, Self::Member(name)),
-            (Verb::Fence, Self::Fenced { host: name, life: before.clone() }),
+            (Verb::Fence, Self::Fenced(FenceOrder::new(name, before.clone()))),
             (Verb::Confirm, Self::Confirmed { host: name, life: before.clone() }),
-            (Verb::Unfence, Self::Member(name)),
+            (Verb::Unfence, Self::Returned(FenceOrder::new(name, None))),
             (Verb::Arm, Self::Armed(true)),
             (Verb::Disarm, Self::Armed(false)),
             (Verb::Unmanage, Self::Unmanaged(name)),
@@ -148,6 +150,22 @@ impl<'a> Effect<'a> {
         Self::Moved { workload, from, to, left: false }
     }
 
+    /// Says how long ago the order was sent. This tells its fence from an earlier one.
+    pub fn set_age(&mut self, age: Duration) {
+        if let Self::Fenced(order) | Self::PoweredOn(order) | Self::Returned(order) = self {
+            order.age = age;
+        }
+    }
+
+    /// The order, if it is a `fence` or an `unfence`. Only the host that carries it out knows how it goes.
+    #[must_use]
+    pub fn fence_order(&self) -> Option<&FenceOrder<'a>> {
+        if let Self::Fenced(order) | Self::PoweredOn(order) | Self::Returned(order) = self {
+            return Some(order);
+        }
+        None
+    }
+
     /// Reads the status of the host that knows about this effect, through the agent at `socket`.
     ///
     /// # Errors
@@ -157,6 +175,15 @@ impl<'a> Effect<'a> {
             return routes::status().at(from).send(socket);
         }
         let own = routes::status().send(socket)?;
+        if let Some(order) = self.fence_order()
+            && !order.is_known_to(&own)
+        {
+            let mut others =
+                order.passed_on_to(&own).filter_map(|host| routes::status().at(host).send(socket).ok());
+            let there = others.find(|there| order.is_known_to(there));
+            drop(others);
+            return Ok(there.unwrap_or(own));
+        }
         if let Self::Answers(name) | Self::Unmanaged(name) | Self::Managed(name) = self
             && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::runs_on)
             && host != own.host
@@ -183,7 +210,9 @@ impl<'a> Effect<'a> {
             | Self::RunsOn { .. }
             | Self::Undrained(_)
             | Self::Member(_)
-            | Self::Fenced { .. }
+            | Self::Fenced(_)
+            | Self::PoweredOn(_)
+            | Self::Returned(_)
             | Self::Confirmed { .. }
             | Self::Armed(_)
             | Self::Unmanaged(_)
@@ -243,8 +272,9 @@ impl<'a> Effect<'a> {
 
     /// How far the order is. A move remembers the earlier statuses that it was given.
     pub fn progress(&mut self, status: &Status) -> Progress {
-        // A host that goes into maintenance gives up its quorum itself.
-        if !status.quorate && !matches!(self, Self::Out(_)) {
+        // A host that goes into maintenance gives up its quorum itself, and a fence can take it away.
+        let knows_fence = self.fence_order().is_some_and(|order| order.is_known_to(status));
+        if !status.quorate && !matches!(self, Self::Out(_)) && !knows_fence {
             return Progress::Pending(format!(
                 "{} has no quorum, and cannot tell what the other hosts run",
                 status.host
@@ -294,7 +324,9 @@ impl<'a> Effect<'a> {
                 let state = status.host_named(name).map_or("unknown", |host| host.state.name());
                 Progress::Pending(format!("the state of {name} is `{state}`"))
             }
-            Self::Fenced { host, life } => fenced(status, host, life.as_ref()),
+            Self::Fenced(order) => order.fenced(status),
+            Self::PoweredOn(order) => order.powered_on(status),
+            Self::Returned(order) => order.returned(status),
             Self::Confirmed { host, life } => off(status, host, life.as_ref()),
             Self::Armed(true) if status.disarmed_ms.is_none() => {
                 Progress::Done("automatic fencing is armed".to_owned())
@@ -380,13 +412,6 @@ fn answers(status: &Status, name: &str) -> Progress {
 }
 
 /// A host that was powered on again may be back before the next status.
-fn fenced(status: &Status, name: &str, life: Option<&String>) -> Progress {
-    let failed = status
-        .active_alarms()
-        .find(|alarm| alarm.code == AlarmCode::FenceFailed && alarm.about.host.as_deref() == Some(name));
-    failed.map_or_else(|| off(status, name, life), |alarm| Progress::Failed(alarm.what.to_owned()))
-}
-
 fn off(status: &Status, name: &str, life: Option<&String>) -> Progress {
     match status.host_named(name) {
         Some(host) if host.is_out() => Progress::Done(format!("{name} is confirmed off")),

@@ -4,6 +4,7 @@ mod alarms;
 mod copies;
 mod drills;
 mod guests;
+mod manual_fence;
 mod news;
 mod notes;
 mod prediction;
@@ -24,6 +25,7 @@ pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, KeeperStatus, ServerStatus, Takeover, WalPosition};
 pub use drills::Exempt;
 pub use guests::{GuestStatus, MigrationStatus};
+pub use manual_fence::{ManualFence, ManualFenceState};
 pub use notes::NoteHead;
 pub use prediction::{
     Concern, Departure, Fate, FenceObstacle, Finding, Obstacle, PredictedFence, PredictedQuorum,
@@ -232,6 +234,9 @@ pub struct HostStatus {
     /// In how long the coordinator tries to fence it again, after an attempt that failed or while the fence budget is spent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_fence_ms: Option<u64>,
+    /// The last `fence` or `unfence` of this host that an operator has ordered. Only the host that has carried it out knows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manual_fence: Option<ManualFence>,
     /// For how much longer a lost host may return without harm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spared_ms: Option<u64>,

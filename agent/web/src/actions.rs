@@ -69,7 +69,8 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
             (is_in, Verb::MaintenanceOn, "Begin maintenance"),
             (!is_in, Verb::MaintenanceOff, "End maintenance"),
             (is_in && !is_member, Verb::Unfence, "Unfence"),
-            (is_in && !host.is_out(), Verb::Fence, "Fence"),
+            // A host that has left may hang in its shutdown.
+            (is_in && (host.has_left || !host.is_out()), Verb::Fence, "Fence"),
             (is_member, Verb::DrillHost, "Drill its loss"),
             (is_member, Verb::DrillLink, "Drill its links"),
         ],

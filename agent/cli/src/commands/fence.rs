@@ -10,10 +10,13 @@ use palisade_client::SOCKET;
 use palisade_core::config::Verb;
 
 use crate::command::{Ended, NO_REASON};
+use crate::effect::Waiting;
 use crate::files::{CONFIG, JOURNAL};
 use crate::orders::{self, TypedOrder};
 
 /// Fence a host: power it off, and fail its workloads over. They start only after the host is confirmed off.
+///
+/// The command waits for that, and fails if the fence does. It also powers off and on a host that hangs in its shutdown.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("fence b --dry-run", "fence b --reason 'it hangs'"))]
 pub(crate) struct Options {
@@ -25,14 +28,16 @@ pub(crate) struct Options {
     /// Skip the confirmation, in which you type the host's name.
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Only show the fence devices in their order, when each last worked, and which workloads would stop. Nothing is sent.
-    #[arg(long, conflicts_with_all = ["reason", "yes"])]
+    #[arg(long, conflicts_with_all = ["reason", "yes", "no_wait"])]
     dry_run: bool,
     /// Fence without an agent, using only the configuration. Rejected while this host's agent has a quorum.
     ///
     /// The fence devices are tried in their order, and the host counts as fenced once its power is reported as `off`. No workload is started
     /// elsewhere.
-    #[arg(long, conflicts_with = "dry_run")]
+    #[arg(long, conflicts_with_all = ["dry_run", "no_wait"])]
     direct: bool,
     /// Accept the risk of --direct: the other hosts may be a working cluster that needs the fenced host.
     #[arg(long, requires = "direct")]
@@ -55,5 +60,5 @@ pub(crate) fn run(options: &Options) -> Ended {
         return direct::run(socket, options);
     }
     let (host, reason) = (options.host.clone(), options.reason.clone());
-    orders::give_typed(Verb::Fence, &TypedOrder { host, reason, yes: options.yes })
+    orders::give_typed(Verb::Fence, &TypedOrder { host, reason, yes: options.yes }, &options.waiting)
 }

@@ -1,12 +1,14 @@
 //! `palisade order make`, `sign` and `send`: an operator's remote order.
 
+mod follow;
+
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use palisade_agent::run::telemetry_access;
@@ -57,7 +59,8 @@ enum Command {
     },
     /// Send an order to its host, and print the answer.
     ///
-    /// Exit status 0: the order was accepted. 1: it was rejected, or no answer came. Without a configuration file, use
+    /// Exit status 0: the order was accepted. 1: it was rejected, or no answer came. A `fence` or `unfence` is followed to its end, and the exit
+    /// status is also 1 if it fails. Without a configuration file, use
     /// `mosquitto_pub -t palisade/CLUSTER/command -f FILE`. The answer then comes on the topic palisade/CLUSTER/host/HOST/order.
     Send {
         /// The file with the order, which `palisade order make` has written.
@@ -206,16 +209,18 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             config.display()
         )));
     };
-    let access = telemetry_access(&cluster).map_err(Failure::failed)?;
-    let settings = Settings {
-        broker: telemetry.broker.clone(),
-        // Not by the order: who sends it again must not be thrown out by a session that is still ending.
-        client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
-        access,
-        keep_alive: KEEP_ALIVE,
-        last_will: None,
-        queue: 4,
+    let settings = || -> Result<Settings, Failure> {
+        Ok(Settings {
+            broker: telemetry.broker.clone(),
+            // Not by the order: who sends it again must not be thrown out by a session that is still ending.
+            client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
+            access: telemetry_access(&cluster).map_err(Failure::failed)?,
+            keep_alive: KEEP_ALIVE,
+            last_will: None,
+            queue: 4,
+        })
     };
+    let (to_send, to_follow) = (settings()?, settings()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(error.to_string()))?;
     let (answers, mut answered) = mpsc::channel(1);
@@ -228,7 +233,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         sent: sent.clone(),
         answers,
     };
-    let session = Session::default();
+    let (session, begun) = (Session::default(), Instant::now());
     let (again, outbox) = mpsc::channel(1);
     let answer = runtime.block_on(async {
         let repeat = async {
@@ -240,14 +245,14 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         };
         tokio::select! {
             answer = tokio::time::timeout(wait, answered.recv()) => answer.ok().flatten(),
-            () = palisade_broker::keep(settings, &session, outbox, talk) => None,
+            () = palisade_broker::keep(to_send, &session, outbox, talk) => None,
             () = repeat => None,
         }
     });
     match answer {
         Some(OrderAnswer { accepted: true, message, .. }) => {
             print(&format!("{}: {message}\n", written.to));
-            Ok(ExitCode::SUCCESS)
+            runtime.block_on(follow::to_its_end(&written, to_follow, begun))
         }
         Some(OrderAnswer { message, .. }) => {
             let twice = if sent.get() > 1 {

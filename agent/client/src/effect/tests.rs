@@ -1,7 +1,7 @@
 use palisade_core::record::Subject;
 
 use super::*;
-use crate::status::{CheckStatus, HostStatus};
+use crate::status::{CheckStatus, HostStatus, ManualFence, ManualFenceState};
 
 fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -128,8 +128,8 @@ fn a_failed_fence_does_not_fail_the_confirmation_that_follows_it() {
     let about = Subject { host: Some("b".to_owned()), ..Subject::default() };
     status.add_alarm_about(AlarmCode::FenceFailed, about, "no answer".to_owned());
     assert_eq!(
-        Effect::Fenced { host: "b", life: None }.progress(&status),
-        Progress::Failed("no answer".to_owned())
+        Effect::Fenced(FenceOrder::new("b", None)).progress(&status),
+        Progress::Failed("no answer. The command remains valid".to_owned())
     );
     let mut confirmed = Effect::Confirmed { host: "b", life: None };
     assert_eq!(confirmed.progress(&status), pending("b is not confirmed off yet"));
@@ -157,4 +157,48 @@ fn a_drain_does_not_wait_for_an_unmanaged_workload() {
     status.workloads[0].unmanaged_ms = Some(0);
     assert!(Effect::Unmanaged("db").progress(&status).is_done());
     assert!(Effect::Drained("b").progress(&status).is_done());
+}
+
+/// Host b counts as dead, and an order about it is in this state and of this age. `None`: the effect is pending.
+fn result_of(mut effect: Effect<'_>, state: ManualFenceState, age_ms: u64) -> Option<bool> {
+    let mut status = Status { quorate: false, ..status(&[], &[]) };
+    status.hosts[1].state = HostState::Dead;
+    status.hosts[1].manual_fence = Some(ManualFence { state, age_ms, ..ManualFence::default() });
+    effect.set_age(Duration::from_secs(3));
+    match effect.progress(&status) {
+        Progress::Done(_) => Some(true),
+        Progress::Failed(_) => Some(false),
+        Progress::Pending(_) | Progress::Stuck(_) => None,
+    }
+}
+
+#[test]
+fn a_fence_ends_by_its_own_result_also_without_a_quorum() {
+    use ManualFenceState::{Failed, Fencing, GivenUp, Isolated, Off, Superseded};
+    let fenced = |state, age_ms| result_of(Effect::Fenced(FenceOrder::new("b", None)), state, age_ms);
+    let results = [Fencing, Off, Isolated, Superseded, Failed, GivenUp].map(|state| fenced(state, 2900));
+    assert_eq!(results, [None, Some(true), Some(true), Some(true), Some(false), Some(false)]);
+    assert_eq!((fenced(Off, 60_000), fenced(GivenUp, 60_000)), (None, None), "these are earlier fences");
+}
+
+#[test]
+fn a_host_that_was_dead_before_its_fence_is_not_confirmed_off_by_that() {
+    let mut status = status(&[], &[]);
+    status.hosts[1].incarnation = Some("1".to_owned());
+    let mut of_member = Effect::Fenced(FenceOrder::new("b", FenceOrder::life_of(&status, "b")));
+    status.hosts[1].state = HostState::Dead;
+    let mut of_dead = Effect::Fenced(FenceOrder::new("b", FenceOrder::life_of(&status, "b")));
+    assert!(of_member.progress(&status).is_done(), "an agent of an earlier release reports no more");
+    assert!(!of_dead.progress(&status).is_done());
+}
+
+#[test]
+fn an_unfence_fails_if_the_host_cannot_be_powered_on() {
+    use ManualFenceState::{Allowed, On, PoweringOn, StaysOff};
+    let results = |effect: fn(FenceOrder<'static>) -> Effect<'static>| {
+        [PoweringOn, On, Allowed, StaysOff]
+            .map(|state| result_of(effect(FenceOrder::new("b", None)), state, 0))
+    };
+    assert_eq!(results(Effect::PoweredOn), [None, Some(true), Some(true), Some(false)]);
+    assert_eq!(results(Effect::Returned), [None, None, None, Some(false)]);
 }

@@ -377,6 +377,7 @@ impl Engine {
             maintenance_for_ms: None,
             unproven: lost.filter(|_| self.is_coordinator(now)).and_then(|who| self.why_unproven(who)),
             next_fence_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
+            manual_fence: self.manual_fence(id, now),
             spared_ms: lost.and_then(|who| self.awaited_until(who)).map(in_ms),
             watchdog_ms: lost
                 .and_then(|who| self.watchdog_runs_since(who))

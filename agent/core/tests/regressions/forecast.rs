@@ -108,6 +108,25 @@ fn the_witness_must_answer_each_host_that_stays() {
     }
 }
 
+/// The survivor of a pair needs the witness from the loss of the other host's power until the proof.
+#[test]
+fn a_fence_warns_if_the_quorum_is_lost_until_its_proof() {
+    let world = settled(&(config(2, 1) + crate::common::WITNESS), 2);
+    let fence = palisade_core::action::Request::Fence {
+        host: host(1),
+        reason: "x".to_owned(),
+        by: "root".to_owned(),
+    };
+    for (answered_ms, warns) in [(100, false), (60_000, true)] {
+        let mut reports = [world.status(0), world.status(1)];
+        for report in &mut reports {
+            (report.witness.proven_ms, report.witness.awaited_ms) = (Some(answered_ms), None);
+        }
+        let losses = world.ask(0, |engine, now| engine.losses(&fence, Some(&reports), now)).join("\n");
+        assert_eq!(losses.contains("loses its quorum until b is confirmed off"), warns, "{losses}");
+    }
+}
+
 #[test]
 fn the_hosts_that_stay_must_have_their_quorum_back_within_grace() {
     for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they have a quorum again")]

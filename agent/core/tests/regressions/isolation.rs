@@ -640,3 +640,29 @@ fn a_reservation_waits_for_a_host_that_joins_and_not_for_one_that_is_isolated() 
     bench.hear(word);
     assert_eq!(bench.engine.writers(), [bench.me(), b, again]);
 }
+
+#[test]
+fn an_operators_fence_fails_only_when_the_isolation_has_failed_too() {
+    use palisade_core::status::ManualFenceState::{Failed, Fencing, Isolated};
+
+    use crate::manual_fence::{fence_c, state};
+
+    let (b, c) = (life(1, 1), life(2, 1));
+    for (isolates, result) in [(true, Isolated), (false, Failed)] {
+        let mut bench = member_with_reservations();
+        fence_c(&mut bench);
+        bench.bmc_is_gone(1_000, &[b, c]);
+        assert!(bench.has_alarm("c cannot be fenced"));
+        assert_eq!(state(&bench), Some(Fencing));
+        if isolates {
+            if let Some(look) = bench.last(SAN).filter(|order| order.command == Command::Read) {
+                bench.answer(&look, Response::Reads(Reading::On));
+            }
+            bench.san_reads(Command::Off, Reading::Off);
+            bench.bmc_is_gone(1_500, &[b]);
+        } else {
+            bench.bmc_is_gone(60_000, &[b, c]);
+        }
+        assert_eq!(state(&bench), Some(result));
+    }
+}

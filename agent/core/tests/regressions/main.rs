@@ -28,6 +28,7 @@ mod growth;
 mod health;
 mod isolation;
 mod leaving;
+mod manual_fence;
 mod migration;
 mod moves;
 #[cfg(debug_assertions)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_client::effect::{EFFECT_TIMEOUT, Effect, Progress};
+use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
 use palisade_client::jobs::{LastRun, ms};
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NOTICES;
@@ -107,7 +107,7 @@ impl Before {
     pub(super) fn of(wanted: &Wanted, view: &View<'_>) -> Self {
         let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
         let place = match wanted.verb.names() == Names::Host {
-            true => status.host_named(&wanted.name).and_then(|host| host.incarnation.clone()),
+            true => FenceOrder::life_of(status, &wanted.name),
             false => status.workload_named(&wanted.name).and_then(|one| one.runs_on()).map(str::to_owned),
         };
         Self {
@@ -127,6 +127,10 @@ impl Before {
         };
         // Only its own host knows how the migration of a guest goes.
         let status = effect.host_with_guests(status).and_then(newer).unwrap_or(status);
+        effect.set_age(age);
+        let mut all = status.hosts.iter().filter_map(|host| newer(&host.name));
+        let status =
+            effect.fence_order().and_then(|order| all.find(|one| order.is_known_to(one))).unwrap_or(status);
         if let Some((name, migration)) = effect.migrations(status).first() {
             let share = Share {
                 done_bytes: migration.total.saturating_sub(migration.remaining),
@@ -146,7 +150,7 @@ impl Before {
             progress = Progress::Stuck(alarm.to_owned());
         }
         // A server boots for minutes.
-        let times = if matches!(effect, Effect::Member(_)) { 3 } else { 1 };
+        let times = if matches!(effect, Effect::Member(_) | Effect::Returned(_)) { 3 } else { 1 };
         Some(Reading { limit: Some(EFFECT_TIMEOUT * times), ..Reading::of(progress) })
     }
 

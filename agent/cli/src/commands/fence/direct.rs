@@ -207,6 +207,7 @@ mod tests {
             host: "b".to_owned(),
             reason: "x".to_owned(),
             yes: true,
+            waiting: crate::effect::Waiting::default(),
             dry_run: false,
             direct: true,
             without_quorum: true,

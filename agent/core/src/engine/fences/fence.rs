@@ -199,6 +199,7 @@ impl Engine {
     }
 
     pub(super) fn abandon(&mut self, who: Incarnation) {
+        self.note_fence_ends(who);
         self.abandon_isolation(who);
         let Some(running) = self.fences.running.remove(&who) else { return };
         // The alarm is outdated: the host is back or dead, or the next fence reports its own result.
@@ -353,6 +354,9 @@ impl Engine {
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
         self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
+        if authority != Authority::Coordinator {
+            self.note_manual_fence(who);
+        }
         let victim = self.host_life(who);
         self.record(record::FenceDecided { victim, because, reason: Some(reason) });
         let power = Fence::new(who, plan, self.now);

@@ -5,6 +5,7 @@ mod delay;
 mod doubt;
 mod fence;
 mod isolation;
+mod manual;
 mod offs;
 mod orders;
 mod outcomes;
@@ -67,6 +68,9 @@ pub(crate) struct Fences {
     /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
     #[serde(default)]
     witness_voted: Option<(Seq, Time, Duration)>,
+    /// Only for people, so recordings leave it out.
+    #[serde(skip)]
+    manual: BTreeMap<HostId, manual::ManualOrder>,
 }
 
 impl Fences {

@@ -291,6 +291,7 @@ impl Engine {
             let again_at = restore.again_at;
             self.wake_at(again_at);
             self.note_unsettled(host, effect, settled_at);
+            self.note_restore_ends(host, effect, false);
             if effect == Effect::Power && self.is_debt_in_doubt(host) {
                 return;
             }
@@ -318,6 +319,7 @@ impl Engine {
             self.fences.closed.remove(&host);
         }
         self.fences.restores.remove(&key);
+        self.note_restore_ends(host, effect, true);
         self.alarms.clear(&mut self.actions, alarm);
         if effect == Effect::Power {
             self.lost.power_owed.remove(&host);

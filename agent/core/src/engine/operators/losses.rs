@@ -30,8 +30,11 @@ impl Engine {
             Request::Maintain { host, length: Some(_), .. } if !self.is_in_maintenance(*host) => {
                 without(&[*host], Departure::Leave)
             }
-            // The proof comes at once, as if the host had left.
-            Request::Fence { host, .. } => without(&[*host], Departure::Leave),
+            Request::Fence { host, .. } => {
+                // Until its proof the host is missing as after a crash, and then as if it had left.
+                let until_proof = self.predict_from(&[*host], Departure::Crash, reports, now).quorum_gap();
+                until_proof.into_iter().chain(without(&[*host], Departure::Leave)).collect()
+            }
             Request::Arm { disarmed, .. } => {
                 let armed = self.cluster.fencing.mode == FencingMode::Enforce;
                 let longer = self.disarmed_for(now).is_none_or(|left| left < *disarmed);

@@ -105,6 +105,19 @@ impl Prediction {
         }
     }
 
+    /// Of a crash: that the quorum would be lost from the loss of the hosts' power until a fence has proven it.
+    #[must_use]
+    pub fn quorum_gap(&self) -> Option<String> {
+        match &self.quorum.votes {
+            Votes::Unaffected | Votes::Enough | Votes::WithWitness | Votes::UnknownOn(_) => None,
+            Votes::WitnessFails(_) | Votes::WitnessUnreported(_) | Votes::TooFew(_) => Some(format!(
+                "the cluster loses its quorum until {} is confirmed off: {}. If that fails or is slow, all workloads may stop",
+                all_of(&self.hosts),
+                self.quorum_in_words()
+            )),
+        }
+    }
+
     /// The workloads that would not run well on another host, a sentence each.
     #[must_use]
     pub fn workload_objections(&self) -> Vec<String> {

@@ -1,0 +1,98 @@
+//! Follows a signed `fence` or `unfence` by the states that its host publishes.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use palisade_broker::{Session, Settings, Talk};
+use palisade_client::Status;
+use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
+use palisade_client::order::signed::Written;
+use palisade_core::config::Verb;
+use rumqttc::{AsyncClient, Publish};
+use tokio::sync::{mpsc, watch};
+
+use crate::command::{Ended, Failure, print};
+
+/// A host publishes its state every 10 s. After this time, the account may not read it, or the host does not report the order.
+const UNREPORTED: Duration = Duration::from_secs(25);
+
+/// `sent`: when the order was first sent.
+pub(super) async fn to_its_end(written: &Written, settings: Settings, sent: Instant) -> Ended {
+    let order = FenceOrder::new(&written.about, None);
+    let effect = match written.verb {
+        Verb::Fence => Effect::Fenced(order),
+        Verb::Unfence => Effect::PoweredOn(order),
+        _ => return Ok(ExitCode::SUCCESS),
+    };
+    let (newest, states) = watch::channel(None);
+    let talk = States { topic: format!("palisade/{}/host/{}/state", written.cluster, written.to), newest };
+    let (session, (_silent, outbox)) = (Session::default(), mpsc::channel(1));
+    let ended = tokio::select! {
+        ended = result(effect, states, sent) => ended,
+        () = palisade_broker::keep(settings, &session, outbox, talk) => None,
+    };
+    ended.unwrap_or_else(|| {
+        let Written { to, about, .. } = written;
+        eprintln!("warning: the result is unknown, because the broker has no state of {to} that shows it. Run `palisade why {about}` on {to}");
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// `None`: no state has ever shown the order.
+async fn result(
+    mut effect: Effect<'_>,
+    mut states: watch::Receiver<Option<Status>>,
+    sent: Instant,
+) -> Option<Ended> {
+    let accepted = tokio::time::Instant::now();
+    let mut pending = None;
+    loop {
+        let limit = if pending.is_some() { EFFECT_TIMEOUT } else { UNREPORTED };
+        if !matches!(tokio::time::timeout_at(accepted + limit, states.changed()).await, Ok(Ok(()))) {
+            let minutes = EFFECT_TIMEOUT.as_secs() / 60;
+            return pending.map(|state| {
+                Err(Failure::failed(format!("the command was accepted, but after {minutes} min {state}")))
+            });
+        }
+        effect.set_age(sent.elapsed());
+        let status = states.borrow_and_update().clone();
+        let Some(status) =
+            status.filter(|status| effect.fence_order().is_some_and(|order| order.is_known_to(status)))
+        else {
+            continue;
+        };
+        match effect.progress(&status) {
+            Progress::Done(done) => {
+                print(&format!("{done}\n"));
+                return Some(Ok(ExitCode::SUCCESS));
+            }
+            Progress::Failed(why) => return Some(Err(Failure::failed(why))),
+            Progress::Pending(state) | Progress::Stuck(state) => pending = Some(state),
+        }
+    }
+}
+
+struct States {
+    topic: String,
+    newest: watch::Sender<Option<Status>>,
+}
+
+impl Talk for States {
+    type Out = ();
+
+    /// As much as an agent publishes.
+    const HEARD_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES + 1024;
+
+    fn topic(&self) -> Option<&str> {
+        Some(&self.topic)
+    }
+
+    fn connected(&mut self, _: &AsyncClient) {}
+
+    fn say(&mut self, (): (), _: &AsyncClient) {}
+
+    /// A last will is not a status.
+    fn hear(&mut self, publish: Publish) {
+        self.newest.send_replace(serde_json::from_slice(&publish.payload).ok());
+    }
+}

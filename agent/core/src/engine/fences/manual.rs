@@ -1,0 +1,91 @@
+//! What becomes of an operator's `fence` and `unfence`, so that the command can follow it. No decision depends on this.
+
+use palisade_ladder::Effect;
+use palisade_proto::{HostId, Incarnation, Time};
+
+use super::{Authority, Running};
+use crate::engine::Engine;
+use crate::record::AlarmCode;
+use crate::status::{ManualFence, ManualFenceState};
+
+/// The last such order about one host.
+#[derive(Debug)]
+pub(super) struct ManualOrder {
+    given: Time,
+    state: ManualFenceState,
+    /// The answers of the devices that have failed, once the fence has ended.
+    setbacks: String,
+}
+
+impl Engine {
+    pub(in crate::engine) fn manual_fence(&self, host: HostId, now: Time) -> Option<ManualFence> {
+        let order = self.fences.manual.get(&host)?;
+        let mut all = self.fences.running.iter();
+        let state = match all
+            .find(|(who, running)| who.host == host && running.authority != Authority::Coordinator)
+        {
+            Some((who, running)) if order.state == ManualFenceState::Fencing => {
+                self.progress_of(*who, running)
+            }
+            Some(_) | None => order.state.clone(),
+        };
+        Some(ManualFence { state, age_ms: now.since(order.given).0, setbacks: order.setbacks.clone() })
+    }
+
+    fn progress_of(&self, who: Incarnation, running: &Running) -> ManualFenceState {
+        let may_isolate =
+            running.isolation.is_some() && !self.alarms.stands((who.host, AlarmCode::IsolationFailed));
+        match () {
+            () if running.power.has_proven() => ManualFenceState::Off,
+            () if running.power_failed != Some(u8::MAX) => ManualFenceState::Fencing,
+            () if self.electorate.is_cut(who) => ManualFenceState::Isolated,
+            () if may_isolate => ManualFenceState::Fencing,
+            () => ManualFenceState::Failed,
+        }
+    }
+
+    pub(super) fn note_manual_fence(&mut self, who: Incarnation) {
+        self.fences.manual.insert(
+            who.host,
+            ManualOrder { given: self.now, state: ManualFenceState::Fencing, setbacks: String::new() },
+        );
+    }
+
+    /// The fence of this life is about to end, whoever has ordered it.
+    pub(super) fn note_fence_ends(&mut self, who: Incarnation) {
+        let Some(running) = self.fences.running.get(&who) else { return };
+        let Some(order) = self.fences.manual.get_mut(&who.host) else { return };
+        if running.authority == Authority::Coordinator || order.state != ManualFenceState::Fencing {
+            return;
+        }
+        order.setbacks.clone_from(&running.setbacks);
+        order.state = match () {
+            () if running.power.has_proven() => ManualFenceState::Off,
+            () if running.isolation.as_ref().is_some_and(|fence| fence.has_proven()) => {
+                ManualFenceState::Isolated
+            }
+            () if running.authority == Authority::Operator && !self.electorate.is_living(who) => {
+                ManualFenceState::Superseded
+            }
+            () => ManualFenceState::GivenUp,
+        };
+    }
+
+    pub(in crate::engine) fn note_unfence(&mut self, host: HostId) {
+        let state = match self.devices_of(host, Effect::Power).next() {
+            Some(_) => ManualFenceState::PoweringOn,
+            None => ManualFenceState::Allowed,
+        };
+        self.fences.manual.insert(host, ManualOrder { given: self.now, state, setbacks: String::new() });
+    }
+
+    /// An attempt to give something back to a host has ended, with each device read or with a failure.
+    pub(super) fn note_restore_ends(&mut self, host: HostId, effect: Effect, reads_on: bool) {
+        let Some(order) = self.fences.manual.get_mut(&host) else { return };
+        if effect == Effect::Power
+            && [ManualFenceState::PoweringOn, ManualFenceState::StaysOff].contains(&order.state)
+        {
+            order.state = if reads_on { ManualFenceState::On } else { ManualFenceState::StaysOff };
+        }
+    }
+}
