@@ -4,7 +4,9 @@
 Both hosts are this machine, in a mount and network namespace. The facts of a host and its running workload are fakes. The play ends where it
 refuses to interrupt that workload. The machines `ansible` run the whole role.
 """
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 VERSIONS = {"oldest": "ansible-core==2.14.*", "newest": "ansible-core"}
 FAKE = """#!/bin/sh
 case "$1 $2" in
-'remote look') printf '{"machine": "4c4c4544-0051-3510-8000-b4c04f4d310%s", "bmc": {"guid": "%031d%s"}, "agent": false, "configuration": null}' "$ID" 7 "$ID" ;;
+'remote look') printf '{"machine": "4c4c4544-0051-3510-8000-b4c04f4d310%s", "bmc": {"guid": "%031d%s"}, "agent": false, "configuration": %s}' "$ID" 7 "$ID" "$(cat "$(dirname "$0")/configuration-$ID")" ;;
 'remote fences') ;;
 'remote running') echo '["db"]' ;;
 'remote release') touch /etc/palisade/released; exit 1 ;;
@@ -52,11 +54,16 @@ mount -t overlay etc -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work /etc
 printf 'URIs: old\\nSigned-By: first\\n' >/etc/apt/sources.list.d/palisade.sources
 "$@"; cp -r /etc/palisade /etc/apt/sources.list.d/palisade.sources ."""
 REFUSED = "The start would interrupt"
-# The password as it is typed, further arguments, what the play says, the password in the file, and the key that apt trusts afterwards.
+OURS = "# Ansible writes this file for cluster edge.\n"
+# The password as it is typed, further arguments, what the play says, the password in the file, the key that apt trusts afterwards, the
+# cluster.toml that host a has while host b is new, and the fence_delay that is written.
 CASES = [
-    ("'0123456'", ["-e", "palisade_interrupt_workloads=false"], REFUSED, "0123456", "Signed-By: first"),
-    ("\"['a\\\"#']\"", ["-e", "palisade_repository_key='BEGIN PGP PUBLIC KEY BLOCK'"], REFUSED, "['a\"#']", " BEGIN PGP PUBLIC KEY BLOCK"),
-    ("0123456", [], "Put it into quotation marks", None, "Signed-By: first"),
+    ("'0123456'", ["-e", "palisade_interrupt_workloads=false"], REFUSED, "0123456", "Signed-By: first", None, ["10s"]),
+    ("\"['a\\\"#']\"", ["-e", "palisade_repository_key='BEGIN PGP PUBLIC KEY BLOCK'"], REFUSED, "['a\"#']", " BEGIN PGP PUBLIC KEY BLOCK",
+     OURS, []),
+    ("kept", [], REFUSED, "kept", "Signed-By: first", OURS + '[timing]\nfence_delay = "20s"\n', ["20s"]),
+    ("set", ["-e", "palisade_fence_delay=5s"], REFUSED, "set", "Signed-By: first", OURS, ["5s"]),
+    ("0123456", [], "Put it into quotation marks", None, "Signed-By: first", None, []),
 ]
 
 
@@ -69,11 +76,13 @@ def playbook(name, requirement):
 
 
 def holds(program, case, work):
-    typed, arguments, words, password, key = case
+    typed, arguments, words, password, key, existing, delays = case
     shutil.copytree(ROOT / "cross/ansible/roles", work / "roles")
     (work / "bin").mkdir()
     (work / "bin/palisade").write_text(FAKE.replace("PROGRAMS", os.path.abspath(sys.argv[1])))
     (work / "bin/palisade").chmod(0o755)
+    (work / "bin/configuration-0").write_text(json.dumps(existing))
+    (work / "bin/configuration-1").write_text("null")
     (work / "site.yml").write_text(PLAY)
     (work / "hosts.yml").write_text(INVENTORY.replace("PASSWORD", typed))
     variables = dict(os.environ, LC_ALL="C.UTF-8", ANSIBLE_HOME=str(work), ANSIBLE_REMOTE_TMP=str(work / "remote"), ANSIBLE_FORKS="1",
@@ -82,10 +91,12 @@ def holds(program, case, work):
     said = subprocess.run(command, cwd=work, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                           text=True, timeout=600, check=False).stdout
     written, sources = work / "palisade/bmc-a.pass", (work / "palisade.sources").read_text().splitlines()
+    config = work / "palisade/cluster.toml"
+    found = re.findall(r'(?m)^fence_delay = "(.*)"', config.read_text() if config.exists() else "")
     is_right = (words in said and not (work / "palisade/released").exists() and password == (written.read_text() if written.exists() else None)
-                and key in sources and "URIs: http://127.0.0.1:9/gone/deb" in sources)
+                and key in sources and "URIs: http://127.0.0.1:9/gone/deb" in sources and found == delays)
     if not is_right:
-        print(said[-3000:], sources)
+        print(said[-3000:], sources, found)
     return is_right
 
 

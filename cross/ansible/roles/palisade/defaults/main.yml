@@ -21,7 +21,8 @@ palisade_bmc: {}
 palisade_site: ""
 
 # `fence_delay` of [timing], unless palisade_config has one: the time that a lost host has to return before it is fenced. "" writes none.
-palisade_fence_delay: 10s
+# A new cluster gets 10s, and an existing one keeps what its file has.
+palisade_fence_delay: "{{ palisade_newest.fence_delay | default('10s') }}"
 # Further lines of [cluster] and of [fencing].
 palisade_cluster_settings: ""
 palisade_fencing_settings: ""

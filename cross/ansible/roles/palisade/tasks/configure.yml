@@ -13,6 +13,7 @@
     palisade_in_cluster: '(?ms)^\[cluster\].*?^keys *= *\[.*?\]'
     palisade_in_witness: '(?ms)^\[witness\].*?^keys *= *\[.*?\]'
     palisade_revision: '(?m)^revision *= *(\d+)'
+    palisade_delay: '(?m)^ *fence_delay *= *["'']([^"'']+)'
   ansible.builtin.set_fact:
     palisade_facts:
       machine: "{{ palisade_own.machine }}"
@@ -21,6 +22,7 @@
       is_ours: "{{ palisade_text.startswith('# Ansible writes this file for cluster ' ~ palisade_cluster ~ '.') }}"
       is_free: "{{ palisade_text is not search('(?m)^ *keys') or 'EDIT THIS FILE' in palisade_text }}"
       revision: "{{ '%010d' % (palisade_text | regex_findall(palisade_revision) | first | default(0) | int) }}"
+      fence_delay: "{{ palisade_text | regex_findall(palisade_delay) | first | default('') }}"
       cluster_keys: "{{ palisade_text | regex_findall(palisade_in_cluster) | join | regex_findall(palisade_key) }}"
       witness_keys: "{{ palisade_text | regex_findall(palisade_in_witness) | join | regex_findall(palisade_key) }}"
 
