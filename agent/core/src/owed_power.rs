@@ -9,7 +9,7 @@ use palisade_ladder::{Command, Effect};
 use palisade_proto::{Duration, HostId, Time};
 
 use crate::config::Cluster;
-use crate::record::{Basis, DeviceAnswer, Event, HostLife};
+use crate::record::{DeviceAnswer, Event, WithheldStep};
 
 /// How long an order to power this host off can take effect.
 pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
@@ -27,27 +27,27 @@ pub fn after_boot(owed: &BTreeSet<HostId>, cluster: &Cluster, now: Time) -> Vec<
 
 /// Takes the next record of the journal.
 pub fn note(owed: &mut BTreeSet<HostId>, event: &Event, cluster: &Cluster) {
-    let id = |who: &HostLife| cluster.hosts.iter().find(|host| host.name == who.host).map(|host| host.id);
+    let id = |name: &str| cluster.hosts.iter().find(|host| host.name == name).map(|host| host.id);
     let is_power =
         |name: &str| cluster.devices.iter().any(|it| it.name == name && it.effect == Effect::Power);
-    let mut settle = |hosts: &[HostLife]| owed.retain(|host| !hosts.iter().any(|who| id(who) == Some(*host)));
-    if let Event::OrderAnswered(answered) = event {
-        let ends = matches!(
-            (answered.command, &answered.code),
-            (Command::On, Some(DeviceAnswer::Acknowledged)) | (_, Some(DeviceAnswer::AlreadySo))
-        );
-        if ends && is_power(&answered.device) {
-            settle(std::slice::from_ref(&answered.victim));
+    let mut end = |name: &str| owed.retain(|host| id(name) != Some(*host));
+    if let Event::OrderAnswered(answer) = event {
+        let is_taken = matches!(answer.code, Some(DeviceAnswer::Acknowledged | DeviceAnswer::AlreadySo));
+        if answer.command == Command::On && is_taken && is_power(&answer.device) {
+            end(&answer.victim.host);
         }
-    } else if let Event::Dead(dead) = event {
-        if matches!(dead.basis, Some(Basis::Operator { .. })) {
-            settle(std::slice::from_ref(&dead.victim));
-        }
+    } else if let Event::Withheld(withheld) = event {
+        withheld
+            .about
+            .host
+            .iter()
+            .filter(|_| withheld.step == Some(WithheldStep::PowerBack))
+            .for_each(|host| end(host));
     } else if let Event::View(view) = event {
-        settle(&view.view);
+        view.view.iter().for_each(|who| end(&who.host));
     } else if let Event::Admitted(_) = event {
         owed.clear();
     } else if let Event::OrderIntended(order) = event {
-        owed.extend(id(&order.victim).filter(|_| order.owes_power));
+        owed.extend(id(&order.victim.host).filter(|_| order.owes_power));
     }
 }

@@ -108,7 +108,7 @@ impl Goal {
 
     fn first_step(self) -> Step {
         match self {
-            Self::Off(Opening::LookFirst | Opening::OnlyIfOff) => Step::Look,
+            Self::Off(Opening::LookFirst | Opening::OnlyIfOff | Opening::OnlyIfRead) => Step::Look,
             Self::Off(Opening::CutAtOnce) | Self::On => Step::Switch,
         }
     }
@@ -297,7 +297,10 @@ impl DeviceAttempt {
             return None;
         }
         let (command, allowed) = match step {
-            Step::Look if self.owes_answer || self.goal == Goal::Off(Opening::OnlyIfOff) => {
+            Step::Look
+                if self.owes_answer
+                    || matches!(self.goal, Goal::Off(Opening::OnlyIfOff | Opening::OnlyIfRead)) =>
+            {
                 (Command::Read, self.device.deadline)
             }
             Step::Look => (Command::Read, Duration(FIRST_READING.0.min(self.device.deadline.0))),
@@ -382,7 +385,7 @@ impl DeviceAttempt {
         self.is_there = answer.is_ok();
         let waits = matches!(self.goal, Goal::Off(Opening::CutAtOnce | Opening::LookFirst) | Goal::On);
         match answer {
-            Err(failure) if self.owes_answer && waits => {
+            Err(failure) if (self.owes_answer && waits) || self.goal == Goal::Off(Opening::OnlyIfRead) => {
                 self.fail(Setback::Failed(failure), now);
                 return None;
             }
@@ -408,7 +411,7 @@ impl DeviceAttempt {
                 !self.device.has_read_off && !mutant::on(Mutant::OneLookFindsOff)
             }
             // A host that was off before the order stays off, and spends no budget.
-            Goal::Off(Opening::LookFirst) => !self.device.has_read_off,
+            Goal::Off(Opening::LookFirst | Opening::OnlyIfRead) => !self.device.has_read_off,
             Goal::Off(Opening::CutAtOnce) | Goal::On => false,
         };
         match (reads, self.goal) {
@@ -424,7 +427,7 @@ impl DeviceAttempt {
             }
             (
                 Reading::On | Reading::Unknown,
-                Goal::Off(Opening::CutAtOnce | Opening::LookFirst) | Goal::On,
+                Goal::Off(Opening::CutAtOnce | Opening::LookFirst | Opening::OnlyIfRead) | Goal::On,
             )
             | (Reading::Off, Goal::Off(_) | Goal::On) => {
                 self.go(Step::Switch, now);

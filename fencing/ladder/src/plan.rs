@@ -112,6 +112,8 @@ pub enum Opening {
     LookFirst,
     /// A reading first, and the off only if it reads off: for when the budget is spent (SAFE-8), or during `fence_delay`.
     OnlyIfOff,
+    /// A reading first, however slow the device is, and no off without one: for a fence that nothing waits for.
+    OnlyIfRead,
 }
 
 /// What becomes of what was taken from a host, once that is proven.

@@ -188,3 +188,33 @@ fn such_a_fence_does_not_strike_when_the_bmc_is_repaired() {
     live(&mut bench, 70_000, &[b], Reading::On, |_| ());
     assert_eq!((bench.offs().len(), bench.ons()), (sent, vec![]));
 }
+
+/// Its BMC is too slow for the look before an ordinary fence.
+#[test]
+fn such_a_fence_powers_on_no_host_that_was_off() {
+    let (mut bench, b, c) = after_a_leave();
+    fence(&mut bench, c.host).unwrap();
+    bench.live(1_000, &[b]);
+    live(&mut bench, 40_000, &[b], Reading::Off, |_| ());
+    assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![], vec![]));
+    assert_eq!(bench.recorded(|event| matches!(event, Event::Dead(dead) if dead.proof == "power_off")), 1);
+}
+
+/// The host has left, and its BMC answers nothing any more.
+#[test]
+fn a_confirmation_here_or_elsewhere_ends_the_debt_to_a_dead_host() {
+    for is_here in [true, false] {
+        let (mut bench, b, c) = ordered_off();
+        leaves(&mut bench, c, |_| ());
+        bench.live(40_000, &[b]);
+        match is_here {
+            true => drop(bench.confirm(2).unwrap()),
+            false => live(&mut bench, 50, &[b], Reading::Unknown, |word| word.offs.confirmed = 0b100),
+        }
+        let sent = bench.ons().len();
+        bench.orders.clear();
+        live(&mut bench, 70_000, &[b], Reading::Off, |_| ());
+        assert_eq!((bench.ons().len(), owed_by_the_journal(&bench)), (sent, vec![]));
+        assert_eq!(bench.confirm(2), Err(RequestRefused::NotCounted));
+    }
+}

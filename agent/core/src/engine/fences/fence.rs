@@ -403,7 +403,7 @@ impl Engine {
         // A look that is cut off tells nothing, and costs its time.
         let opening = match opening {
             Opening::LookFirst if !reads_soon => Opening::CutAtOnce,
-            Opening::LookFirst | Opening::CutAtOnce | Opening::OnlyIfOff => opening,
+            Opening::LookFirst | Opening::CutAtOnce | Opening::OnlyIfOff | Opening::OnlyIfRead => opening,
         };
         // During the delay, the reading ahead is the first of two, unless one error of the device could last for both.
         let outlasts_error = self.timing().suspect.0 * 2 / 5 >= FLICKER.0;

@@ -2,7 +2,7 @@
 //!
 //! Decides: who owes it, and when it is given back or owed no more. Never: powers on a host that was off before any order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_ladder::Effect;
 use palisade_proto::message::Presence;
@@ -10,10 +10,13 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::OWED_VERSION;
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
 
+use super::Authority;
+use super::restore::BACK_WITHIN;
 use crate::admin::bit;
 use crate::config::AfterOff;
 use crate::engine::Engine;
 use crate::persisted::HeardOffs;
+use crate::record::{Hindrance, WithheldStep};
 
 impl Engine {
     /// For the state file: all hosts that are owed their power, also by a fence or a cold start under way.
@@ -73,7 +76,6 @@ impl Engine {
             let is_wanted =
                 self.lost.pardoned.contains(&host) || self.cluster.fencing.after_off == AfterOff::On;
             let is_ours = is_wanted
-                && !self.keeps_out(host)
                 && self.cluster.host(host).is_some()
                 && self.cluster.reaches_power(self.me.host, host);
             // A host that has spoken well after the last order has its power.
@@ -81,7 +83,15 @@ impl Engine {
                 .accepted(host)
                 .filter(|last| self.hears(last.heartbeat.from).is_some())
                 .map(|last| last.at);
-            if !is_ours || spoke.is_some_and(|at| at >= from.after(self.timing().suspect)) {
+            if self.keeps_out(host) {
+                self.leave_unpaid(host, "the host is in maintenance", Hindrance::Maintenance);
+            } else if self.is_debt_in_doubt(host) && self.now >= from.after(BACK_WITHIN) {
+                self.leave_unpaid(
+                    host,
+                    "its fence device has not answered since the order",
+                    Hindrance::NotConfirmed,
+                );
+            } else if !is_ours || spoke.is_some_and(|at| at >= from.after(self.timing().suspect)) {
                 self.owe_nothing(host);
             } else if self.now < from {
                 // An order that was never answered may lie in the device's queue.
@@ -94,7 +104,14 @@ impl Engine {
 
     /// SAFE-2: whether this host gives power back although it has no quorum. Only the return of that host may bring a quorum back.
     pub(super) fn pays_without_quorum(&self, host: HostId) -> bool {
-        self.is_in_gap() && !self.departure.has_begun() && self.lost.owed_from(host).is_some()
+        // SAFE-4: other hosts may be fencing it. They do not read one feed again while they switch the next one.
+        let mut levels = BTreeSet::new();
+        let has_one_feed =
+            self.devices_of(host, Effect::Power).all(|(_, device)| levels.insert(device.level));
+        self.is_in_gap()
+            && !self.departure.has_begun()
+            && self.lost.owed_from(host).is_some()
+            && (has_one_feed || self.is_out(host))
     }
 
     /// Whether the order may never have arrived: the host went silent with its device, as when its cord is pulled.
@@ -103,6 +120,15 @@ impl Engine {
         let has_left = self.accepted(host).is_some_and(|last| last.heartbeat.presence == Presence::Left);
         let is_fenced = self.is_out(host) && (has_left || last.is_some_and(|death| death.fenced));
         self.lost.owed_from(host).is_some() && !self.lost.pardoned.contains(&host) && !is_fenced
+    }
+
+    /// The record also ends the debt for the next boot.
+    fn leave_unpaid(&mut self, host: HostId, why: &str, reason: Hindrance) {
+        if self.lost.owed_from(host).is_some() {
+            let what = format!("powering {} on again", self.name(host));
+            self.withhold(host, (what, WithheldStep::PowerBack), (why.to_owned(), reason));
+        }
+        self.owe_nothing(host);
     }
 
     fn owe_nothing(&mut self, host: HostId) {
@@ -124,7 +150,7 @@ impl Engine {
         let running: Vec<Incarnation> =
             self.fences.running.keys().copied().filter(|who| who.host == host).collect();
         running.into_iter().for_each(|who| self.abandon(who));
-        self.owe_nothing(host);
+        self.leave_unpaid(host, "an operator may be working on the host", Hindrance::Dead);
         self.fences.offs.heard.iter_mut().for_each(|heard| heard.offs.owed &= !bit(host));
         self.note_off_proven(host, Time(u64::MAX));
     }
@@ -132,26 +158,45 @@ impl Engine {
     /// An operator's word is the proof of a death. The other members have to know that.
     pub(in crate::engine) fn note_confirmed(&mut self, host: HostId) {
         self.forget_power_of(host);
-        self.fences.offs.confirmed.insert(host);
+        self.cold.forget_forced(host);
+        self.dirty |= self.fences.offs.confirmed.insert(host);
     }
 
-    /// Whether a death of which a member tells rests on an operator's word. Beside an older agent, any silent one may.
-    pub(in crate::engine) fn is_confirmed_by(&self, said: &Heartbeat, dead: Incarnation) -> bool {
-        if !self.knows_older_agent(OWED_VERSION) {
-            return said.offs.confirmed & bit(dead.host) != 0;
-        }
+    /// Takes the confirmations of which a host tells for the first time. `before` is its previous heartbeat.
+    pub(in crate::engine) fn hear_of_confirmations(&mut self, said: &Heartbeat, before: Option<&Heartbeat>) {
+        let new = said.offs.confirmed & !before.map_or(0, |before| before.offs.confirmed);
+        let is_meant = |host: &HostId| {
+            let mut lives = self.electorate.living().filter(|who| who.host == *host);
+            new & bit(*host) != 0 && *host != self.me.host && lives.all(|who| said.dead.contains(who))
+        };
+        let hosts: Vec<HostId> = self.cluster.hosts.iter().map(|host| host.id).filter(is_meant).collect();
+        hosts.into_iter().for_each(|host| self.note_confirmed(host));
+    }
+
+    /// Beside an older agent, no confirmation is told, so each silent death of which a member tells may rest on one.
+    pub(in crate::engine) fn may_be_confirmed_by(&self, said: &Heartbeat, dead: Incarnation) -> bool {
         let has_left = self.heartbeat_of(dead).is_some_and(|last| last.presence == Presence::Left);
-        !said.fenced.contains(dead) && !has_left && !self.hears_another_life(dead)
+        self.knows_older_agent(OWED_VERSION)
+            && !said.fenced.contains(dead)
+            && !has_left
+            && !self.hears_another_life(dead)
+    }
+
+    /// Whether this host or another member is going to power a host on.
+    pub(in crate::engine) fn is_owed_by_any(&self, host: HostId) -> bool {
+        self.owed_power().contains_key(&host)
+            || self.fences.offs.heard.iter().any(|heard| heard.offs.owed & bit(host) != 0)
     }
 
     /// Whether an order of this cluster may have taken the power that this life lacks: the present fence's, an earlier one's, or one
     /// of a coordinator that is gone. Whoever was off before any order was switched off by somebody, who may be at the open machine.
     pub(super) fn may_have_cut(&self, who: Incarnation) -> bool {
-        self.fences.running.get(&who).is_some_and(|running| running.power.has_cut())
+        let running = self.fences.running.get(&who);
+        let was_member = running.is_none_or(|running| running.authority != Authority::OperatorOfOutsider);
+        running.is_some_and(|running| running.power.has_cut())
             || self.lost.owed_from(who.host).is_some()
-            || self.has_spent_budget(who)
-            || self.is_exempt(who)
-            || self.may_be_fenced_by_another(who)
+            || (was_member
+                && (self.has_spent_budget(who) || self.is_exempt(who) || self.may_be_fenced_by_another(who)))
     }
 
     /// A coordinator tells nobody about an order without a proof. Its successor knows only that the coordinator had a quorum without

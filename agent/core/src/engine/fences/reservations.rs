@@ -11,6 +11,7 @@ use palisade_proto::message::Presence;
 use super::Purpose;
 use crate::config::FencingMode;
 use crate::engine::Engine;
+use crate::persisted::Outside;
 
 impl Engine {
     /// The test of a device has found a disk without a reservation.
@@ -34,6 +35,8 @@ impl Engine {
             && self.is_quorate(self.now)
             && !self.departure.has_begun()
             && self.cluster.fencing.mode == FencingMode::Enforce
+            // A host that has left with a running workload has no agent to register it again.
+            && !self.workloads.outside().iter().any(|(_, why)| matches!(why, Outside::LeftWith(_)))
     }
 
     /// The lives that a reservation must not shut out: the members that are not isolated, and the hosts that are joining. Empty until this
