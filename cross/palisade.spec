@@ -97,6 +97,7 @@ fi
 /usr/lib/systemd/system/palisade-shutdown.service
 /usr/lib/systemd/system/palisade-jobs.service
 /usr/lib/systemd/system/palisade-web.service
+/usr/lib/systemd/system/sleep.target.d
 /usr/lib/sysusers.d/palisade.conf
 /usr/lib/tmpfiles.d/palisade.conf
 /usr/share/bash-completion/completions/palisade

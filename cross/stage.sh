@@ -108,6 +108,7 @@ agent() {
         palisade-shutdown.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done
+    put 644 systemd/palisade.sleep lib/systemd/system/sleep.target.d/palisade.conf
     put 644 systemd/palisade.firewalld lib/firewalld/services/palisade.xml
     put 755 systemd/after-upgrade.sh lib/palisade/after-upgrade
     put 755 systemd/stop-standbys.sh lib/palisade/stop-standbys

@@ -197,14 +197,17 @@ impl Cluster {
         if self.timing.lease != old.timing.lease || self.timing.drift != old.timing.drift {
             return Err("`lease` and `drift` can be changed only while all agents are stopped".to_owned());
         }
-        // An armed watchdog runs with the time-out that it was opened with, and peers were told a bound that follows from it.
-        if self.watchdog != old.watchdog {
-            return Err(
-                "to change [watchdog], run `systemctl stop palisade`, then `systemctl start palisade`"
-                    .to_owned(),
-            );
-        }
         Ok(())
+    }
+
+    /// Whether `[watchdog]` is all that differs, with the two settings whose defaults follow from it.
+    #[must_use]
+    pub fn differs_only_in_watchdog(&self, other: &Self) -> bool {
+        let mut rest = other.clone();
+        rest.watchdog.clone_from(&self.watchdog);
+        rest.on_quorum_loss = self.on_quorum_loss;
+        rest.timing.grace = self.timing.grace;
+        self.watchdog != other.watchdog && *self == rest
     }
 
     /// The host with this id.

@@ -24,6 +24,14 @@ impl Cluster {
                 "the hosts lose their quorum if more than {after} of them fail at the same time. Before this change, {before} could fail. To prevent this, add a host or a [witness]"
             ));
         }
+        let proves =
+            |cluster: &Self| cluster.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
+        if proves(self) && !proves(new) {
+            losses.push(
+                "the watchdogs no longer prove that a host is off. If a host loses its power together with its BMC, its workloads wait for `palisade confirm`"
+                    .to_owned(),
+            );
+        }
         losses.extend(new.hosts.iter().filter_map(|host| self.no_longer_fenced(new, host)));
         losses.extend(new.workloads.iter().filter_map(|workload| self.no_longer_moved(new, workload)));
         losses

@@ -7,6 +7,7 @@ mod edit;
 mod grades;
 mod hints;
 mod losses;
+mod manual;
 mod misread;
 mod probes;
 mod refused;
@@ -181,6 +182,7 @@ fn the_digest_covers_safety_and_nothing_else() {
         ("/etc/palisade/bmc-a.pass", "/root/bmc-a.pass"),
         ("user = \"admin\"", "user = \"fencer\""),
         ("priority = 10", "priority = 11"),
+        ("runs_while_frozen = true", "runs_while_frozen = true\nrequire_test = true"),
         ("\"10.77.1.3:7411\", \"[fd00::3]:7411\"", "\"[fd00::3]:7411\", \"10.77.1.3:7411\""),
     ] {
         assert_eq!(digest(from, to), same, "{from} -> {to}");

@@ -26,6 +26,9 @@ pub(crate) const TABLE: Table = Table::new(
             Setting::needed("runs_while_frozen", "true or false", "true").means(
                 "whether the watchdog keeps running while the host is frozen. Only such a watchdog can prove that an unreachable host is off",
             ),
+            Setting::new("require_test", "true or false", "false", "true").means(
+                "whether a host arms its watchdog only after `palisade check watchdog` has passed there. With false, an untested watchdog counts as proof too, and raises an alarm",
+            ),
             Setting::new("never_paused", "true or false", "false", "true").means(
                 "whether the hosts are virtual machines that are never paused or migrated. Only on such hosts can an emulated watchdog prove that a host is off",
             ),
@@ -46,6 +49,8 @@ pub struct Watchdog {
     pub margin: Duration,
     /// Whether it keeps running when the host is frozen; without that it never proves a death.
     pub runs_while_frozen: bool,
+    /// Whether it proves a death only on a machine that it has reset in a test.
+    pub require_test: bool,
     /// Whether the hosts are virtual machines that nobody ever pauses: only then an emulated watchdog proves anything.
     pub never_paused: bool,
 }
@@ -96,7 +101,15 @@ impl Watchdog {
 
     /// Whether it may count, and with which time-out of the device, is each host's own to say.
     pub(crate) fn digest(&self, canonical: &mut Canonical) {
-        let Self { device: _, timeout, device_timeout: _, margin, runs_while_frozen, never_paused: _ } = self;
+        let Self {
+            device: _,
+            timeout,
+            device_timeout: _,
+            margin,
+            runs_while_frozen,
+            require_test: _,
+            never_paused: _,
+        } = self;
         canonical.number(timeout.0);
         canonical.number(margin.0);
         canonical.number(u64::from(*runs_while_frozen));
@@ -111,6 +124,8 @@ pub(crate) struct RawWatchdog {
     device_timeout: Option<Text>,
     margin: Option<Text>,
     runs_while_frozen: bool,
+    #[serde(default)]
+    require_test: bool,
     #[serde(default)]
     never_paused: bool,
 }
@@ -136,6 +151,7 @@ impl Source<'_> {
             device_timeout: seconds("device_timeout", raw.device_timeout.as_ref(), 3)?,
             margin: self.duration_or(raw.margin.as_ref(), Duration::secs(2))?,
             runs_while_frozen: raw.runs_while_frozen,
+            require_test: raw.require_test,
             never_paused: raw.never_paused,
         })
     }

@@ -104,11 +104,12 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
         let _entered = slow.enter();
         api::bind(Path::new(api::SOCKET)).map_err(|error| failed(error.to_string()))?
     };
-    let (me, saved, resumed) = match born.awakening {
+    let (me, mut saved, resumed) = match born.awakening {
         Awakening::Live { me, saved, resumed } => (me, saved, resumed),
         Awakening::MustReboot { why } => return Err(failed(act::reboot(&why))),
     };
-    let watchdog = WatchdogHandle::new(&setup.cluster, stored, saved.watchdog_armed).map_err(failed)?;
+    let before = accepted.load().map_or_else(|| setup.cluster.clone(), |before| before.cluster().clone());
+    let watchdog = WatchdogHandle::new(&before, &setup.cluster, stored, &mut saved).map_err(failed)?;
     let (way, counters) = (Arc::new(Transport::default()), Arc::new(Counters::default()));
     let options = Options::new(start::JOURNAL_DIR.into(), setup.name(), me.life.0);
     let (journal, durable) = Journal::open(options).map_err(|error| failed(error.to_string()))?;
@@ -172,7 +173,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             streak: 0,
             warm: false,
             leaving: false,
-            reloading: false,
+            reloading: None,
             accepted,
             outdated,
             reload_asked: None,
@@ -233,7 +234,7 @@ struct Agent {
     /// Whether the fence devices were told to keep their sessions warm.
     warm: bool,
     leaving: bool,
-    reloading: bool,
+    reloading: Option<reload::Cause>,
     accepted: Accepted,
     /// An alarm: the file was refused at the start.
     outdated: Option<String>,

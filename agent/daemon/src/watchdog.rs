@@ -17,7 +17,7 @@ use nix::libc;
 use unopened::{check_unopened, sysfs_of};
 
 pub use proof::runs_while_frozen;
-pub use trial::{Reset, Trial};
+pub use trial::{Reset, Tested, Trial};
 pub use unopened::{Described, described, found};
 
 /// WDIOF_MAGICCLOSE of linux/watchdog.h: the driver stops on a `V` before close.
@@ -52,7 +52,7 @@ pub enum WatchdogError {
         /// As the driver says.
         found_s: u32,
     },
-    /// The driver acts before the time-out is over (some take 9 s off by default).
+    /// The driver acts before the time-out is over (`hpwdt` takes 9 s off), and that cannot be switched off.
     Early {
         /// The device.
         device: PathBuf,
@@ -138,6 +138,8 @@ pub trait Device {
     fn set_timeout_s(&self, seconds: u32) -> io::Result<u32>;
     /// How many seconds before the time-out it acts already; 0 where it cannot.
     fn pretimeout_s(&self) -> io::Result<u32>;
+    /// Switches that off, which may feed.
+    fn clear_pretimeout(&self) -> io::Result<()>;
     /// Feeds. SAFE-4: it also takes back a `V`, which `WDIOC_KEEPALIVE` does not. The kernel remembers one that was written before the device
     /// was disabled, and would stop the device when a later agent is killed (`watchdog_write` and `watchdog_release`).
     fn keep_alive(&self) -> io::Result<()>;
@@ -214,7 +216,11 @@ impl<D: Device> Watchdog<D> {
         let found_s =
             self.device.set_timeout_s(wanted_s).map_err(self.at("cannot set the watchdog's time-out"))?;
         self.check_timeout(wanted_s, found_s)?;
-        self.check_pretimeout()
+        // A device with a pretimeout is not armed yet, so no bound counts this second feed.
+        self.check_pretimeout().or_else(|early| {
+            self.device.clear_pretimeout().map_err(|_| early)?;
+            self.check_pretimeout()
+        })
     }
 
     /// Kept whatever the check says: it runs, and nobody but its holder can feed it.
@@ -311,7 +317,6 @@ mod ioctls {
     nix::ioctl_read!(set_options, b'W', 4, c_int);
     nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, c_int);
-    #[cfg(test)]
     nix::ioctl_readwrite!(set_pretimeout, b'W', 8, c_int);
     nix::ioctl_read!(get_pretimeout, b'W', 9, c_int);
 }
@@ -352,6 +357,10 @@ impl Device for Kernel {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY)) => Ok(0),
             answer => answer,
         }
+    }
+
+    fn clear_pretimeout(&self) -> io::Result<()> {
+        self.integer(0, ioctls::set_pretimeout).map(drop)
     }
 
     fn keep_alive(&self) -> io::Result<()> {

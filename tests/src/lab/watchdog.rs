@@ -17,6 +17,9 @@ use super::trouble::{Context, Result};
 /// Its place on each host.
 pub(super) const DEVICE: &str = "/run/watchdog0";
 
+/// While this file exists on a host, its watchdog answers as usual, and resets nothing.
+const BROKEN: &str = "/run/watchdog-is-broken";
+
 // From `linux/fuse.h`: the kinds of requests, and the length of their header.
 const GETATTR: u32 = 3;
 const OPEN: u32 = 14;
@@ -95,7 +98,11 @@ impl Watchdog {
                 self.fed.filter(|_| self.timeout_s > 0).map(|fed| timeout.saturating_sub(fed.elapsed()));
             let left = left.and_then(|left| PollTimeout::try_from(left).ok()).unwrap_or(PollTimeout::NONE);
             if poll(&mut [PollFd::new(kernel.as_fd(), PollFlags::POLLIN)], left) == Ok(0) {
-                return;
+                if !Path::new(BROKEN).exists() {
+                    return;
+                }
+                self.fed = None;
+                continue;
             }
             let Some(request) = kernel.read(&mut request).ok().and_then(|length| request.get(..length))
             else {

@@ -31,6 +31,16 @@ impl Engine {
         taken
     }
 
+    /// Whether a host was started with a file that differs from the configuration in use only in `[watchdog]`. An operator who changes that
+    /// table on all hosts, and then restarts one after the other, would otherwise lose one member with each restart.
+    #[must_use]
+    pub fn is_watchdog_change_under_way(&self, file: &Cluster) -> bool {
+        let digest = file.digest();
+        self.cluster.differs_only_in_watchdog(file)
+            && digest != self.digest
+            && self.heard().any(|accepted| accepted.heartbeat.digest == digest)
+    }
+
     fn take_cluster(&mut self, new: Arc<Cluster>) -> Result<(), String> {
         let old = Arc::clone(&self.cluster);
         new.follows(&old)?;
@@ -94,6 +104,9 @@ impl Engine {
         self.alarms.reconfigure(&mut self.actions, &new);
         // Another configuration may give names to others.
         self.admin.tell_again();
+        if new.watchdog != old.watchdog {
+            self.watchdog.outdate();
+        }
         self.digest = new.digest();
         self.cluster = new;
         self.tell_held_back();

@@ -164,13 +164,15 @@ pub enum AlarmCode {
     WorkloadUnmanaged,
     /// A workload is unmanaged for longer than planned.
     UnmanagedOverdue,
+    /// The hardware watchdog counts as proof, and has not passed its test on this machine.
+    WatchdogUntested,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 78] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 79] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -250,6 +252,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 78] = [
     (AlarmCode::LinkFlaps, "~13 link flaps"),
     (AlarmCode::WorkloadUnmanaged, "~14 unmanaged"),
     (AlarmCode::UnmanagedOverdue, "~15 unmanaged overdue"),
+    (AlarmCode::WatchdogUntested, "~16 watchdog untested"),
 ];
 
 impl AlarmCode {
@@ -346,7 +349,7 @@ mod tests {
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
         assert_eq!(
             (last, IN_SNAPSHOTS.len()),
-            (Some(AlarmCode::UnmanagedOverdue), AlarmCode::Other as usize)
+            (Some(AlarmCode::WatchdogUntested), AlarmCode::Other as usize)
         );
     }
 }

@@ -6,7 +6,7 @@ use palisade_ladder::{Command, Reading, Response};
 use palisade_proto::message::Names;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 
-use crate::common::{Bench, WATCHDOG, life};
+use crate::common::{Bench, WATCHDOG, cluster, life};
 
 const BOUND: Duration = Duration::secs(32);
 
@@ -173,30 +173,99 @@ fn a_leave_stops_a_watchdog_whose_feed_has_failed() {
     assert!(disarms(&bench) == 1 && bench.saved.left);
 }
 
+/// Host a of three, whose watchdog is armed with the short time-out.
+fn with_armed_watchdog() -> Bench {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
+    bench.live(2_500, &[b, c]);
+    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.engine.handle_watchdog_shortened(Duration::secs(3), Time(bench.now));
+    bench.live(500, &[b, c]);
+    assert!(bench.saved.watchdog_armed);
+    bench.done.clear();
+    bench
+}
+
+fn reload(bench: &mut Bench, tables: &str) {
+    bench.cluster = cluster(3, tables);
+    bench.engine.handle_cluster(bench.cluster.clone(), Time(bench.now)).unwrap();
+    bench.sent.clear();
+    bench.drain();
+}
+
+fn announces_no_bound(bench: &Bench) -> bool {
+    bench.sent.iter().all(|word| word.watchdog_bound == Duration::ms(0))
+}
+
 /// Unfed it would reset a healthy host; stopped without quorum, or before the peers hear that there is no bound, it would make
 /// `WatchdogExpired` a lie.
 #[test]
-fn a_watchdog_that_is_configured_no_more_is_stopped_once_quorate_and_not_before() {
+fn a_watchdog_that_is_configured_no_more_is_stopped_once_all_have_heard_it_and_not_before() {
     let (b, c) = (life(1, 1), life(2, 1));
-    let mut before = Bench::new(3, WATCHDOG, &[b, c]);
-    before.live(2_500, &[b, c]);
-    before.engine.handle_watchdog(Ok(()), Time(before.now));
-    before.live(500, &[b, c]);
-    assert!(before.saved.watchdog_armed);
-    let again = || {
-        let saved = SavedState::Found(Box::new(before.saved.clone()));
-        Bench::start(crate::common::cluster(3, ""), saved, before.now + 50)
-    };
-    let mut bench = again();
+    let before = with_armed_watchdog();
+    let saved = SavedState::Found(Box::new(before.saved.clone()));
+    let mut bench = Bench::start(cluster(3, ""), saved, before.now + 50);
     bench.wait(1_500);
-    assert!(disarms(&bench) == 0 && bench.saved.watchdog_armed, "not quorate");
-    bench.live(2_500, &[b, c]);
+    assert!(disarms(&bench) == 0 && feeds(&bench) == 0 && bench.saved.watchdog_armed, "not quorate");
+    bench.live(2_500, &[b]);
+    assert!(disarms(&bench) == 0 && feeds(&bench) > 0, "c has not heard it");
+    bench.live(500, &[b, c]);
     assert!(disarms(&bench) == 1 && !bench.saved.watchdog_armed);
-    assert!(bench.sent.iter().all(|word| word.watchdog_bound == Duration::ms(0)));
-    assert_eq!((feeds(&bench), arms(&bench)), (0, 0));
-    let mut bench = again();
-    bench.live(900, &[b, c]);
-    assert_eq!(disarms(&bench), 0, "peers may not have heard it yet");
+    assert!(announces_no_bound(&bench) && arms(&bench) == 0);
+}
+
+#[test]
+fn a_reload_adds_a_watchdog() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    bench.live(2_500, &[b, c]);
+    reload(&mut bench, WATCHDOG);
+    bench.live(500, &[b, c]);
+    assert!(arms(&bench) == 1 && announces_no_bound(&bench));
+    bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+    bench.live(500, &[b, c]);
+    assert_eq!(bench.told().watchdog_bound.0, 32_300);
+}
+
+/// SAFE-4: c would wait for 15.8 s, while the device had a time-out of a minute.
+#[test]
+fn safe_4_a_watchdog_gets_other_settings_only_when_all_members_have_heard_that_it_proves_nothing() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    for restarts in [false, true] {
+        let mut bench = with_armed_watchdog();
+        reload(&mut bench, &WATCHDOG.replace("10s", "60s"));
+        bench.live(500, &[b]);
+        if restarts {
+            let saved = SavedState::Found(Box::new(bench.saved.clone()));
+            bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
+        }
+        bench.live(4_000, &[b]);
+        assert!(announces_no_bound(&bench) && (arms(&bench), disarms(&bench)) == (0, 0));
+        assert!(feeds(&bench) >= 8, "the device still has its short time-out");
+        bench.live(2_500, &[b, c]);
+        assert!(announces_no_bound(&bench) && (arms(&bench), disarms(&bench)) == (1, 1));
+        bench.engine.handle_watchdog(Ok(()), Time(bench.now));
+        bench.live(500, &[b, c]);
+        assert_eq!(bench.told().watchdog_bound.0, 183_800);
+    }
+}
+
+#[test]
+fn a_member_follows_another_host_to_a_file_only_if_nothing_but_the_watchdog_is_new() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let delay = "[timing]\nfence_delay = \"10s\"\n";
+    let added = cluster(3, &format!("{delay}{WATCHDOG}"));
+    let more = cluster(3, &format!("{delay}{WATCHDOG}[fencing]\nmode = \"shadow\"\n"));
+    let mut bench = Bench::new(3, delay, &[b, c]);
+    bench.live(2_500, &[b, c]);
+    assert!(!bench.engine.is_watchdog_change_under_way(&added), "no other host has it");
+    for (file, follows) in [(added, true), (more, false)] {
+        bench.wait(50);
+        let mut word = bench.word(c, bench.now * 1000, &[b, c]);
+        word.digest = file.digest();
+        bench.hear(word);
+        assert_eq!(bench.engine.is_watchdog_change_under_way(&file), follows);
+    }
 }
 
 /// SAFE-3: "a host that is not quorate kills its workloads within `grace`", however often its agent crashes meanwhile.

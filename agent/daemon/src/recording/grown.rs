@@ -22,6 +22,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (29, "OwnOff", 6),
     (29, "Peer", 9),
     (29, "Saved", 32),
+    (29, "Watchdog", 10),
     (28, "AdminOrders", 4),
     (28, "AdminState", 5),
     (28, "LostHosts", 9),

@@ -48,7 +48,7 @@ impl Accepted {
         Ok((setup, Some(alarm)))
     }
 
-    fn load(&self) -> Option<Written> {
+    pub(super) fn load(&self) -> Option<Written> {
         let text = String::from_utf8(self.0.load().ok()??).ok()?;
         Written::parse(&text, "the previous configuration").ok()
     }

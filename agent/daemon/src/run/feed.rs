@@ -94,7 +94,7 @@ impl Agent {
                 self.tell(palisade_core::Input::Restart, now);
             }
             // Whoever sends a signal reads in the log what came of it.
-            Asked::Reload => drop(self.begin_reload()),
+            Asked::Reload => drop(self.begin_reload(super::reload::Cause::Asked)),
         }
     }
 
@@ -146,7 +146,7 @@ impl Agent {
                 drop(reply.send(prediction.into_iter().collect()));
             }
             ApiRequest::Record(event) => self.record(None, event),
-            ApiRequest::Reload { reason, reply } => match self.begin_reload() {
+            ApiRequest::Reload { reason, reply } => match self.begin_reload(super::reload::Cause::Asked) {
                 Ok(()) => {
                     self.reload_asked = Some(reply);
                     if let Some(outcome) = reason {
@@ -255,13 +255,13 @@ impl Agent {
             add(AlarmCode::TelemetryFailed, trouble.into_iter().chain(self.commands.spool.alarm()).collect());
         }
         add(AlarmCode::TargetMissed, self.incidents.missed_targets(self.since_seen_us));
-        add(AlarmCode::WatchdogFailed, self.watchdog.alarm().into_iter().collect());
         add(AlarmCode::PrivilegeMissing, self.missing.clone());
         add(AlarmCode::WorkloadNotInstalled, self.absent.clone());
         add(AlarmCode::ConfigurationRefused, self.outdated.iter().cloned().collect());
         add(AlarmCode::RecordingFailed, self.engine.alarm().into_iter().collect());
         let witness = self.cluster.witness.as_ref().and_then(|_| self.way.alarm(self.cluster.timing.lease));
         alarms.extend(witness);
+        alarms.extend(self.watchdog.alarms());
         alarms.extend(self.addresses.troubles.alarms());
         alarms
     }

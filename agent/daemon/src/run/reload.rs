@@ -17,13 +17,22 @@ use crate::telemetry;
 use crate::witness::{self, Access};
 use crate::workload;
 
+/// Why the configuration is being read again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// An operator has asked for it.
+    Asked,
+    /// Another host has another configuration. The file is used only if that host has it, and only `[watchdog]` is new.
+    OtherHost,
+}
+
 impl Agent {
     /// Has the configuration read again; otherwise why not.
-    pub(super) fn begin_reload(&mut self) -> Result<(), &'static str> {
+    pub(super) fn begin_reload(&mut self, cause: Cause) -> Result<(), &'static str> {
         if self.leaving {
             return Err("the agent is stopping");
         }
-        if self.reloading {
+        if self.reloading.is_some() {
             return Err(
                 "another reload is in progress, and may have read the file before your last change. Run the reload again afterwards",
             );
@@ -32,13 +41,17 @@ impl Agent {
             .control
             .try_send(Control::Reload)
             .map_err(|_| "the agent is busy. Run the reload again")?;
-        self.reloading = true;
+        self.reloading = Some(cause);
         Ok(())
     }
 
     /// The configuration was read again: the engine judges it first, then every part follows.
     pub(super) fn reload(&mut self, setup: Result<Box<Setup>, String>, now: Time) {
-        self.reloading = false;
+        if self.reloading.take() == Some(Cause::OtherHost)
+            && !setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster))
+        {
+            return systemd::ready("configuration read");
+        }
         let taken = match setup {
             Ok(setup) => self.take_setup(*setup, now),
             Err(error) => {

@@ -1,33 +1,48 @@
 //! The hardware watchdog as the loop holds it: armed, fed and disarmed at the engine's word only. A device is armed with the long time-out, and
 //! gets a proven short one when its feeder runs. It keeps that until it is stopped, because the other hosts have heard the shorter bound.
+//! A device that has failed its test is not armed as a proof.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use palisade_core::config::{self, Cluster};
+use palisade_core::persisted::Saved;
+use palisade_core::record::AlarmCode;
 use palisade_core::{Engine, Input};
+use palisade_os::destroy::{Owner as _, Private};
 use palisade_proto::{Duration, Time};
 
 use super::clock::Clock;
 use crate::systemd;
 use crate::watchdog::deadline::{self, Deadline, DeadlineFile};
-use crate::watchdog::{self, STORED_NAME, Trial, Watchdog, WatchdogError, feeder};
+use crate::watchdog::{self, STORED_NAME, Tested, Trial, Watchdog, WatchdogError, feeder};
 
 /// A feeder that has not started is asked for again after this time.
 const FEEDER_RETRY: Duration = Duration::secs(10);
 
+/// SAFE-4: a suspend stops the watchdog. systemd refuses it while this file exists (`systemd/palisade.sleep`).
+const ARMED: &str = "/run/palisade/watchdog-is-armed";
+
+const HOW_TO_TEST: &str =
+    "Run `systemctl stop palisade`, then `palisade check watchdog`, which resets this host";
+
 /// The configured watchdog, open or not.
 pub(super) struct WatchdogHandle {
+    /// The settings with which the device runs. They follow the configuration only while it is stopped.
     configured: Option<config::Watchdog>,
+    /// It cannot change while an agent runs.
+    trial: Option<Trial>,
+    /// What that trial said when the device was armed.
+    tested: Tested,
     open: Option<Watchdog>,
     /// The result of taking over the descriptor of the previous process, to be reported once.
     adopted: Option<Result<(), String>>,
     deadline: DeadlineFile,
     /// The short time-out that the device has.
     short: Option<Duration>,
-    /// The short time-out that it is still to get.
-    proven: Option<Duration>,
+    /// It has refused the short time-out of its test.
+    refuses_short: bool,
     /// When a feeder was asked for that has not been seen since.
     feeder_asked: Option<Time>,
     /// Whether it had to be asked for again.
@@ -35,46 +50,89 @@ pub(super) struct WatchdogHandle {
 }
 
 impl WatchdogHandle {
-    /// With the descriptor that systemd kept for us. `armed`: this life's earlier process had armed it.
-    pub(super) fn new(cluster: &Cluster, stored: Option<OwnedFd>, armed: bool) -> Result<Self, String> {
+    /// With the descriptor that systemd kept for us. The device runs as the configuration `before` this process says, and `saved` learns
+    /// whether those settings are outdated.
+    pub(super) fn new(
+        before: &Cluster,
+        cluster: &Cluster,
+        stored: Option<OwnedFd>,
+        saved: &mut Saved,
+    ) -> Result<Self, String> {
         let unusable = |error| format!("{}: {error}", deadline::FILE);
         let deadline = DeadlineFile::open(Path::new(deadline::FILE)).map_err(unusable)?;
         let short = deadline.read().map_err(unusable)?.timeout;
         let stored = stored.or_else(|| feeder::device_of(deadline.feeder()?).ok());
-        let configured = cluster.watchdog.clone();
-        let proven = configured.as_ref().filter(|_| short.is_none()).and_then(Trial::proven);
-        let (open, adopted) = match (&configured, stored) {
-            (Some(configured), Some(fd)) => {
-                let timeout = length(short.unwrap_or(configured.timeout));
-                let (open, as_configured) = Watchdog::adopt(fd, &configured.device, timeout);
-                let adopted = match as_configured.and(may_prove(configured)) {
-                    Ok(()) => armed.then_some(Ok(())),
-                    // Told first, so that no bound is advertised that the device does not keep; set right by the next `arm`.
-                    Err(error) => Some(Err(error.to_string())),
-                };
-                (Some(open), adopted)
-            }
-            (None, Some(fd)) => {
-                tracing::warn!(
-                    "the watchdog still runs, but is no longer configured. It is stopped once this host has a quorum"
-                );
-                let name = Path::new("the watchdog kept by systemd");
-                // It runs, whatever its state: the engine says when it may be stopped.
-                (Some(Watchdog::adopt(fd, name, std::time::Duration::ZERO).0), Some(Ok(())))
-            }
-            // It may run unfed; it is opened again with the first feed, right after a check says quorate.
-            (Some(_) | None, None) => (None, None),
-        };
-        Ok(Self {
+        // They are unknown if the previous process has ended during a change.
+        let configured = before.watchdog.clone().filter(|_| !saved.watchdog_outdated);
+        saved.watchdog_outdated |=
+            configured != cluster.watchdog || (configured.is_none() && stored.is_some());
+        let mut handle = Self {
             configured,
-            open,
-            adopted,
+            trial: Trial::last(),
+            tested: Tested::Not,
+            open: None,
+            adopted: None,
             deadline,
             short,
-            proven,
+            refuses_short: false,
             feeder_asked: None,
             is_feeder_overdue: false,
-        })
+        };
+        handle.adopted = handle.adopt(stored, saved.watchdog_armed && !saved.watchdog_outdated);
+        Ok(handle)
+    }
+
+    /// An error is told first, so that no bound is advertised that the device does not keep. The next `arm` sets it right.
+    fn adopt(&mut self, stored: Option<OwnedFd>, armed: bool) -> Option<Result<(), String>> {
+        let Some(configured) = self.configured.clone() else {
+            // It runs, whatever its state: the engine says when it may be stopped.
+            let name = Path::new("the watchdog of the previous agent");
+            self.open = Some(Watchdog::adopt(stored?, name, std::time::Duration::ZERO).0);
+            return None;
+        };
+        let may_prove = self.may_prove(&configured);
+        let Some(stored) = stored else {
+            // It may run unfed; it is opened again with the first feed, right after a check says quorate.
+            return Some(may_prove).filter(|may_prove| armed && may_prove.is_err());
+        };
+        let timeout = length(self.short.unwrap_or(configured.timeout));
+        let (open, as_configured) = Watchdog::adopt(stored, &configured.device, timeout);
+        self.open = Some(open);
+        let checked = as_configured.map_err(|error| error.to_string()).and(may_prove).and(forbid_sleep());
+        Some(checked).filter(|checked| armed || checked.is_err())
+    }
+
+    /// SAFE-4: others take its host for dead once it must have bitten. Its driver may have been loaded only now.
+    fn may_prove(&mut self, watchdog: &config::Watchdog) -> Result<(), String> {
+        if !watchdog.runs_while_frozen {
+            return Ok(());
+        }
+        watchdog::runs_while_frozen(&watchdog.device, watchdog.never_paused)
+            .map_err(|error| error.to_string())?;
+        self.tested = self.trial.as_ref().map_or(Tested::Not, |trial| trial.says(watchdog));
+        let device = watchdog.device.display();
+        match self.tested {
+            Tested::Not if watchdog.require_test => {
+                Err(format!("{device} has not passed its test on this machine. {HOW_TO_TEST}"))
+            }
+            Tested::Not | Tested::Passed(_) | Tested::PassedOnlyShort(_) => Ok(()),
+            Tested::Late(margin) => Err(format!(
+                "{device} has reset this host too late in its test. Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`"
+            )),
+            Tested::Failed => Err(format!(
+                "{device} has failed its test. Enable the watchdog in the firmware's settings, or use another one. {HOW_TO_TEST}"
+            )),
+        }
+    }
+
+    /// The short time-out that the device is still to get.
+    fn proven(&self) -> Option<Duration> {
+        let short = match self.tested {
+            Tested::Passed(short) => short,
+            Tested::PassedOnlyShort(short) => Some(short),
+            Tested::Not | Tested::Late(_) | Tested::Failed => None,
+        };
+        short.filter(|_| self.short.is_none() && !self.refuses_short)
     }
 
     /// The report to the engine about the descriptor of the previous process.
@@ -84,11 +142,29 @@ impl WatchdogHandle {
 
     /// Opens and first feeds it: the engine has checked the quorum a moment ago.
     pub(super) fn arm(&mut self, engine: &Engine) -> Option<Input> {
+        if self.configured != engine.cluster().watchdog {
+            // The engine has had it stopped, and has forgotten its short time-out.
+            self.disarm();
+            if self.open.is_some() {
+                return Some(Input::Watchdog(Err("it cannot be stopped to change its settings".to_owned())));
+            }
+            self.configured.clone_from(&engine.cluster().watchdog);
+            self.tested = Tested::Not;
+            self.short = None;
+            self.refuses_short = false;
+        }
+        self.start(engine)
+    }
+
+    fn start(&mut self, engine: &Engine) -> Option<Input> {
         let configured = self.configured.clone()?;
-        if let Err(error) = may_prove(&configured) {
+        if let Err(why) = self.may_prove(&configured).and_then(|()| forbid_sleep()) {
             // One that the process before us had armed would bite.
             self.disarm();
-            return Some(Input::Watchdog(Err(error.to_string())));
+            return Some(Input::Watchdog(Err(why)));
+        }
+        if let Tested::PassedOnlyShort(short) = self.tested {
+            self.short = Some(short);
         }
         let (path, long) = (&configured.device, length(configured.timeout));
         let armed = match (&self.open, self.short) {
@@ -98,6 +174,9 @@ impl WatchdogHandle {
                 Watchdog::open(path, long).map(|open| self.keep(open)).map_err(|error| error.to_string())
             }
         };
+        if self.open.is_none() {
+            allow_sleep();
+        }
         Some(Input::Watchdog(armed))
     }
 
@@ -124,7 +203,7 @@ impl WatchdogHandle {
 
     /// Feeds it: the engine has checked the quorum a moment ago.
     pub(super) fn feed(&mut self, engine: &Engine) -> Option<Input> {
-        let Some(open) = &self.open else { return self.arm(engine) };
+        let Some(open) = &self.open else { return self.start(engine) };
         let fed = match self.short {
             Some(_) => self.in_time(engine, || open.feed()).map(drop),
             None => open.feed().map_err(|error| error.to_string()).and_then(|()| self.shorten(engine)),
@@ -136,12 +215,12 @@ impl WatchdogHandle {
     }
 
     fn shorten(&mut self, engine: &Engine) -> Result<(), String> {
-        let (Some(open), Some(short)) = (&self.open, self.proven) else { return Ok(()) };
+        let (Some(open), Some(short)) = (&self.open, self.proven()) else { return Ok(()) };
         let has_feeder = self.deadline.feeder().is_some();
         let set = self.in_time(engine, || has_feeder.then(|| open.set_timeout(length(short))).transpose());
         // A device that refuses it is armed again with the long one.
-        if set.inspect_err(|_| self.proven = None)?.flatten().is_some() {
-            (self.short, self.proven) = (Some(short), None);
+        if set.inspect_err(|_| self.refuses_short = true)?.flatten().is_some() {
+            self.short = Some(short);
             // Before the engine announces the bound, the feeder and the next agent know the time-out.
             self.deadline
                 .write(self.renewed(engine))
@@ -152,9 +231,12 @@ impl WatchdogHandle {
 
     /// SAFE-4: the deadline counts from the engine's check of the quorum, however long ago that is.
     fn renewed(&self, engine: &Engine) -> Deadline {
-        let short = self.configured.as_ref().zip(self.short.or(self.proven));
-        let hold =
-            short.map_or(Duration(0), |(watchdog, short)| watchdog.hold(short, &engine.cluster().timing));
+        let hold = match (&self.configured, self.short.or(self.proven())) {
+            (Some(watchdog), Some(short)) => watchdog.hold(short, &engine.cluster().timing),
+            // Whatever its settings were, their hold is longer.
+            (None, Some(short)) => Duration(short.0 / 2),
+            (Some(_) | None, None) => Duration(0),
+        };
         Deadline { until: engine.now().after(hold), timeout: self.short }
     }
 
@@ -172,7 +254,7 @@ impl WatchdogHandle {
 
     /// The open device, if a feeder is to be started with it.
     pub(super) fn for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
-        let open = self.open.as_ref().filter(|_| self.short.or(self.proven).is_some())?;
+        let open = self.open.as_ref().filter(|_| self.short.or(self.proven()).is_some())?;
         if self.deadline.feeder().is_some() {
             (self.feeder_asked, self.is_feeder_overdue) = (None, false);
             return None;
@@ -182,10 +264,26 @@ impl WatchdogHandle {
         open.as_fd().try_clone_to_owned().ok()
     }
 
+    /// The alarms about a device that runs.
+    pub(super) fn alarms(&self) -> impl Iterator<Item = (AlarmCode, String)> {
+        let failed = self.feeder_alarm().map(|what| (AlarmCode::WatchdogFailed, what));
+        failed.into_iter().chain(self.test_alarm().map(|what| (AlarmCode::WatchdogUntested, what)))
+    }
+
+    fn test_alarm(&self) -> Option<String> {
+        let watchdog = self.configured.as_ref()?;
+        (self.open.is_some() && watchdog.runs_while_frozen && self.tested == Tested::Not).then(|| {
+            format!(
+                "the other hosts rely on the watchdog of this host, but {} has not passed its test on this machine. {HOW_TO_TEST}",
+                watchdog.device.display()
+            )
+        })
+    }
+
     /// What follows from a feeder that does not start.
-    pub(super) fn alarm(&self) -> Option<String> {
+    fn feeder_alarm(&self) -> Option<String> {
         self.open.as_ref().filter(|_| self.is_feeder_overdue)?;
-        let effect = match (self.short, self.proven) {
+        let effect = match (self.short, self.proven()) {
             (Some(_), _) => "a restart of the agent may reset this host",
             (None, Some(_)) => "a failover waits for the long timeout",
             (None, None) => return None,
@@ -195,9 +293,9 @@ impl WatchdogHandle {
         ))
     }
 
-    /// Stops it: this life leaves, or fencing is disarmed.
+    /// Stops it: this life leaves, fencing is disarmed, or its settings have changed.
     pub(super) fn disarm(&mut self) {
-        let Some(open) = self.open.take() else { return };
+        let Some(open) = self.open.take() else { return allow_sleep() };
         // A later feed would take back the `V`. The first step ends a feeder that is just starting, and the second one a feeder that hangs.
         drop(self.deadline.write(Deadline::NONE));
         self.kill_feeder();
@@ -206,6 +304,7 @@ impl WatchdogHandle {
             self.open = Some(open);
             return;
         }
+        allow_sleep();
         if let Err(error) = systemd::forget(STORED_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
@@ -217,11 +316,13 @@ impl WatchdogHandle {
     }
 }
 
-/// SAFE-4: others take its host for dead once it must have bitten.
-fn may_prove(watchdog: &config::Watchdog) -> Result<(), WatchdogError> {
-    match watchdog.runs_while_frozen {
-        true => watchdog::runs_while_frozen(&watchdog.device, watchdog.never_paused),
-        false => Ok(()),
+fn forbid_sleep() -> Result<(), String> {
+    std::fs::File::create(ARMED).map(drop).map_err(|error| format!("{ARMED}: {error}"))
+}
+
+fn allow_sleep() {
+    if let Err(error) = Private.remove(Path::new(ARMED)) {
+        tracing::warn!(%error, "cannot remove {ARMED}, so this host cannot be suspended");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Against a device that answers as the kernel does, and in a guest with real ones.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use palisade_os::wait;
@@ -47,7 +47,8 @@ struct Fake {
     options: u32,
     timeout_s: u32,
     rounds_to_s: u32,
-    pretimeout_s: u32,
+    pretimeout_s: Cell<u32>,
+    keeps_pretimeout: bool,
     write_fails: bool,
     done: Rc<RefCell<Vec<String>>>,
 }
@@ -58,7 +59,8 @@ impl Fake {
             options: MAGIC_CLOSE,
             timeout_s: 60,
             rounds_to_s: 1,
-            pretimeout_s: 0,
+            pretimeout_s: Cell::new(0),
+            keeps_pretimeout: false,
             write_fails: false,
             done: Rc::default(),
         }
@@ -81,7 +83,14 @@ impl Device for Fake {
         Ok(seconds.next_multiple_of(self.rounds_to_s))
     }
     fn pretimeout_s(&self) -> io::Result<u32> {
-        Ok(self.pretimeout_s)
+        Ok(self.pretimeout_s.get())
+    }
+    fn clear_pretimeout(&self) -> io::Result<()> {
+        self.note("clear pretimeout".into());
+        if !self.keeps_pretimeout {
+            self.pretimeout_s.set(0);
+        }
+        Ok(())
     }
     fn keep_alive(&self) -> io::Result<()> {
         self.note("feed".into());
@@ -108,12 +117,20 @@ fn it_is_armed_fed_and_stopped_by_magic_close() {
     assert_eq!(*fake.done.borrow(), ["set 10", "feed", "feed", "write [86]", "disable"]);
 }
 
+/// `hpwdt` has one by default.
 #[test]
-fn one_that_acts_before_its_time_is_refused_and_stopped() {
-    let fake = Fake { pretimeout_s: 9, timeout_s: 10, ..Fake::new() };
+fn a_pretimeout_is_switched_off() {
+    let fake = Fake { pretimeout_s: Cell::new(9), timeout_s: 30, ..Fake::new() };
+    Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap();
+    assert_eq!(*fake.done.borrow(), ["set 10", "clear pretimeout", "feed"]);
+}
+
+#[test]
+fn one_that_keeps_its_pretimeout_is_refused_and_stopped() {
+    let fake = Fake { pretimeout_s: Cell::new(9), keeps_pretimeout: true, timeout_s: 10, ..Fake::new() };
     let refused = Watchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10)).unwrap_err();
     assert!(matches!(refused, WatchdogError::Early { pretimeout_s: 9, .. }), "{refused}");
-    assert_eq!(*fake.done.borrow(), ["set 10", "write [86]", "disable"]);
+    assert_eq!(*fake.done.borrow(), ["set 10", "clear pretimeout", "write [86]", "disable"]);
     let (_, adopted) = Watchdog::take_over(fake, Path::new(PATH), Duration::from_secs(10));
     assert!(matches!(adopted, Err(WatchdogError::Early { .. })));
 }
@@ -274,16 +291,17 @@ mod in_a_guest {
 
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
-    fn a_pretimeout_is_refused_and_it_is_stopped() {
+    fn the_pretimeout_of_the_kernel_is_switched_off() {
         crate::testing::assert_disposable_machine();
         let mut device = Kernel(File::options().write(true).open(FIRST).unwrap());
         device.set_timeout_s(4).unwrap();
         assert_eq!(device.integer(2, ioctls::set_pretimeout).unwrap(), 2);
         device.write(b"V").unwrap();
         drop(device);
-        let refused = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap_err();
-        assert!(matches!(refused, WatchdogError::Early { pretimeout_s: 2, .. }), "{refused}");
-        assert_eq!(sysfs("state"), "inactive");
+        assert_eq!(sysfs("pretimeout"), "2");
+        let watchdog = Watchdog::open(Path::new(FIRST), TIMEOUT).unwrap();
+        assert_eq!((sysfs("state").as_str(), sysfs("pretimeout").as_str()), ("active", "0"));
+        watchdog.disarm().unwrap();
     }
 
     #[test]

@@ -173,6 +173,7 @@ impl Facts<'_> {
             AlarmCode::TargetMissed,
             AlarmCode::PrivilegeMissing,
             AlarmCode::DataLost,
+            AlarmCode::WatchdogUntested,
         ];
         // The probe of the quorum may be minutes old, and a drill counts the margin by itself.
         let is_ignored = |kind: &ProbeKind| {

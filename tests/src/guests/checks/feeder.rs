@@ -1,25 +1,24 @@
-//! A watchdog with a short time-out at QEMU's `i6300esb`. Whatever is killed or hangs, the host is reset before the bound that it announces.
+//! A watchdog with a short time-out at QEMU's `i6300esb`, or at its Intel chipset. Whatever is killed or hangs, the host is reset before the
+//! bound that it announces.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::expect;
 use crate::guests::{Guest, Hardware, Rack};
-use crate::lab::Binaries;
 use crate::lab::cluster::Keys;
 use crate::lab::random::Random;
 use crate::lab::shell;
 use crate::lab::trouble::{Context, Result};
+use crate::lab::{Binaries, earlier_palisade};
 
 const MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000001";
+const CONFIG: &str = "/etc/palisade/cluster.toml";
 const KEPT: &str = "/var/lib/palisade";
-/// With the default settings.
-const BOUND: Duration = Duration::from_millis(15_837);
 /// A host bears a fault of its agent for 7.5 s.
 const BORNE: Duration = Duration::from_millis(7400);
-/// Longer than the time-out of the device.
-const OUTLASTS: Duration = Duration::from_secs(4);
 const START: Duration = Duration::from_secs(60);
 
 /// Each of these ends the renewals of the deadline. Without an agent, the feeder's end closes the device.
@@ -28,29 +27,91 @@ const HANG: &str = "echo 0 >/proc/sys/kernel/panic; echo c >/proc/sysrq-trigger"
 const LATER: [&str; 5] =
     ["kill -KILL $feeder", "kill -STOP $feeder", "kill -CONT $feeder", "kill -KILL $agent $feeder", HANG];
 
+/// A watchdog that QEMU emulates.
+struct Chip {
+    qemu: [&'static str; 2],
+    drivers: &'static str,
+    margin_s: u64,
+    /// The short bound with that margin.
+    bound: Duration,
+    /// Longer than the device takes to bite.
+    outlasts: Duration,
+}
+
+/// With the default settings.
+const I6300ESB: Chip = Chip {
+    qemu: ["-device", "i6300esb"],
+    drivers: "i6300esb",
+    margin_s: 2,
+    bound: Duration::from_millis(15_837),
+    outlasts: Duration::from_secs(4),
+};
+/// It bites when its time-out has run out twice.
+const ITCO: Chip = Chip {
+    qemu: ["-global", "ICH9-LPC.noreboot=off"],
+    drivers: "lpc_ich iTCO_wdt",
+    margin_s: 10,
+    bound: Duration::from_millis(23_837),
+    outlasts: Duration::from_secs(7),
+};
+
 pub(super) fn once(rack: &Rack) -> Result<()> {
-    rounds(rack, 1)
+    let mut guest = tested(rack, &I6300ESB, None)?;
+    arm(&mut guest, I6300ESB.bound)?;
+    rounds(&mut guest, &I6300ESB, 1)
 }
 
 pub(super) fn often(rack: &Rack) -> Result<()> {
-    rounds(rack, 30)
+    rounds(&mut upgraded(rack, &I6300ESB)?, &I6300ESB, 30)
 }
 
-fn rounds(rack: &Rack, count: usize) -> Result<()> {
-    let mut guest = start(rack)?;
+pub(super) fn often_with_itco(rack: &Rack) -> Result<()> {
+    rounds(&mut upgraded(rack, &ITCO)?, &ITCO, 30)
+}
+
+/// A host whose watchdog has passed its test. The programs in the folder `previous` take the place of ours until the next boot.
+fn tested(rack: &Rack, chip: &Chip, previous: Option<&Path>) -> Result<Guest> {
+    let mut guest = start(rack, chip, previous)?;
     guest.order("palisade check watchdog --yes")?;
-    let bitten = reset(&mut guest)?;
+    let bitten = reset(&mut guest, chip)?;
     let told = guest.run("palisade check watchdog")?;
     println!("     {}", told.lines().next().unwrap_or_default());
     let after =
         told.split("it reset this host ").nth(1).and_then(|words| words.split(' ').next()?.parse().ok());
     let after = Duration::from_secs_f64(after.during("how long the reset took")?);
     expect(after < bitten, || format!("the watchdog bit after {bitten:?}, and the command says: {told}"))?;
-    arm(&mut guest)?;
+    if previous.is_some() {
+        guest
+            .run(&format!("mkdir /new && mv /opt/* /new && cp {KEPT}/palisade {KEPT}/palisade-agent /opt"))?;
+    }
+    Ok(guest)
+}
+
+/// A host whose programs were replaced under an armed watchdog, as the package does it.
+fn upgraded(rack: &Rack, chip: &Chip) -> Result<Guest> {
+    let mut guest = tested(rack, chip, earlier_palisade("previous")?.parent())?;
+    // An emulated processor may need more than 7.5 s to start an agent. The device has its short time-out all the same.
+    guest.run(&format!("echo 'timeout = \"60s\"' >>{CONFIG}"))?;
+    let patient = chip.bound + Duration::from_millis(37_875);
+    arm(&mut guest, patient)?;
+    guest.run(&with_processes("echo $feeder >/tmp/feeder; mv /new/* /opt && kill -USR2 $agent"))?;
+    guest.wait_for(START, "! test -e /proc/$(cat /tmp/agent)/exe")?;
+    arm(&mut guest, patient)?;
+    let bite = guest.qmp().event("WATCHDOG", chip.outlasts)?;
+    expect(bite.is_none(), || "the host was reset after the upgrade".to_owned())?;
+    let version = env!("CARGO_PKG_VERSION");
+    guest.run(&format!("palisade status --json | grep '\"version\": *\"{version}'"))?;
+    guest.run(&with_processes("test $feeder = $(cat /tmp/feeder)"))?;
+    println!("     upgraded to {version} without a reset");
+    guest.run(&with_processes(&format!("sed -i '$d' {CONFIG} && kill -HUP $agent")))?;
+    announces(&mut guest, chip.bound).map(|()| guest)
+}
+
+fn rounds(guest: &mut Guest, chip: &Chip, count: usize) -> Result<()> {
     // The agent goes on feeding, and replaces a feeder that has ended.
     for harmless in ["kill -STOP $feeder", "kill -KILL $feeder"] {
         guest.run(&with_processes(harmless))?;
-        let bite = guest.qmp().event("WATCHDOG", OUTLASTS)?;
+        let bite = guest.qmp().event("WATCHDOG", chip.outlasts)?;
         expect(bite.is_none(), || format!("the host was reset after `{harmless}`"))?;
     }
     let mut random = Random::new(76);
@@ -64,11 +125,11 @@ fn rounds(rack: &Rack, count: usize) -> Result<()> {
         // The guest answers just before the first fault.
         let phase = random.below(1000);
         guest.run(&format!("usleep {phase}000; ({}) >/dev/null 2>&1 &", with_processes(&faults)))?;
-        let after = reset(&mut guest)?;
+        let after = reset(guest, chip)?;
         println!("     reset after {:.1} s: {faults}", after.as_secs_f64());
         let is_borne = later > 0 || faults == HANG || after >= BORNE;
-        expect(is_borne && after < BOUND, || format!("reset after {after:?}: {faults}"))?;
-        arm(&mut guest)?;
+        expect(is_borne && after < chip.bound, || format!("reset after {after:?}: {faults}"))?;
+        arm(guest, chip.bound)?;
     }
     guest.run(&with_processes("kill -STOP $feeder; kill $agent"))?;
     guest.wait_for(START, "grep -x inactive /sys/class/watchdog/watchdog0/state")
@@ -81,31 +142,42 @@ fn with_processes(command: &str) -> String {
 }
 
 /// Waits for the bite, and the boot. Returns how soon the bite came.
-fn reset(guest: &mut Guest) -> Result<Duration> {
+fn reset(guest: &mut Guest, chip: &Chip) -> Result<Duration> {
     let begun = Instant::now();
-    guest.qmp().event("WATCHDOG", BOUND * 2)?.during("the event WATCHDOG")?;
+    guest.qmp().event("WATCHDOG", chip.bound * 2)?.during("the event WATCHDOG")?;
     let after = begun.elapsed();
     guest.boots()?;
-    prepare(guest).map(|()| after)
+    prepare(guest, chip).map(|()| after)
 }
 
-fn arm(guest: &mut Guest) -> Result<()> {
-    guest.run("palisade agent >/tmp/agent.log 2>&1 & echo $! >/tmp/agent")?;
-    let announces = format!("palisade status --json | grep -q 'watchdog_bound_ms\": *{}'", BOUND.as_millis());
-    guest.wait_for(START, &announces)?;
+fn arm(guest: &mut Guest, bound: Duration) -> Result<()> {
+    guest.run("palisade agent >/dev/console 2>&1 & echo $! >/tmp/agent")?;
+    announces(guest, bound)
+}
+
+fn announces(guest: &mut Guest, bound: Duration) -> Result<()> {
+    let bound_ms = bound.as_millis();
+    guest.wait_for(START, &format!("palisade status --json | grep -q 'watchdog_bound_ms\": *{bound_ms}'"))?;
     guest.run("grep -x 3 /sys/class/watchdog/watchdog0/timeout").map(drop)
 }
 
-fn prepare(guest: &mut Guest) -> Result<()> {
+fn prepare(guest: &mut Guest, chip: &Chip) -> Result<()> {
     guest.mount_disk(KEPT)?;
-    guest.run("mount -t cgroup2 cgroup /sys/fs/cgroup && ip link set lo up && modprobe i6300esb").map(drop)
+    let drivers = chip.drivers;
+    guest
+        .run(&format!("mount -t cgroup2 cgroup /sys/fs/cgroup && ip link set lo up && modprobe -a {drivers}"))
+        .map(drop)
 }
 
 /// The only host of a cluster, which has a quorum for as long as its agent runs.
-fn start(rack: &Rack) -> Result<Guest> {
+fn start(rack: &Rack, chip: &Chip, previous: Option<&Path>) -> Result<Guest> {
     let (mut hardware, programs, disk) = (Hardware::default(), Binaries::beside()?, rack.dir().join("disk"));
-    shell::run("mkfs.ext4", &["-q", &disk.display().to_string(), "256M"])?;
-    hardware.device(["-uuid", MACHINE, "-device", "i6300esb"]).disk(&disk);
+    let (image, content) = (disk.display().to_string(), previous.map(|folder| folder.display().to_string()));
+    let content = content.iter().flat_map(|folder| ["-d", folder.as_str()]);
+    shell::run("mkfs.ext4", &content.chain(["-q", &image, "1G"]).collect::<Vec<_>>())?;
+    // Its files are in memory, and may include the programs of two releases.
+    hardware.memory_mib = 1536;
+    hardware.device(["-uuid", MACHINE]).device(chip.qemu).disk(&disk);
     hardware
         .files
         .program(&programs.palisade, "/opt/palisade")?
@@ -113,12 +185,13 @@ fn start(rack: &Rack) -> Result<Guest> {
     let cluster = format!(
         "[cluster]\nname = \"one\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\
          [[host]]\nid = 0\nname = \"a\"\nmachine = \"{MACHINE}\"\nlinks = [\"127.0.0.1:7703\"]\n\
-         [watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\nnever_paused = true\n"
+         [watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\nnever_paused = true\nmargin = \"{}s\"\n",
+        chip.margin_s
     );
     for (file, text) in [("cluster.toml", cluster), ("cluster.key", Keys::fresh()?.cluster.to_string())] {
         hardware.files.write(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
     }
     let mut guest = Guest::start(rack, "a", hardware)?;
     guest.qmp().order("set-action", &json!({ "watchdog": "reset", "reboot": "reset" }))?;
-    prepare(&mut guest).map(|()| guest)
+    prepare(&mut guest, chip).map(|()| guest)
 }

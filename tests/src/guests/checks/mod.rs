@@ -118,8 +118,14 @@ const CHECKS: &[Check] = &[
     Check {
         name: "feeder-rounds",
         label: (Release, &[Fencing], Alone),
-        shows: "the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
+        shows: "after an upgrade under the armed watchdog, the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
         run: feeder::often,
+    },
+    Check {
+        name: "feeder-rounds-itco",
+        label: (Release, &[Fencing], Alone),
+        shows: "an Intel chipset with the driver iTCO_wdt bears an upgrade, and resets its host before the bound, 30 times",
+        run: feeder::often_with_itco,
     },
     Check {
         name: "storage-frozen",
@@ -210,10 +216,11 @@ const CHECKS: &[Check] = &[
 /// The name and the label of each check.
 pub fn labels() -> impl Iterator<Item = (&'static str, Label)> {
     CHECKS.iter().map(|&Check { name, label: (tier, areas, weight), .. }| {
-        (
-            name,
-            Label { tier, areas: areas.to_vec(), weight, prepare: vec!["$LAB images --guests".to_owned()] },
-        )
+        let mut prepare = vec!["$LAB images --guests".to_owned()];
+        if name.starts_with("feeder-rounds") {
+            prepare.push("sh tests/previous.sh previous".to_owned());
+        }
+        (name, Label { tier, areas: areas.to_vec(), weight, prepare })
     })
 }
 

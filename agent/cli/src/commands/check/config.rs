@@ -241,7 +241,7 @@ fn timing(cluster: &Cluster) -> String {
                 row(
                     "watchdog's bound",
                     announced(watchdog.bound(timing.drift)),
-                    "a host that has sent no heartbeat for this time is considered reset by its watchdog",
+                    "a host that has sent no heartbeat for this time is considered reset, if its watchdog is armed",
                 );
             }
             if let Some(short) = watchdog.short_timeout() {

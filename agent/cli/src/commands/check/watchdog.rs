@@ -9,7 +9,6 @@ use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Reset, Trial, Watchdog};
 use palisade_client::format::WATCHDOG_TEST;
 use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{self, Access, Survives};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, failed, print};
@@ -27,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Let the hardware watchdog reset this host, to prove that the watchdog works. The command asks first, and the agent must be stopped.
 ///
 /// After the reset, run the command again to see the result. If the test has passed, the agent uses the short `device_timeout` on this
-/// host, so that its workloads recover sooner after a power failure.
+/// host, so that its workloads recover sooner after a power failure. If it has failed, the agent does not arm the watchdog.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -42,9 +41,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let last = WATCHDOG_TEST
         .read_if_intact::<Trial>(Path::new(NOTE))
         .map_err(|error| Failure::failed(error.to_string()))?;
-    if let Some(last) = last.filter(|last| last.boot != boot && !last.was_shown) {
+    if let Some(last) = last.as_ref().filter(|last| last.boot != boot && !last.was_shown) {
         note(&Trial { was_shown: true, ..last.clone() })?;
-        return result(&last).map(|result| {
+        return result(last).map(|result| {
             print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
             ExitCode::SUCCESS
         });
@@ -77,7 +76,10 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Err(Failure::failed("nothing was done"));
     }
     let (hardware, timeout_ms, margin_ms) = (Trial::hardware_of(&device), millis(timeout), millis(margin));
-    bite(&mut Trial { boot, device, timeout_ms, margin_ms, ran_ms: 0, hardware, was_shown: false }, long)
+    let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
+    let mut test =
+        Trial { boot, device, timeout_ms, margin_ms, ran_ms: 0, hardware, was_shown: false, has_failed };
+    bite(&mut test, long, last.as_ref())
 }
 
 /// Why there is nothing to test.
@@ -85,7 +87,8 @@ const NONE: &str = "this host has no watchdog that keeps running while the host 
     drivers, and says how to load them";
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
-fn bite(test: &mut Trial, long: Duration) -> Ended {
+/// If the device cannot be started, the `last` test stands.
+fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     // A record that an interrupted command has left would pass for a reset in time.
     let ends = terminal::interrupts();
     ends.thread_block().map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
@@ -102,7 +105,8 @@ fn bite(test: &mut Trial, long: Duration) -> Ended {
         Ok(watchdog)
     });
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
-        drop(Private.remove(NOTE.as_ref()));
+        // The record of this test proves nothing either, and has kept a failure.
+        drop(last.map_or_else(|| Private.remove(NOTE.as_ref()), Trial::store));
         Failure::failed(error.to_string())
     })?;
     let start = Instant::now();
@@ -115,7 +119,8 @@ fn bite(test: &mut Trial, long: Duration) -> Ended {
         test.ran_ms = millis(start.elapsed());
         note(test)?;
     }
-    drop(Private.remove(NOTE.as_ref()));
+    // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.
+    drop(Trial { has_failed: true, ..test.outlived() }.store());
     let stopped = match watchdog.disarm() {
         Ok(()) => String::new(),
         Err((_, error)) => {
@@ -123,20 +128,14 @@ fn bite(test: &mut Trial, long: Duration) -> Ended {
         }
     };
     Err(Failure::failed(format!(
-        "{} has not reset this host within {} s, so this watchdog does not work. Do not use it under [watchdog]{stopped}",
+        "{} has not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware's settings, or use another one{stopped}",
         test.device.display(),
         limit.as_secs()
     )))
 }
 
-/// Writes the test to the disk itself: the host is about to be reset.
 fn note(test: &Trial) -> Result<(), Failure> {
-    let path = Path::new(NOTE);
-    let written = WATCHDOG_TEST.encode(test).map_err(std::io::Error::other).and_then(|text| {
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        file::replace(path, &text, Access::Private, Survives::PowerFailure)
-    });
-    written.map_err(|error| failed(NOTE, &error))
+    test.store().map_err(|error| failed(NOTE, &error))
 }
 
 fn millis(length: Duration) -> u64 {
@@ -155,7 +154,7 @@ fn result(test: &Trial) -> Result<String, Failure> {
         ))),
         Reset::Late(margin) => Err(Failure::failed(format!(
             "{device} reset this host {ran} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
-             Write `margin = \"{margin}s\"` under [watchdog]"
+             Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
         ))),
     }
 }
@@ -178,6 +177,7 @@ mod tests {
             ran_ms,
             hardware: String::new(),
             was_shown: false,
+            has_failed: false,
         };
         let good = result(&test(10_190)).unwrap();
         assert!(good.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{good}");

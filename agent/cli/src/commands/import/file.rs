@@ -59,7 +59,7 @@ impl Draft<'_> {
         if self.uses_watchdog {
             text.push_str(
                 "\n# Run `palisade check watchdog` on each host before you remove the # from these lines.\n\
-                 #[watchdog]\n#device = \"/dev/watchdog0\"\n#runs_while_frozen = true\n",
+                 #[watchdog]\n#device = \"/dev/watchdog0\"\n#runs_while_frozen = true\n#require_test = true\n",
             );
         }
         text

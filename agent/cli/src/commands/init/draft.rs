@@ -119,8 +119,8 @@ impl Draft {
                 text,
                 "\n# Every host has a hardware watchdog, which resets a host that hangs or has lost its quorum. The other hosts then know that the host\n\
                  # is off, even if its BMC has no power. To use the watchdog, run `palisade check watchdog` on each host, which resets the host. Then\n\
-                 # remove the # from these lines, and run `palisade push` before `palisade start`.\n\
-                 #[watchdog]\n#device = {}\n#runs_while_frozen = true\n",
+                 # remove the # from these lines, and run `palisade push`.\n\
+                 #[watchdog]\n#device = {}\n#runs_while_frozen = true\n#require_test = true\n",
                 quoted(&watchdog.display().to_string())
             );
         }
@@ -387,7 +387,7 @@ mod tests {
             })
             .collect();
         let used = Cluster::parse(&used, "x").unwrap_or_else(|error| panic!("{error}\n{used}"));
-        assert!(used.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen));
+        assert!(used.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.require_test));
         let lines: Vec<&str> = text.lines().collect();
         for (above, line) in lines.iter().zip(lines.iter().skip(1)) {
             assert!(!line.starts_with('[') || above.starts_with("# "), "{line} is not explained");

@@ -206,6 +206,9 @@ pub(crate) struct Watchdog {
     /// The first seq of this process. Zero in the recordings of earlier releases.
     #[serde(default)]
     first_seq: Seq,
+    /// `[watchdog]` has changed, and the device may still run with the previous settings.
+    #[serde(default)]
+    is_outdated: bool,
 }
 
 impl Watchdog {
@@ -221,6 +224,7 @@ impl Watchdog {
             is_paused: saved.watchdog_paused,
             announced: None,
             first_seq,
+            is_outdated: saved.watchdog_outdated,
         }
     }
 
@@ -230,6 +234,14 @@ impl Watchdog {
 
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    pub(crate) fn outdate(&mut self) {
+        self.is_outdated = true;
     }
 
     pub(crate) fn is_armed(&self) -> bool {

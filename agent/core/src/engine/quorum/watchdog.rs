@@ -9,26 +9,34 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 
 /// The rest before another try to arm a watchdog that could not be armed.
-const REARM_REST: palisade_proto::Duration = palisade_proto::Duration::secs(1);
+pub(super) const REARM_REST: palisade_proto::Duration = palisade_proto::Duration::secs(1);
+/// A quarter of the shortest time-out of a device.
+const SHORTEST_FEED_INTERVAL: Duration = Duration::ms(250);
 /// A host that runs nothing has saved that it leaves, and has stopped its watchdog, well within this time.
 const LEAVING_TAKES: Duration = Duration::secs(1);
 
 impl Engine {
     /// The watchdog is fed only right after a check of the quorum, or of the patience that the bound includes.
     pub(in crate::engine) fn feed_watchdog(&mut self) {
+        self.retire_watchdog();
+        let (short, timing) = (self.watchdog.short, self.timing());
         let configured =
             self.cluster.watchdog.as_ref().filter(|_| self.cluster.on_quorum_loss == OnQuorumLoss::Stop);
-        let interval = configured.map(|watchdog| watchdog.feed_interval(self.watchdog.short, self.timing()));
-        let Some(interval) = interval else {
-            return self.retire_watchdog();
+        let interval = match configured.map(|watchdog| watchdog.feed_interval(short, timing)) {
+            // Often enough for any settings that the device may have.
+            _ if self.watchdog.is_outdated => timing.heartbeat.min(SHORTEST_FEED_INTERVAL),
+            None => return,
+            Some(interval) => {
+                self.change_watchdog();
+                if self.watchdog.is_paused {
+                    return self.pause_watchdog();
+                }
+                if self.is_quorate(self.now) {
+                    self.arm_watchdog();
+                }
+                interval
+            }
         };
-        self.change_watchdog();
-        if self.watchdog.is_paused {
-            return self.pause_watchdog();
-        }
-        if self.is_quorate(self.now) {
-            self.arm_watchdog();
-        }
         let due = self.now >= self.watchdog.next_feed;
         let is_patient = self.quorum.lost_since.is_some_and(|lost| self.now < self.patience_ends(lost))
             && !self.is_ending()
@@ -72,23 +80,6 @@ impl Engine {
         self.begin(now);
         self.quorum.may_write &= self.quorum.flush_asked != Some(asked);
         self.settle();
-    }
-
-    /// A watchdog that this life had armed and that the configuration no longer wants: unfed it would reset a healthy host. It is
-    /// stopped right after a check says quorate, once every host in the view has had the time to hear that there is no bound.
-    fn retire_watchdog(&mut self) {
-        if !self.watchdog.armed {
-            return;
-        }
-        if self.watchdog.wanted {
-            self.watchdog.wanted = false;
-            self.watchdog.next_arm = self.now.after(self.timing().suspect);
-        }
-        if self.now < self.watchdog.next_arm {
-            self.wake_at(self.watchdog.next_arm);
-        } else if self.is_quorate(self.now) {
-            self.disarm_watchdog();
-        }
     }
 
     /// "A process opens the device only right after a check says quorate, or at admission".
@@ -148,6 +139,7 @@ impl Engine {
         match runs {
             Some(watchdog)
                 if self.watchdog.armed
+                    && !self.watchdog.is_outdated
                     && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
                     && !self.is_disarmed() =>
             {

@@ -19,7 +19,7 @@ const MAKERS: [Maker; 6] = [
     Maker {
         numbers: &[11, 47196],
         name: "HP",
-        known: "iLO 5 and newer have IPMI over LAN switched off by default. Load the watchdog's driver `hpwdt` with pretimeout=0",
+        known: "iLO 5 and newer have IPMI over LAN switched off by default",
     },
     Maker {
         numbers: &[19046],

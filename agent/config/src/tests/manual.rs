@@ -1,0 +1,216 @@
+//! Every setting that the manual shows can be written into a cluster as `palisade init` makes it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use super::*;
+
+/// It has what the examples refer to. An example replaces the entry with its `name` if it has an `id`, and otherwise adds to it.
+const BASE: &str = r#"
+cluster = { name = "x", keys = [ { id = 1, file = "/k" } ] }
+timing = { fence_delay = "10s" }
+witness = { broker = "mqtt://10.0.0.9", keys = [ { id = 1, file = "/w" } ] }
+host = [
+  { id = 0, name = "a", machine = "00000001-0000-0000-0000-000000000001", links = ["10.77.1.1:7411"] },
+  { id = 1, name = "b", machine = "00000001-0000-0000-0000-000000000002", links = ["10.77.1.2:7411"] },
+]
+storage = [ { name = "images", path = "/srv/images", luns = ["naa.6001405123456789"] } ]
+workload = [
+  { id = 20, name = "web", hosts = ["a", "b"], systemd = "base.service" },
+  { id = 21, name = "shop", hosts = ["a", "b"], postgres = "15/main" },
+  { id = 22, name = "erp", hosts = ["a", "b"], libvirt = { domain = "erp" } },
+  { id = 23, name = "vm", hosts = ["a", "b"], libvirt = { domain = "vm" } },
+]
+device = [
+  { name = "bmc-a", kind = "ipmi", fences = "a", address = "10.77.1.101:623", user = "u", password = { file = "/p" }, guid = "a123456789abcdefa123456789abcde1" },
+  { name = "lun-a", kind = "lun", fences = "a", level = 2, storage = ["images"], target = "lio", iqn = "iqn.2026-01.example:store", initiator = "iqn.2026-01.example:a", ssh = "root@10.0.0.9", identity = "/i", known_hosts = "/h" },
+]
+probe = [ { name = "ready", kind = "http", url = "http://10.0.0.9/" } ]
+"#;
+
+/// What only some examples need, and others cannot have.
+const ADDITIONS: [&str; 2] = [
+    r#"
+telemetry = { broker = "mqtt://10.0.0.9" }
+backup = [ { name = "shop", workload = "shop", pgbackrest = { repository = "/mnt/shop", password = { file = "/p" } } } ]
+operator = [
+  { name = "anna", key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f" },
+  { name = "ben", key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4g" },
+]
+"#,
+    r#"host = [ { name = "a", site = "north" }, { name = "b", site = "south" } ]"#,
+];
+
+fn pages() -> Vec<(PathBuf, String)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let folders = ["guide", "how-to", "reference"].map(|name| root.join("agent/manual").join(name));
+    let files = folders.iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+    let files = files.map(|entry| entry.unwrap().path()).chain([root.join("README.md")]);
+    files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
+fn blocks(page: &str) -> impl Iterator<Item = &str> {
+    page.split("```toml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)
+}
+
+fn merge(file: &mut Table, example: Table) {
+    for (key, new) in example {
+        match (file.get_mut(&key), new) {
+            (Some(Value::Table(table)), Value::Table(new)) => table.extend(new),
+            (Some(Value::Array(entries)), Value::Array(new)) => {
+                for new in new {
+                    match entries.iter_mut().find(|entry| entry.get("name") == new.get("name")) {
+                        Some(entry) if new.get("id").is_some() => *entry = new,
+                        Some(entry) => entry.as_table_mut().unwrap().extend(new.as_table().unwrap().clone()),
+                        None => entries.push(new),
+                    }
+                }
+            }
+            (_, new) => drop(file.insert(key, new)),
+        }
+    }
+}
+
+/// As `palisade check config` judges it.
+fn load(file: &Table) -> Result<Cluster, String> {
+    let cluster = Cluster::parse(&settings(file).join("\n"), "").map_err(|error| error.to_string())?;
+    let hazard = cluster.hazards.first().map(|hazard| hazard.error().to_string());
+    hazard.map_or(Ok(cluster), Err)
+}
+
+fn settings(table: &Table) -> Vec<String> {
+    table.iter().map(|(key, value)| format!("{key} = {}", written(value))).collect()
+}
+
+fn written(value: &Value) -> String {
+    match value {
+        Value::Table(table) => format!("{{ {} }}", settings(table).join(", ")),
+        Value::Array(values) => format!("[{}]", values.iter().map(written).collect::<Vec<_>>().join(", ")),
+        plain => serde_json::to_string(plain).unwrap(),
+    }
+}
+
+fn with(file: &Table, example: &str) -> Table {
+    let mut file = file.clone();
+    merge(&mut file, example.parse().unwrap_or_else(|error| panic!("{example}: {error}")));
+    file
+}
+
+/// The files that result if settings are written into each table that has this header. They may take the place of one other setting.
+fn placed(file: &Table, header: &str, example: &Table) -> Vec<Table> {
+    let name = header.trim_matches(['[', ']']);
+    let mut file = file.clone();
+    let Some(Value::Array(entries)) = file.get(name) else {
+        merge(&mut file, Table::from_iter([(name.to_owned(), Value::Table(example.clone()))]));
+        return vec![file];
+    };
+    let mut files = Vec::new();
+    for (at, entry) in entries.iter().enumerate() {
+        for replaced in [""].into_iter().chain(entry.as_table().unwrap().keys().map(String::as_str)) {
+            let mut file = file.clone();
+            let entry = file[name][at].as_table_mut().unwrap();
+            entry.remove(replaced);
+            entry.extend(example.clone());
+            files.push(file);
+        }
+    }
+    files
+}
+
+/// Why none of these files loads.
+fn errors(files: &[Table]) -> Option<Vec<String>> {
+    files.iter().map(|file| load(file).err()).collect()
+}
+
+/// The files that an example can stand for: a whole file, whole tables, or lines for a table of `BASE` or of an earlier example.
+fn readings(example: &str, earlier: &[Table]) -> Vec<Table> {
+    let is_parts = example.trim_start().starts_with('{');
+    let example = if is_parts { format!("parts = [\n{example}]") } else { example.to_owned() };
+    let table = with(&Table::new(), &example);
+    if example.lines().find(|line| !line.starts_with('#')).unwrap().starts_with('[') {
+        return earlier.iter().map(|file| with(file, &example)).chain([table]).collect();
+    }
+    let headers = reference::tables_with(table.keys().next().unwrap());
+    earlier.iter().flat_map(|file| headers.iter().flat_map(|header| placed(file, header, &table))).collect()
+}
+
+#[test]
+fn every_example_of_the_manual_loads() {
+    let (mut count, mut faults) = (0, Vec::new());
+    for (path, page) in pages() {
+        let base = with(&Table::new(), BASE);
+        let mut earlier = vec![base.clone()];
+        earlier.extend(ADDITIONS.map(|more| with(&base, more)));
+        for example in blocks(&page) {
+            count += 1;
+            let files = readings(example, &earlier);
+            if let Some(errors) = errors(&files) {
+                faults.push(format!("{}:\n{example}{:?}", path.display(), errors.first()));
+            }
+            earlier.extend(files.into_iter().find(|file| load(file).is_ok()));
+        }
+    }
+    assert!(count > 50 && faults.is_empty(), "{}", faults.join("\n\n"));
+}
+
+/// A sentence that names tables names the one to which each of its settings belongs.
+#[test]
+fn every_setting_in_a_sentence_of_the_manual_loads() {
+    let pages = pages();
+    let base = with(&Table::new(), BASE);
+    let examples = pages.iter().flat_map(|(_, page)| blocks(page));
+    let examples = examples.flat_map(|example| {
+        readings(example, std::slice::from_ref(&base)).into_iter().find(|file| load(file).is_ok())
+    });
+    let files: Vec<Table> = [base.clone()].into_iter().chain(examples).collect();
+    let (mut count, mut faults) = (0, Vec::new());
+    for (path, page) in pages.iter().filter(|(path, _)| !path.ends_with("settings.md")) {
+        let prose = page.split("```").step_by(2).collect::<String>().replace(".\n", ". ");
+        for sentence in prose.split(". ").flat_map(|text| text.split('|')) {
+            let spans: Vec<&str> = sentence.split('`').skip(1).step_by(2).collect();
+            let is_header = |span: &&str| reference::tables().any(|table| table.header == *span);
+            let named: Vec<&str> = spans.iter().copied().filter(is_header).collect();
+            for span in &spans {
+                // The others are settings of other programs, or stand inside a setting.
+                let Some(mut headers) = span.split_once(" = ").map(|(key, _)| reference::tables_with(key))
+                else {
+                    continue;
+                };
+                if headers.is_empty()
+                    || span.contains("NAME")
+                    || span.contains("HOST")
+                    || span.contains("...")
+                {
+                    continue;
+                }
+                count += 1;
+                headers.retain(|header| named.is_empty() || named.contains(header));
+                let setting = with(&Table::new(), span);
+                let mut tried = files
+                    .iter()
+                    .flat_map(|file| headers.iter().flat_map(|header| placed(file, header, &setting)));
+                if !tried.any(|file| load(&file).is_ok()) {
+                    faults.push(format!("{}: `{span}` in {headers:?}", path.display()));
+                }
+            }
+        }
+    }
+    assert!(count > 30 && faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn the_quickest_watchdogs_of_the_manual_have_their_bounds() {
+    let page = include_str!("../../../manual/reference/watchdogs.md");
+    let bound_ms = |example: &str| {
+        let cluster = load(&with(&with(&Table::new(), BASE), example)).unwrap();
+        let watchdog = cluster.watchdog.as_ref().unwrap();
+        watchdog.short_bound(watchdog.short_timeout().unwrap(), &cluster.timing).0
+            + cluster.watchdog_patience().0
+    };
+    let with_1_s = |example: &str| example.replace("device_timeout = \"3s\"", "device_timeout = \"1s\"");
+    let bounds: Vec<_> =
+        blocks(page).map(|example| (bound_ms(example), bound_ms(&with_1_s(example)))).collect();
+    assert_eq!(bounds, [(11_656, 7616), (12_565, 8525)]);
+}
