@@ -32,6 +32,12 @@ impl Cluster {
                     .to_owned(),
             );
         }
+        let needs_test = self.watchdog.as_ref().zip(new.watchdog.as_ref()).is_some_and(|(old, new)| {
+            new.require_test && (!old.require_test || new.device != old.device || new.margin < old.margin)
+        });
+        if needs_test && proves(self) && proves(new) {
+            losses.push("a watchdog that has not passed `palisade check watchdog` with these settings no longer proves that its host is off".to_owned());
+        }
         losses.extend(new.hosts.iter().filter_map(|host| self.no_longer_fenced(new, host)));
         losses.extend(new.workloads.iter().filter_map(|workload| self.no_longer_moved(new, workload)));
         losses

@@ -23,6 +23,10 @@ fn a_change_that_takes_protection_away_is_told() {
     for (changes, told) in [
         (&[("budget = 2", "mode = \"shadow\"")][..], "shadow mode begins: "),
         (&[("runs_while_frozen = true", "runs_while_frozen = false")], "the watchdogs no longer prove "),
+        (
+            &[("runs_while_frozen = true", "runs_while_frozen = true\nrequire_test = true")],
+            "a watchdog that has not passed ",
+        ),
         (&[(device_b, "")], "b can no longer be fenced. "),
         (&[("hosts = [\"b\", \"a\"]", "hosts = [\"b\"]")], "workload dns can run only on b. "),
         // Of two hosts without a witness, none may fail.

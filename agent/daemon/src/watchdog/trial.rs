@@ -35,6 +35,9 @@ pub struct Trial {
     /// The watchdog has failed this test or an earlier one. Only a reset in time ends that, so an interrupted test does not.
     #[serde(default)]
     pub has_failed: bool,
+    /// The `hardware` of other watchdogs that have failed their last test.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others_failed: Vec<String>,
 }
 
 /// What a trial says, once the host has booted again.
@@ -127,12 +130,23 @@ impl Trial {
     /// Whether the watchdog with this `hardware` has failed, and has not passed since. The first releases have not recorded the hardware.
     #[must_use]
     pub fn has_failed_on(&self, hardware: &str, margin_ms: u64, boot: &str) -> bool {
-        (self.hardware.is_empty() || self.hardware == hardware)
-            && match self.reset(margin_ms) {
-                Reset::Late(_) => true,
-                Reset::InTime if self.boot != boot => false,
-                Reset::InTime | Reset::Early => self.has_failed,
-            }
+        if !self.hardware.is_empty() && self.hardware != hardware {
+            return self.others_failed.iter().any(|other| other == hardware);
+        }
+        match self.reset(margin_ms) {
+            Reset::Late(_) => true,
+            Reset::InTime if self.boot != boot => false,
+            Reset::InTime | Reset::Early => self.has_failed,
+        }
+    }
+
+    /// The failed watchdogs that the record of a test of this `hardware` has to remember.
+    #[must_use]
+    pub fn failed_beside(&self, hardware: &str, margin_ms: u64, boot: &str) -> Vec<String> {
+        let all = self.others_failed.iter().chain([&self.hardware]);
+        all.filter(|it| !it.is_empty() && *it != hardware && self.has_failed_on(it, margin_ms, boot))
+            .cloned()
+            .collect()
     }
 
     /// What it says about the configured watchdog, in this boot of this machine.
@@ -147,7 +161,8 @@ impl Trial {
         let margin_ms = watchdog.margin.0;
         let reset = Some(self.reset(margin_ms)).filter(|_| self.boot != boot);
         if self.has_failed_on(hardware, margin_ms, boot) {
-            return if let Some(Reset::Late(margin)) = reset { Tested::Late(margin) } else { Tested::Failed };
+            let own = reset.filter(|_| !self.others_failed.iter().any(|other| other == hardware));
+            return if let Some(Reset::Late(margin)) = own { Tested::Late(margin) } else { Tested::Failed };
         }
         let is_same = sysfs_of(&self.device) == sysfs_of(&watchdog.device)
             && !hardware.is_empty()
@@ -193,6 +208,15 @@ mod tests {
 
     fn good() -> Trial {
         Trial { hardware: HARDWARE.to_owned(), ..released() }
+    }
+
+    #[test]
+    fn the_test_of_another_watchdog_does_not_end_a_failure() {
+        let failed = Trial { has_failed: true, ran_ms: 0, ..good() };
+        let others_failed = failed.failed_beside("m IPMI", 2000, "1");
+        let other = Trial { hardware: "m IPMI".to_owned(), others_failed, ..good() };
+        assert_eq!(says(&other, ""), Tested::Failed);
+        assert!(other.failed_beside(HARDWARE, 2000, "2").is_empty());
     }
 
     /// In boot 2, with these further settings.

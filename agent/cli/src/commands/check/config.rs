@@ -124,7 +124,9 @@ fn summary(cluster: &Cluster) -> String {
     text.extend(cluster.sites.first().map(|_| '\n'));
     text.push_str(&timing(cluster));
     text.push_str(&format!("\nthis configuration bears {}\n", cluster.tolerance()));
-    text.extend(cluster.recovery().map(|time| format!("the workloads of a failed host start elsewhere {time}\n")));
+    text.extend(
+        cluster.recovery().map(|time| format!("the workloads of a failed host start elsewhere {time}\n")),
+    );
     text.extend(cluster.tolerance_advice().map(|advice| format!("note: {advice}\n")));
     text.push('\n');
     text.push_str(&probes(cluster));

@@ -77,8 +77,19 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let (hardware, timeout_ms, margin_ms) = (Trial::hardware_of(&device), millis(timeout), millis(margin));
     let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
-    let mut test =
-        Trial { boot, device, timeout_ms, margin_ms, ran_ms: 0, hardware, was_shown: false, has_failed };
+    let others_failed =
+        last.as_ref().map(|last| last.failed_beside(&hardware, margin_ms, &boot)).unwrap_or_default();
+    let mut test = Trial {
+        boot,
+        device,
+        timeout_ms,
+        margin_ms,
+        ran_ms: 0,
+        hardware,
+        was_shown: false,
+        has_failed,
+        others_failed,
+    };
     bite(&mut test, long, last.as_ref())
 }
 
@@ -178,6 +189,7 @@ mod tests {
             hardware: String::new(),
             was_shown: false,
             has_failed: false,
+            others_failed: Vec::new(),
         };
         let good = result(&test(10_190)).unwrap();
         assert!(good.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{good}");

@@ -19,10 +19,10 @@ const UNREPORTED: Duration = Duration::from_secs(25);
 /// `sent`: when the order was first sent.
 pub(super) async fn to_its_end(written: &Written, settings: Settings, sent: Instant) -> Ended {
     let order = FenceOrder::new(&written.about, None);
-    let effect = match written.verb {
-        Verb::Fence => Effect::Fenced(order),
-        Verb::Unfence => Effect::PoweredOn(order),
-        _ => return Ok(ExitCode::SUCCESS),
+    let effect = match () {
+        () if written.verb == Verb::Fence => Effect::Fenced(order),
+        () if written.verb == Verb::Unfence => Effect::PoweredOn(order),
+        () => return Ok(ExitCode::SUCCESS),
     };
     let (newest, states) = watch::channel(None);
     let talk = States { topic: format!("palisade/{}/host/{}/state", written.cluster, written.to), newest };

@@ -231,7 +231,8 @@ impl<'a> Direct<'a> {
                 // SAFE-5: the intent is on the disk before the command leaves.
                 let victim = self.who.clone();
                 let (device, command, attempt) = (name.clone(), order.command, order.attempt);
-                self.intend(record::OrderIntended { victim, device, command, attempt, owes_power: false }).await?;
+                self.intend(record::OrderIntended { victim, device, command, attempt, owes_power: false })
+                    .await?;
                 self.say(&format!("{name}: sending off"));
             }
             Command::Read | Command::Prove => {}
