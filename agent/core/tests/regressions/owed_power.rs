@@ -218,3 +218,31 @@ fn a_confirmation_here_or_elsewhere_ends_the_debt_to_a_dead_host() {
         assert_eq!(bench.confirm(2), Err(RequestRefused::NotCounted));
     }
 }
+
+#[test]
+fn each_new_debt_of_another_member_can_be_ended_by_a_confirmation() {
+    let (mut bench, b, _) = after_a_leave();
+    for _ in 0..2 {
+        live(&mut bench, 500, &[b], Reading::Off, |word| word.offs.owed = 0b100);
+        assert_eq!(bench.told().offs.confirmed, 0);
+        bench.confirm(2).unwrap();
+        live(&mut bench, 500, &[b], Reading::Off, |_| ());
+        assert_eq!(bench.told().offs.confirmed, 0b100);
+    }
+}
+
+/// Host c and its BMC are silent, and another member has a proof by its watchdog.
+#[test]
+fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
+    let (b, c) = (life(1, 1), life(2, 1));
+    let mut bench = Bench::new(3, "", &[b, c]);
+    live(&mut bench, 2_500, &[b, c], Reading::On, |_| ());
+    bench.live(5_000, &[b]);
+    let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
+    (word.dead, word.speaks) = ([c].into_iter().collect(), HEARTBEAT_VERSION);
+    bench.hear(word);
+    bench.live(100_000, &[b]);
+    assert!(!bench.ons().is_empty() && !bench.has_alarm("power it on"));
+    bench.live(960_000, &[b]);
+    assert!(bench.has_alarm("c stays off") && owed_by_the_journal(&bench).is_empty());
+}

@@ -352,6 +352,7 @@ impl Engine {
         self.abandon(who);
         let plan =
             Plan { follows_order: self.has_ordered_off(who), ..self.plan(who.host, Effect::Power, opening) };
+        self.fences.offs.confirmed.remove(&who.host);
         self.forget_reading_ahead(who.host);
         self.fences.recorded.clear();
         if authority != Authority::Coordinator {

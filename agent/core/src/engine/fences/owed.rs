@@ -11,7 +11,7 @@ use palisade_proto::wire::OWED_VERSION;
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
 
 use super::Authority;
-use super::restore::BACK_WITHIN;
+use super::restore::{BACK_WITHIN, power_alarm};
 use crate::admin::bit;
 use crate::config::AfterOff;
 use crate::engine::Engine;
@@ -83,14 +83,17 @@ impl Engine {
                 .accepted(host)
                 .filter(|last| self.hears(last.heartbeat.from).is_some())
                 .map(|last| last.at);
+            let has_failed =
+                self.fences.restores.get(&(host, Effect::Power)).is_some_and(|it| it.failed.is_some());
             if self.keeps_out(host) {
                 self.leave_unpaid(host, "the host is in maintenance", Hindrance::Maintenance);
-            } else if self.is_debt_in_doubt(host) && self.now >= from.after(BACK_WITHIN) {
-                self.leave_unpaid(
-                    host,
-                    "its fence device has not answered since the order",
-                    Hindrance::NotConfirmed,
+            } else if self.is_debt_in_doubt(host) && has_failed && self.now >= from.after(BACK_WITHIN) {
+                self.leave_unpaid(host, "its fence device has failed for too long", Hindrance::NotConfirmed);
+                let what = format!(
+                    "{0} stays off, because its fence device could not power it on: once the device works, run `palisade unfence {0}`",
+                    self.name(host)
                 );
+                self.alarms.raise_for(&mut self.actions, power_alarm(host), what);
             } else if !is_ours || spoke.is_some_and(|at| at >= from.after(self.timing().suspect)) {
                 self.owe_nothing(host);
             } else if self.now < from {
@@ -170,7 +173,13 @@ impl Engine {
             new & bit(*host) != 0 && *host != self.me.host && lives.all(|who| said.dead.contains(who))
         };
         let hosts: Vec<HostId> = self.cluster.hosts.iter().map(|host| host.id).filter(is_meant).collect();
-        hosts.into_iter().for_each(|host| self.note_confirmed(host));
+        for host in hosts {
+            // A host that joins passes on no old confirmation.
+            if self.is_admitted() { self.note_confirmed(host) } else { self.forget_power_of(host) }
+        }
+        // A new debt needs a new confirmation.
+        let owed = said.offs.owed & !before.map_or(0, |before| before.offs.owed);
+        self.fences.offs.confirmed.retain(|host| owed & bit(*host) == 0);
     }
 
     /// Beside an older agent, no confirmation is told, so each silent death of which a member tells may rest on one.

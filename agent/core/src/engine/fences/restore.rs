@@ -36,6 +36,7 @@ impl Engine {
         self.lost.pardoned.insert(host);
         self.lost.counts_from.insert(host, self.now);
         self.lost.quarantined.remove(&host);
+        self.fences.offs.confirmed.remove(&host);
         if let Some(settled_at) = self.lost.power_owed.remove(&host).filter(|at| *at != WITH_THE_MAINS) {
             self.note_unsettled(host, Effect::Power, settled_at);
         }
