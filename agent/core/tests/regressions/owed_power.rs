@@ -246,3 +246,14 @@ fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
     bench.live(960_000, &[b]);
     assert!(bench.has_alarm("c stays off") && owed_by_the_journal(&bench).is_empty());
 }
+
+/// The other three may have confirmed that b is off.
+#[test]
+fn a_host_that_is_cut_off_from_a_majority_powers_no_host_on() {
+    let [b, c, d, e] = [1, 2, 3, 4].map(|host| life(host, 1));
+    let mut bench = Bench::new(5, "", &[b, c, d, e]);
+    live(&mut bench, 2_500, &[b, c, d, e], Reading::On, |_| ());
+    live(&mut bench, 1_500, &[c, d, e], Reading::On, |_| ());
+    live(&mut bench, 60_000, &[], Reading::Unknown, |_| ());
+    assert_eq!((bench.offs(), bench.ons()), (vec![1], vec![]));
+}

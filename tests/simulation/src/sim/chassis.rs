@@ -42,6 +42,8 @@ struct Reader {
     wrong_until: Option<Micros>,
     /// Whether they began before that order.
     was_wrong_before: bool,
+    /// Whether the last reading before that order was wrong.
+    seemed_off: bool,
 }
 
 impl Readers {
@@ -50,6 +52,7 @@ impl Readers {
         let reader = self.0.entry(by).or_default();
         if command == Command::Off {
             reader.was_wrong_before = reader.wrong_until.is_some();
+            reader.seemed_off = reader.was_wrong_before;
         }
         reader.readings =
             if command == Command::Off { Some(0) } else { reader.readings.map(|readings| readings + 1) };
@@ -108,7 +111,11 @@ impl World {
             let is_promised =
                 is_in_time && self.clocks_keep_bound() && !self.truth.was_fenced_by_operator(host);
             self.machines[host].cut_by = is_promised.then_some(CutBy { host: by, given });
-            let is_owed = is_in_time && self.clocks_keep_bound() && given.victim_boot.is_some();
+            // With so short a `suspect`, the wrong readings last longer than the protocol assumes, and the host passes for off before the order.
+            let reader = self.machines[host].readers.0.get(&by);
+            let seemed_off = self.setup.suspect < 1000 && reader.is_some_and(|reader| reader.seemed_off);
+            let is_owed =
+                !seemed_off && is_in_time && self.clocks_keep_bound() && given.victim_boot.is_some();
             self.machines[host].switched_off_by = is_owed.then_some(CutBy { host: by, given });
             self.check_one_stays_on(host);
         }

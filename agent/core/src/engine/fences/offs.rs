@@ -103,9 +103,13 @@ impl Engine {
     pub(in crate::engine) fn hear_of_offs(&mut self, said: &Heartbeat) {
         let (others, me) = (!bit(said.from.host), self.me);
         let orders = Offs::orders(said.offs.expected & others, said.offs.possible & others);
-        // The debts of a dead life have been taken over already.
-        let offs =
-            Offs { owed: if self.electorate.is_living(said.from) { said.offs.owed } else { 0 }, ..orders };
+        // A member has taken over the debts of a dead life already. A host that joins may have to form the next cluster.
+        let counts = if self.is_admitted() {
+            self.electorate.is_living(said.from)
+        } else {
+            said.presence != Presence::Joining
+        };
+        let offs = Offs { owed: if counts { said.offs.owed } else { 0 }, ..orders };
         let named = self.cluster.hosts.iter().filter(|host| offs.names(host.id));
         let until = named.map(|host| self.now.after(self.power_timeout(host.id))).max();
         let until = until.or((offs.owed != 0).then_some(self.now));

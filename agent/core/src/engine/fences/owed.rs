@@ -11,6 +11,7 @@ use palisade_proto::wire::OWED_VERSION;
 use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
 
 use super::Authority;
+use super::power_failure::WITH_THE_MAINS;
 use super::restore::{BACK_WITHIN, power_alarm};
 use crate::admin::bit;
 use crate::config::AfterOff;
@@ -29,8 +30,7 @@ impl Engine {
 
     /// For the heartbeat. Each member knows by itself what a power failure has taken.
     pub(super) fn told_owed(&self) -> u32 {
-        let is_told =
-            |at: &Time| *at != super::power_failure::WITH_THE_MAINS && !mutant::on(Mutant::OwedUntold);
+        let is_told = |at: &Time| *at != WITH_THE_MAINS && !mutant::on(Mutant::OwedUntold);
         let owed =
             self.owed_power().into_iter().filter(|(host, at)| is_told(at) && !self.is_quarantined(*host));
         owed.fold(0, |hosts, (host, _)| hosts | bit(host))
@@ -39,18 +39,18 @@ impl Engine {
     /// This life is admitted. A cluster that has run meanwhile has taken over what earlier lives owed.
     pub(in crate::engine) fn owe_power_as_member(&mut self) {
         if self.cold.lock() != self.membership.found() {
-            let earlier: Vec<HostId> = self.lost.power_owed.keys().copied().collect();
-            for host in
-                earlier.into_iter().filter(|host| self.lost.owed_from(*host).is_some()).collect::<Vec<_>>()
-            {
-                self.lost.power_owed.remove(&host);
-            }
+            let own = self.own_offs();
+            self.lost.power_owed.retain(|host, at| *at == WITH_THE_MAINS || own.names(*host));
+            self.fences.offs.heard.iter_mut().for_each(|heard| heard.offs.owed = 0);
         }
         self.cold.forced().into_iter().for_each(|host| self.lost.owe_power(host, self.now));
     }
 
     /// Takes over what dead members owed. Without a quorum, this host cannot prove a death, so a member's silence is enough.
     fn inherit_owed_power(&mut self) {
+        if !self.is_admitted() {
+            return;
+        }
         let is_gone = |heard: &HeardOffs| {
             !self.electorate.is_living(heard.from) || (self.is_in_gap() && self.hears(heard.from).is_none())
         };
@@ -111,7 +111,12 @@ impl Engine {
         let mut levels = BTreeSet::new();
         let has_one_feed =
             self.devices_of(host, Effect::Power).all(|(_, device)| levels.insert(device.level));
+        // Hosts that can have a quorum without this one decide by themselves.
+        let is_away =
+            |who: &Incarnation| !self.quorum.view().contains(who) && self.lost.owed_from(who.host).is_none();
+        let others = self.electorate.living().filter(is_away).count();
         self.is_in_gap()
+            && others < self.needed().least(self.cluster.witness.is_some())
             && !self.departure.has_begun()
             && self.lost.owed_from(host).is_some()
             && (has_one_feed || self.is_out(host))
