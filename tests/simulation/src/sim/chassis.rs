@@ -129,7 +129,22 @@ impl World {
         let is_forgotten = |by: CutBy| {
             self.machines[by.host].boot != by.given.by_boot && machine.was_back_at.contains(&by.host)
         };
-        machine.switched_off_by.is_some_and(|by| !is_forgotten(by))
+        // The sender was switched off too, or waits to join a cluster that has no quorum.
+        let is_admitted =
+            |host: usize| self.machines[host].process.as_ref().is_some_and(|it| it.engine.admitted());
+        let lacks_quorum = |it: &super::machine::Machine| {
+            it.process.as_ref().is_some_and(|process| {
+                process.engine.admitted() && !process.engine.is_quorate(it.clock.time(self.now))
+            })
+        };
+        let is_helpless = |by: CutBy| {
+            let sender = &self.machines[by.host];
+            (!sender.power && sender.switched_off_by.is_some())
+                || (self.is_mended_since(ms(20_000))
+                    && !is_admitted(by.host)
+                    && self.machines.iter().any(lacks_quorum))
+        };
+        machine.switched_off_by.is_some_and(|by| !is_forgotten(by) && !is_helpless(by))
             && !machine.power
             && !machine.is_kept_off
             && self.setup.after_off_on

@@ -96,7 +96,7 @@ pub(super) struct Machine {
     pub(super) switched_off_by: Option<CutBy>,
     /// The hosts in whose view it has been again after their order to power it off.
     pub(super) was_back_at: BTreeSet<usize>,
-    /// An operator has ever confirmed it off, or asked for its maintenance.
+    /// An operator has ever confirmed it off, or asked for its maintenance. Or its BMC has shown another identity.
     pub(super) is_kept_off: bool,
     /// The hosts whose power this one owes by its journal.
     pub(super) journal_owes: BTreeSet<HostId>,

@@ -387,7 +387,11 @@ mod tests {
             })
             .collect();
         let used = Cluster::parse(&used, "x").unwrap_or_else(|error| panic!("{error}\n{used}"));
-        assert!(used.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.require_test));
+        assert!(
+            used.watchdog
+                .as_ref()
+                .is_some_and(|watchdog| watchdog.runs_while_frozen && watchdog.require_test)
+        );
         let lines: Vec<&str> = text.lines().collect();
         for (above, line) in lines.iter().zip(lines.iter().skip(1)) {
             assert!(!line.starts_with('[') || above.starts_with("# "), "{line} is not explained");

@@ -216,6 +216,10 @@ impl Engine {
         }
         self.take_own_off(host, off.device);
         self.dirty = true;
+        // If this host has stood still, the heartbeats that it reads now are from before the order took effect.
+        if self.lost.owed_from(host).is_some() {
+            self.lost.owe_power(host, self.now);
+        }
         if is_off {
             let answer = Ok(Response::Reads(Reading::Off));
             self.record(record::OrderAnswered {
