@@ -88,7 +88,9 @@ fn written(value: &Value) -> String {
     match value {
         Value::Table(table) => format!("{{ {} }}", settings(table).join(", ")),
         Value::Array(values) => format!("[{}]", values.iter().map(written).collect::<Vec<_>>().join(", ")),
-        plain => serde_json::to_string(plain).unwrap(),
+        Value::String(_) | Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
+            serde_json::to_string(value).unwrap()
+        }
     }
 }
 
