@@ -213,7 +213,8 @@ pub struct HostStatus {
     /// Whether its last word was that it leaves the cluster. Its state is `dead` once it is silent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
-    /// Whether it is no member, and has its power: it was fenced and is expected to boot now, or its BMC reports `on`. Its state is `dead` until it is heard.
+    /// Whether it is not a member, and has its power: it was fenced and is expected to boot now, or its BMC reports `on`.
+    /// Its state is `dead` until it is heard.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rebooting: bool,
     /// Whether an operator wants it to run nothing.

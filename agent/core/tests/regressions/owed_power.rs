@@ -52,7 +52,7 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     assert_eq!(bench.ons(), [2]);
     live(&mut bench, 2_000, &[b], Reading::On, |_| ());
     assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state_in_words(), "rebooting");
-    // Somebody switches it off again.
+    // A technician switches it off again.
     live(&mut bench, 60_000, &[b], Reading::Off, |_| ());
     assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![2], vec![]));
 }
@@ -124,6 +124,7 @@ pub(crate) fn ce71_the_readings_after_an_order_need_no_quorum() {
     assert_eq!((bench.offs(), bench.ons()), (vec![1], vec![1]));
 }
 
+/// SAFE-2: only the readings go on.
 #[test]
 fn no_second_order_is_sent_without_a_quorum() {
     let b = life(1, 1);
@@ -135,7 +136,7 @@ fn no_second_order_is_sent_without_a_quorum() {
     assert_eq!(bench.offs(), [1]);
 }
 
-/// The agent restarts before it has its proof, and has no quorum for another order.
+/// SAFE-2: the agent restarts before it has its proof, and has no quorum for another order.
 #[test]
 fn power_is_given_back_without_a_quorum() {
     let b = life(1, 1);
@@ -247,7 +248,7 @@ fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
     assert!(bench.has_alarm("c stays off") && owed_by_the_journal(&bench).is_empty());
 }
 
-/// The other three may have confirmed that b is off.
+/// SAFE-2: the other three may have confirmed that b is off.
 #[test]
 fn a_host_that_is_cut_off_from_a_majority_powers_no_host_on() {
     let [b, c, d, e] = [1, 2, 3, 4].map(|host| life(host, 1));

@@ -13,7 +13,7 @@ use crate::budget::join;
 use crate::common::{Bench, answer_readings, life};
 
 /// I4: an off is under way when its victim speaks as a new life: that life loses its power to it. The fence is over then, and
-/// whoever ordered the off gives the power back, also if that life has left meanwhile.
+/// the host that ordered the off gives the power back, also if that life has left meanwhile.
 #[test]
 fn power_that_a_fence_cut_in_vain_comes_back() {
     for presence in [Presence::Joining, Presence::Left] {

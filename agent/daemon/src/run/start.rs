@@ -96,7 +96,7 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         // And what they drained or keep out stays so.
         let now = Time(birth.first_seq / 1000);
         saved.admin_state = last_admin_state(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
-        // A host that waits for its power is no reason not to start.
+        // The agent starts even if it cannot read which hosts wait for their power.
         let owed = owed_power(Path::new(JOURNAL_DIR), &setup.cluster);
         let owed = owed
             .inspect_err(|error| tracing::warn!(%error, "cannot read the last fences from the audit log"));

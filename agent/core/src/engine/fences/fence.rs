@@ -448,7 +448,7 @@ impl Engine {
                 self.begin_isolation(who);
             }
             let Some(running) = self.fences.running.get(&who) else { continue };
-            // Nothing waits for the fence of a host that is no member, so it must not strike long after the operator has given up.
+            // Nothing waits for the fence of a host that is not a member, so it must not strike long after the operator has given up.
             let has_failed =
                 running.authority == Authority::OperatorOfOutsider && running.power_failed == Some(u8::MAX);
             if running.power.is_done() || has_failed {

@@ -51,7 +51,7 @@ impl Engine {
         );
     }
 
-    /// The fence of this life is about to end, whoever has ordered it.
+    /// The fence of this life is about to end. An operator or the coordinator has ordered it.
     pub(super) fn note_fence_ends(&mut self, who: Incarnation) {
         let Some(running) = self.fences.running.get(&who) else { return };
         let Some(order) = self.fences.manual.get_mut(&who.host) else { return };

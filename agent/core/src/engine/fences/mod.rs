@@ -117,7 +117,7 @@ pub(crate) enum Authority {
     Coordinator,
     /// An operator at this quorate host.
     Operator,
-    /// An operator, for a host that is no member, and may hang in its shutdown or boot. No workload waits for this fence.
+    /// An operator, for a host that is not a member, and may hang in its shutdown or boot. No workload waits for this fence.
     OperatorOfOutsider,
 }
 
@@ -294,7 +294,7 @@ pub(crate) struct LostHosts {
     /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
     #[serde(default)]
     before_boot: BTreeMap<Incarnation, Duration>,
-    /// Hosts that are no members, and whose power has read on since.
+    /// Hosts that are not members, and whose power has read on since.
     #[serde(default)]
     powered: BTreeSet<HostId>,
 }

@@ -203,7 +203,7 @@ impl Engine {
     }
 
     /// Whether an order of this cluster may have taken the power that this life lacks: the present fence's, an earlier one's, or one
-    /// of a coordinator that is gone. Whoever was off before any order was switched off by somebody, who may be at the open machine.
+    /// of a coordinator that is gone. A host that was off before any order was switched off by a person, who may be at the open machine.
     pub(super) fn may_have_cut(&self, who: Incarnation) -> bool {
         let running = self.fences.running.get(&who);
         let was_member = running.is_none_or(|running| running.authority != Authority::OperatorOfOutsider);
@@ -213,9 +213,9 @@ impl Engine {
                 && (self.has_spent_budget(who) || self.is_exempt(who) || self.may_be_fenced_by_another(who)))
     }
 
-    /// A coordinator tells nobody about an order without a proof. Its successor knows only that the coordinator had a quorum without
-    /// the victim, with enough hosts for a quorum. A process that has counted the victim from its beginning, and has not
-    /// stood with it, follows itself.
+    /// A coordinator can fail between an order and the heartbeat that tells of it. Its successor then knows only that the coordinator
+    /// had enough hosts for a quorum without the victim. A restarted agent that has not heard the victim assumes the same of its previous
+    /// process.
     fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
         let lost = self.quorum.outside_since(who);
         if lost.is_none() && self.peers.counted_since(who).is_none() {

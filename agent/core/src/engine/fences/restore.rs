@@ -92,7 +92,7 @@ impl Engine {
         }
     }
 
-    /// Whether a host that is no member has its power, by a reading or by the last fence.
+    /// Whether a host that is not a member has its power, by a reading or by the last fence.
     pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
         self.lost.powered.contains(&host)
             || self.lost.expected_back.get(&host).is_some_and(|since| self.now < since.after(BACK_WITHIN))
