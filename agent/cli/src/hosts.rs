@@ -294,10 +294,9 @@ pub(crate) fn all_succeed<A>(results: Answers<'_, A>) -> Result<Vec<A>, Failure>
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        let sockets =
-            std::fs::read_dir(&self.sockets).into_iter().flatten().flatten().map(|entry| entry.path());
+        // A connection that is not ended here ends by itself after a while.
+        let sockets = palisade_os::file::list(&self.sockets).unwrap_or_default().into_iter();
         for socket in sockets.filter(|path| !path.ends_with("errors")) {
-            // Otherwise the connection ends by itself after a while.
             drop(
                 Command::new("ssh")
                     .args(["-O", "exit", "-S"])

@@ -1,9 +1,9 @@
 //! Finds the data that a systemd service keeps on the disks of its host. Another host has other data, or none.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use nix::sys::statfs::statfs;
+use palisade_os::file::{self, ReadError};
+use palisade_os::host;
 
 use crate::this_host::unit_property;
 
@@ -45,27 +45,16 @@ const FOLDERS: [(&str, &str); 35] = [
     ("vault", "/var/lib/vault"),
     ("vsftpd", "/srv/ftp"),
 ];
-/// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and the kernel's sources): 9p, AFS,
-/// Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
-const SHARED: [u32; 10] = [
-    0x0102_1997,
-    0x5346_414f,
-    0x00c3_6400,
-    0xff53_4d42,
-    0xfe53_4d42,
-    0x6573_5546,
-    0x0116_1970,
-    0x0bd0_0bd3,
-    0x6969,
-    0x7461_636f,
-];
 
 /// The first folder with data of this unit that lies on a file system of this host alone.
 pub(crate) fn folder(unit: &str) -> Result<Option<PathBuf>, String> {
     let state = unit_property(unit, "StateDirectory")?.unwrap_or_default();
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let folders = folders(unit, &state, &read("/etc/exports"), &read("/etc/samba/smb.conf"));
-    Ok(folders.into_iter().find(|folder| folder.is_dir() && is_local(folder)))
+    // A user other than root may ask too.
+    let read = |path: &str| file::text_or_empty(Path::new(path)).or_else(ReadError::empty_if_denied);
+    let folders = folders(unit, &state, &read("/etc/exports")?, &read("/etc/samba/smb.conf")?);
+    Ok(folders
+        .into_iter()
+        .find(|folder| folder.is_dir() && host::is_shared(folder).is_ok_and(|is_shared| !is_shared)))
 }
 
 /// Where a unit may have data. `state` is its `StateDirectory`; `exports` and `shares` are the files of the NFS and the Samba server.
@@ -95,12 +84,6 @@ fn folders(unit: &str, state: &str, exports: &str, shares: &str) -> Vec<PathBuf>
     folders
 }
 
-fn is_local(folder: &Path) -> bool {
-    // The number is 32 bits wide, whatever type the C library gives it.
-    let kind = |found: nix::sys::statfs::Statfs| found.filesystem_type().0 as u32;
-    statfs(folder).is_ok_and(|found| !SHARED.contains(&kind(found)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +106,5 @@ mod tests {
             assert!(found.contains(&PathBuf::from(folder)), "{unit}: {found:?}");
         }
         assert!(folders("nginx.service", "", exports, shares).is_empty());
-        assert!(is_local(Path::new("/proc")) && !is_local(Path::new("/nonexistent")));
     }
 }

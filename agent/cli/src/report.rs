@@ -9,6 +9,7 @@ use std::process::Command;
 
 use palisade_agent::recording::without_withheld;
 use palisade_core::config::Withheld;
+use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use zeroize::Zeroizing;
 
@@ -93,7 +94,8 @@ pub(crate) fn collect() -> Vec<File> {
 
 /// The regular files of a folder with their sizes.
 fn newest_first(folder: &Path) -> Vec<(PathBuf, u64)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    // A report is needed most when a disk fails, and has what can still be read.
+    let entries = file::entries(folder).flatten();
     let mut files: Vec<_> = entries
         .filter_map(|entry| Some((entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?)))
         .collect();

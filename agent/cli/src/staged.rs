@@ -270,7 +270,7 @@ mod tests {
             Packed { path: &config, mode: parcel::OPEN, content: new.as_bytes() },
         ];
         let names = || -> Vec<String> {
-            let entries = fs::read_dir(dir.path()).unwrap();
+            let entries = palisade_testing::read_dir(dir.path()).unwrap();
             let mut names: Vec<_> =
                 entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
             names.sort();

@@ -75,20 +75,11 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<Output>, String> {
     }
 }
 
-/// The English output of a program that has succeeded, without the white space around it.
-pub(crate) fn answer_of(program: &str, arguments: &[&str]) -> Result<String, String> {
-    let output = ask(program, arguments)?.ok_or_else(|| format!("{program} is not installed"))?;
-    match output.status.success() {
-        true => Ok(output.stdout.trim().to_owned()),
-        false => Err(format!("{program}: {} ({})", output.stderr.trim(), output.status)),
-    }
-}
-
 /// A property of a unit, such as `ActiveState`. `None`: systemd does not run on this host.
 pub(crate) fn unit_property(unit: &str, property: &str) -> Result<Option<String>, String> {
-    answer_of("systemctl", &["show", "-P", property, "--", unit])
-        .map(Some)
-        .or_else(|why| if has_systemd() { Err(why) } else { Ok(None) })
+    program::stdout(Command::new("systemctl").args(["show", "-P", property, "--", unit]), TimeLimit::QUESTION)
+        .map(|value| Some(value.trim().to_owned()))
+        .or_else(|why| if has_systemd() { Err(why.into()) } else { Ok(None) })
 }
 
 /// `sd_booted(3)`.
@@ -141,12 +132,11 @@ mod tests {
     /// `virsh` translates the state of a domain.
     #[test]
     fn programs_answer_in_english() {
-        assert_eq!(answer_of("sh", &["-c", "echo $LC_ALL"]).as_deref(), Ok("C"));
+        assert_eq!(ask("sh", &["-c", "echo $LC_ALL"]).unwrap().unwrap().stdout, "C\n");
     }
 
     #[test]
     fn a_program_that_fails_does_not_mean_that_nothing_runs() {
-        assert!(answer_of("sh", &["-c", "echo a; exit 1"]).is_err());
         for (script, file, expected) in [
             ("echo db", "/missing", Some(true)),
             ("echo other", "/", Some(false)),

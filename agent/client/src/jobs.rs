@@ -15,6 +15,7 @@ use nix::time::{ClockId, clock_gettime};
 pub use palisade_core::config::job::{Cause, JobStatus, Progress, Proof};
 use palisade_os::destroy::{Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::host;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -45,10 +46,10 @@ impl Moment {
     #[must_use]
     pub fn now() -> Self {
         let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        // The kernel knows this clock, and has a name for each boot.
+        // The kernel knows this clock, and has a name for each boot. The agent does not start without it.
         let up = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Self { unix_ms: ms(unix), boot: boot.trim().to_owned(), up_ms: ms(up) }
+        let boot = host::boot_id().unwrap_or_default();
+        Self { unix_ms: ms(unix), boot, up_ms: ms(up) }
     }
 
     /// The moment so long before this one.
@@ -376,7 +377,8 @@ impl JobFiles<'_> {
 /// The jobs that have left something to remove, and that no longer run.
 #[must_use]
 pub fn interrupted() -> Vec<String> {
-    let files = fs::read_dir(RESULTS).into_iter().flatten().flatten().map(|entry| entry.path());
+    // The lists stay, and the scheduler asks again at its next turn.
+    let files = file::list(RESULTS.as_ref()).unwrap_or_default().into_iter();
     let lists = files.filter(|path| path.extension().is_some_and(|end| end == LEFTOVERS));
     lists
         .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
@@ -402,12 +404,8 @@ pub fn saving() -> io::Result<Vec<String>> {
 }
 
 fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
-    let files = match fs::read_dir(RUNS) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        files => files?,
-    };
-    let jobs =
-        files.flatten().filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".lock")?.to_owned()));
+    let names = file::names(RUNS.as_ref())?;
+    let jobs = names.iter().filter_map(|name| name.strip_suffix(".lock").map(str::to_owned));
     Ok(jobs.filter(|job| job.starts_with(prefix)).collect())
 }
 

@@ -6,6 +6,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use palisade_os::file::ReadError;
+use palisade_os::host::{self, process_file};
+
 use crate::notes::NoteHead;
 
 /// The variable that all programs of a run have.
@@ -43,10 +46,7 @@ pub fn unit(job: &str) -> String {
 /// /proc cannot be read.
 pub fn marked(run: &str) -> io::Result<Vec<i32>> {
     let mark = format!("{MARK}={}", mark(run));
-    others(|process| {
-        let variables = fs::read(process.join("environ")).unwrap_or_default();
-        variables.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
-    })
+    others(|pid| Ok(process_file(pid, "environ")?.split('\0').any(|variable| variable == mark)))
 }
 
 /// The living processes of a run that the scheduler has started, except the caller. Under systemd, the unit tells them apart, because the
@@ -59,20 +59,17 @@ pub fn of_job(job: &str) -> io::Result<Vec<i32>> {
         return marked(job);
     }
     let unit = unit(job);
-    others(|process| {
-        let read =
-            |name| String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned();
-        is_in_unit(&read("cgroup"), &unit) && is_alive_here(&read("status"))
+    others(|pid| {
+        Ok(is_in_unit(&process_file(pid, "cgroup")?, &unit) && is_alive_here(&process_file(pid, "status")?))
     })
 }
 
-fn others(is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
+fn others(is_wanted: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
-    for process in fs::read_dir("/proc")?.flatten() {
-        let pid = process.file_name().to_str().and_then(|pid| pid.parse::<i32>().ok());
-        found.extend(
-            pid.filter(|pid| pid.cast_unsigned() != std::process::id() && is_wanted(&process.path())),
-        );
+    for pid in host::processes()? {
+        if pid.cast_unsigned() != std::process::id() && is_wanted(pid)? {
+            found.push(pid);
+        }
     }
     Ok(found)
 }

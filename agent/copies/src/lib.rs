@@ -27,6 +27,7 @@ use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_core::config::part::OwnCopy;
 use palisade_os::destroy::{NoData, Owner as _};
 use palisade_os::wait::pause;
+use palisade_postgres::Error as PostgresError;
 use palisade_proto::HostId;
 
 /// The exit status of `status` for data that accepts no writes on this host (Linux Standard Base).
@@ -57,10 +58,13 @@ pub enum Verb {
 pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode, String> {
     let mut store = match find(kind, name) {
         Ok(store) => store,
-        // Data that does not exist is not in use.
-        Err(_) if verb == Verb::Status => return Ok(ExitCode::from(STOPPED)),
-        Err(_) if verb == Verb::Stop => return Ok(ExitCode::SUCCESS),
-        Err(why) => return Err(why),
+        Err(missing) => {
+            return match verb {
+                Verb::Status if missing.is_stopped()? => Ok(ExitCode::from(STOPPED)),
+                Verb::Stop if missing.is_stopped()? => Ok(ExitCode::SUCCESS),
+                Verb::Start | Verb::Supervise | Verb::Keep | Verb::Stop | Verb::Status => Err(missing.into()),
+            };
+        }
     };
     let again = |verb| -> Result<Command, String> {
         let mut command = Command::new(own_program()?);
@@ -159,12 +163,43 @@ pub fn check_own(copy: &OwnCopy) -> Vec<String> {
     own::missing(copy)
 }
 
-fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, String> {
+/// Why the data cannot be kept.
+enum NoStore {
+    Postgres(PostgresError),
+    /// The kind or the name is not valid.
+    Arguments(String),
+}
+
+impl NoStore {
+    /// SAFE-1: a failed reading does not prove that the data accepts no writes.
+    fn is_stopped(&self) -> Result<bool, String> {
+        match self {
+            Self::Postgres(PostgresError::NoSuchCluster(_)) => Ok(true),
+            // A typing error on a host without a server must not keep the workload from running elsewhere.
+            Self::Postgres(PostgresError::Settings { cluster, .. }) => Ok(!cluster.may_run()?),
+            Self::Arguments(_) => Ok(false),
+        }
+    }
+}
+
+impl From<NoStore> for String {
+    fn from(missing: NoStore) -> Self {
+        match missing {
+            NoStore::Postgres(error) => error.into(),
+            NoStore::Arguments(why) => why,
+        }
+    }
+}
+
+fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, NoStore> {
     match kind {
-        "postgres" => Ok(Box::new(postgres::Postgres::find(name)?)),
-        "copy" => Ok(Box::new(own::ScriptedCopy::find(name)?)),
+        "postgres" => {
+            let cluster = name.parse().map_err(NoStore::Arguments)?;
+            Ok(Box::new(postgres::Postgres::find(cluster).map_err(NoStore::Postgres)?))
+        }
+        "copy" => Ok(Box::new(own::ScriptedCopy::find(name).map_err(NoStore::Arguments)?)),
         "drbd" => Ok(Box::new(drbd::Drbd::new(name))),
-        _ => Err(format!("{kind} is not a kind of data that Palisade replicates")),
+        _ => Err(NoStore::Arguments(format!("{kind} is not a kind of data that Palisade replicates"))),
     }
 }
 
@@ -186,4 +221,16 @@ pub fn become_user(name: &str) -> Result<(), String> {
 
 fn own_program() -> Result<PathBuf, String> {
     std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_cluster_is_stopped_and_a_failure_is_not() {
+        let status = |kind, name| run(Verb::Status, kind, name, Path::new("/nonexistent"));
+        assert_eq!(status("postgres", "1/missing"), Ok(ExitCode::from(STOPPED)));
+        assert!(status("copy", "{").is_err() && status("unknown", "").is_err());
+    }
 }

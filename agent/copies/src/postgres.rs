@@ -112,11 +112,10 @@ pub(crate) struct Postgres {
 }
 
 impl Postgres {
-    /// A cluster such as `15/main`.
-    pub(crate) fn find(name: &str) -> Result<Self, String> {
+    pub(crate) fn find(cluster: palisade_postgres::Cluster) -> Result<Self, palisade_postgres::Error> {
         let now = Instant::now();
         Ok(Self {
-            server: Server::find(name)?,
+            server: Server::find(cluster)?,
             settings: None,
             reported: None,
             remembered: None,

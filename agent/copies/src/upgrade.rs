@@ -168,9 +168,10 @@ impl Upgrade {
 
 /// The newest major version whose server this host has.
 pub fn newest_version() -> Option<u32> {
-    let entries = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let servers = entries.filter(|entry| entry.path().join("bin/postgres").exists());
-    servers.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).max()
+    // Without a listing, the operator is asked to name the version.
+    let entries = file::list("/usr/lib/postgresql".as_ref()).ok()?;
+    let servers = entries.iter().filter(|entry| entry.join("bin/postgres").exists());
+    servers.filter_map(|entry| entry.file_name()?.to_str()?.parse().ok()).max()
 }
 
 impl Record {

@@ -6,8 +6,9 @@ use std::{fmt, io};
 
 use nix::time::{ClockId, clock_gettime};
 use palisade_core::config::{Cluster, Host, MachineId};
+use palisade_os::file::ReadError;
+use palisade_os::host;
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
 const MACHINE_ID: &str = "/etc/machine-id";
 
@@ -90,7 +91,12 @@ impl std::error::Error for IdentityError {
 /// This boot's id.
 pub fn boot_id() -> Result<BootId, IdentityError> {
     let way_out = "Mount /proc";
-    read_uuid(Path::new(BOOT_ID), way_out).map(BootId)
+    let text = host::boot_id().map_err(|ReadError { path, error }| IdentityError::Read {
+        path,
+        way_out,
+        source: error,
+    })?;
+    as_uuid(text, Path::new(host::BOOT_ID), way_out).map(BootId)
 }
 
 /// The UUID that is compared with `machine` in the configuration: the DMI product UUID or, if the maker of the board has set none, the id
@@ -130,7 +136,10 @@ fn read_line(path: &Path, way_out: &'static str) -> Result<String, IdentityError
 }
 
 fn read_uuid(path: &Path, way_out: &'static str) -> Result<String, IdentityError> {
-    let text = read_line(path, way_out)?;
+    as_uuid(read_line(path, way_out)?, path, way_out)
+}
+
+fn as_uuid(text: String, path: &Path, way_out: &'static str) -> Result<String, IdentityError> {
     let uuid = text.to_ascii_lowercase();
     let lengths = uuid.split('-').map(str::len);
     let hex = uuid.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());

@@ -38,16 +38,9 @@ impl Notes {
     /// here, and can be neither read nor replaced.
     pub(crate) fn heads(&mut self) -> io::Result<Vec<NoteHead>> {
         if !self.is_read {
-            let files = match fs::read_dir(&self.dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                files => files.and_then(Iterator::collect).map_err(at(&self.dir))?,
-            };
+            let files = file::list(&self.dir)?;
             let mut heads = Vec::new();
-            for path in files
-                .iter()
-                .map(fs::DirEntry::path)
-                .filter(|path| path.extension().is_some_and(|end| end == "json"))
-            {
+            for path in files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "json")) {
                 match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
                     Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
                     Err(Unreadable::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),

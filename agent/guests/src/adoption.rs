@@ -11,9 +11,10 @@ use palisade_core::guest::StatePlace;
 use palisade_libvirt::DomainRef;
 use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
+use palisade_os::file;
 use serde::{Deserialize, Serialize};
 
-use crate::custody::{Custody, Saved};
+use crate::custody::Custody;
 use crate::identity::{self, Identity, Storage};
 use crate::libvirt::{self, Domain};
 use crate::needs::{Host, Obstacle};
@@ -185,7 +186,10 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
     let (host, has_libvirt) = (Host::default(), libvirt::list(&[]).is_ok());
     let judge = |candidate: &Candidate| {
         // NFS lists a folder anew when it is opened.
-        let is_seen = |mark: &&PathBuf| fs::read_dir(mark.parent().unwrap_or(mark)).is_ok() && mark.exists();
+        let is_seen = |mark: &&PathBuf| {
+            file::entries(mark.parent().unwrap_or(mark)).next().is_some_and(|entry| entry.is_ok())
+                && mark.exists()
+        };
         if let Some(folder) =
             candidate.marks.iter().find(|mark| !is_seen(mark)).and_then(|mark| mark.parent())
         {
@@ -218,7 +222,9 @@ pub fn adopt(me: &str, guest: &Guest, same_disks: &[PathBuf]) -> Result<StatePla
     let mut custody = custody(me, guest);
     let _lock = custody.own.lock()?;
     // A state that an earlier stay in the cluster has left is outdated.
-    let mut saved = match custody.find()?.filter(|saved| custody.own.holds(&saved.state)) {
+    let found = custody.find()?;
+    let is_held = custody.holds(found.as_ref())?;
+    let mut saved = match found.filter(|_| is_held) {
         Some(saved) => custody.take_over(Some(saved))?,
         None => custody.take_over(None)?,
     };
@@ -275,11 +281,13 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
     let mut has_autostart = None;
     let running = libvirt::is_active(&guest.domain).then(|| Domain::read(&guest.domain)).transpose()?;
     let running = running.flatten().and_then(|domain| domain.running);
-    if custody.find()?.is_some_and(|Saved { state, .. }| {
-        custody.own.holds(&state) || running.is_some_and(|running| !custody.is_namesake(&state, &running))
-    }) {
-        let found = custody.find()?.filter(|saved| !custody.own.holds(&saved.state));
-        found.map(|saved| custody.take_over(Some(saved))).transpose()?;
+    if let Some(saved) = custody.find()?
+        && let is_held = custody.own.holds(&saved.state)?
+        && (is_held || running.is_some_and(|running| !custody.is_namesake(&saved.state, &running)))
+    {
+        if !is_held {
+            custody.take_over(Some(saved))?;
+        }
         // The volume is closed by now, and libvirt has the guest.
         let saved = match custody.find()?.filter(|saved| is_volume(&saved.folder)) {
             Some(saved) => saved,

@@ -35,7 +35,7 @@ pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
         snapshots: domain.snapshots(name)?,
         ..State::default()
     };
-    state.take_files(running, SystemTime::UNIX_EPOCH);
+    state.take_files(running, SystemTime::UNIX_EPOCH)?;
     Ok((folder, state.encode()?))
 }
 

@@ -21,7 +21,7 @@ use crate::images::{self, Image};
 use crate::libvirt::{self, Domain};
 use crate::needs::Host;
 use crate::state::seal::Seal;
-use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State, boot};
+use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State};
 use crate::unique;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
@@ -193,7 +193,7 @@ impl Custody {
         let _writing = self.own.lock_writing()?;
         // Newer files may have been saved since this state was read.
         if libvirt::is_active(self.name()) {
-            saved.state.take_files(&guest, SystemTime::UNIX_EPOCH);
+            saved.state.take_files(&guest, SystemTime::UNIX_EPOCH)?;
         }
         saved.state.stamp();
         saved.state.write(&folder, &self.own)?;
@@ -228,9 +228,17 @@ impl Custody {
         Ok(())
     }
 
+    /// Whether there is a state, and this host holds the claim on it.
+    pub(crate) fn holds(&self, found: Option<&Saved>) -> Result<bool, String> {
+        found.map_or(Ok(false), |saved| self.own.holds(&saved.state))
+    }
+
     /// Whether a guest that runs here has only the name of the one whose state a host has claimed.
     pub(crate) fn is_namesake(&self, state: &State, running: &Definition) -> bool {
-        self.travels() && state.claim.is_some() && !self.own.holds(state) && state.is_of_another(running)
+        self.travels()
+            && state.claim.is_some()
+            && self.own.holds(state) == Ok(false)
+            && state.is_of_another(running)
     }
 
     fn claim(&self, saved: &mut Saved) -> Result<(), String> {
@@ -245,12 +253,13 @@ impl Custody {
     /// Saves the UEFI variables and the TPM of a state that this host has claimed. This needs no answer of libvirt, so it is quick.
     pub(crate) fn save_files(&self, saved: &mut Saved) -> Result<(), String> {
         let (guest, before) = (saved.state.definition()?, saved.state.clone());
+        let boot = palisade_os::host::boot_id()?;
         let earlier_boot =
-            before.claim.as_ref().filter(|claim| claim.boot != boot() && !libvirt::is_active(self.name()));
+            before.claim.as_ref().filter(|claim| claim.boot != boot && !libvirt::is_active(self.name()));
         // After a power failure, the files of this host may lack what the state has.
         let since =
             SystemTime::UNIX_EPOCH + Duration::from_millis(earlier_boot.map_or(0, |claim| claim.saved_ms));
-        saved.state.take_files(&guest, since);
+        saved.state.take_files(&guest, since)?;
         if earlier_boot.is_some() {
             saved.state.give_files(&guest, &saved.folder, &self.own)?;
         }
@@ -297,7 +306,7 @@ impl Custody {
             if !next.has_disks_of(&noted) {
                 continue;
             }
-            state.take_files(next, SystemTime::UNIX_EPOCH);
+            state.take_files(next, SystemTime::UNIX_EPOCH)?;
             let jobs = domain.running.iter().flat_map(|running| self.host.images(running));
             (state.images, state.mirrors) =
                 (around, jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror.clone()?))).collect());

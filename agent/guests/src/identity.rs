@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
 use palisade_libvirt::definition::Definition;
+use palisade_os::file;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -137,12 +138,13 @@ fn id_of(folder: &Path) -> Option<String> {
 }
 
 fn disks_below(folder: &Path, depth: usize) -> BTreeSet<String> {
-    let below = fs::read_dir(folder.join("slaves")).into_iter().flatten().flatten().filter(|_| depth > 0);
+    // A device without known disks has no identity, and so is not taken for that of another host.
+    let below = file::list(&folder.join("slaves")).unwrap_or_default().into_iter().filter(|_| depth > 0);
     let of_one = |folder: PathBuf| match disks_below(&folder, depth - 1) {
         lowest if lowest.is_empty() && !folder.join("dm").exists() => id_of(&folder).into_iter().collect(),
         lowest => lowest,
     };
-    below.flat_map(|entry| of_one(entry.path())).collect()
+    below.flat_map(of_one).collect()
 }
 
 /// Whether a disk, or its folder, is one of these paths.

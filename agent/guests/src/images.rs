@@ -10,6 +10,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use palisade_os::file::{self, ReadError};
 use serde::{Deserialize, Serialize};
 
 /// A disk is flushed once more after its overlay was made. Later writes show that the guest has gone on with the disk itself.
@@ -97,15 +98,15 @@ impl Image {
     }
 
     /// The images beside it that name it as their backing file, and that may be newer. `foreign` are the disks of other guests.
-    fn overlays(&self, foreign: &BTreeSet<PathBuf>) -> Vec<(PathBuf, Stamp)> {
+    fn overlays(&self, foreign: &BTreeSet<PathBuf>) -> Result<Vec<(PathBuf, Stamp)>, ReadError> {
         let (Ok(own), Some(folder)) = (fs::metadata(&self.path), self.path.parent()) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let is_own = |other: Metadata| (other.dev(), other.ino()) == (own.dev(), own.ino());
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        let files = entries
-            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
-            .map(|entry| entry.path());
+        // On NFS, root may have no right to list the folder of the disks.
+        let files = file::list(folder).or_else(ReadError::empty_if_denied)?;
+        let files =
+            files.into_iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file()));
         let files = files.filter(|path| path.to_str().is_some() && !foreign.contains(path));
         let overlays = files.filter(|path| {
             backing_of(path)
@@ -113,7 +114,7 @@ impl Image {
                 .flatten()
                 .is_some_and(|backing| fs::metadata(backing.path).is_ok_and(is_own))
         });
-        overlays.filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp))).collect()
+        Ok(overlays.filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp))).collect())
     }
 }
 
@@ -121,7 +122,8 @@ impl Image {
 pub(crate) fn around(disks: &[Image], foreign: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, Stamp> {
     let backing =
         disks.iter().flat_map(Image::chain).filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp)));
-    backing.chain(disks.iter().flat_map(|disk| disk.overlays(foreign))).collect()
+    // An overlay that is not noted can only add a doubt.
+    backing.chain(disks.iter().flat_map(|disk| disk.overlays(foreign).unwrap_or_default())).collect()
 }
 
 /// Why a guest may have gone on with another image than one of these disks. `noted` is from [`around`] at the time of the definition.
@@ -135,7 +137,12 @@ pub(crate) fn doubt(
     disks.iter().find_map(|disk| {
         let (own, shown) = (Stamp::read(&disk.path)?, disk.path.display());
         let is_newer = |path: &Path| Stamp::read(path).filter(|stamp| stamp.may_be_newer_than(own));
-        let mut overlays = disk.overlays(foreign).into_iter();
+        let mut overlays = match disk.overlays(foreign) {
+            Ok(overlays) => overlays.into_iter(),
+            Err(error) => {
+                return Some(format!("a snapshot on top of its disk {shown} cannot be ruled out ({error})"));
+            }
+        };
         if let Some((path, _)) =
             overlays.find(|(path, stamp)| stamp.may_be_newer_than(own) && noted.get(path) != Some(stamp))
         {

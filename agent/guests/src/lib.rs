@@ -17,23 +17,8 @@ mod needs;
 mod state;
 mod trial;
 
-use std::process::Command;
-
 pub use keeper::run;
 use palisade_os::file::at;
-use palisade_os::program::{self, TimeLimit};
-
-/// Runs a program of LVM or DRBD, and returns its output.
-fn tool(program: &str, words: &[&str]) -> Result<String, String> {
-    let mut command = Command::new(program);
-    let ended = program::output(command.args(words).env("LC_ALL", "C"), TimeLimit::Unlimited)
-        .map_err(|error| error.to_string())?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
-    }
-    let said: Vec<&str> = ended.stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(format!("`{program} {}` has failed: {}", words.join(" "), said.join(" ")))
-}
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

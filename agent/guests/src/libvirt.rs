@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use palisade_libvirt::definition::Definition;
 use palisade_libvirt::{DEFINITIONS, DomainRef, RUNNING, SYSTEM, connect, errors, is_silent, listed};
+use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
@@ -127,7 +128,7 @@ impl Domain {
             texts.next().zip(texts.next()).ok_or("`virsh dumpxml` has not printed the definition")?;
         let (lasting, mut running) = (lasting?, running?);
         // The form for a migration leaves out block jobs.
-        if fs::read_to_string(running_file(name)).is_ok_and(|xml| xml.contains("<mirror ")) {
+        if file::text_or_empty(&running_file(name))?.contains("<mirror ") {
             for disk in Definition::parse(&virsh(&[dump("")])?)?.disks {
                 if let Some(same) = running.disks.iter_mut().find(|same| same.target == disk.target) {
                     (same.mirror, same.copied_to) = (disk.mirror, disk.copied_to);
@@ -158,7 +159,8 @@ impl Domain {
     }
 
     pub(crate) fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Failure> {
-        if fs::read_dir(Path::new(SNAPSHOTS).join(name)).into_iter().flatten().next().is_none() {
+        // If the folder cannot be read, libvirt is asked.
+        if file::list(&Path::new(SNAPSHOTS).join(name)).is_ok_and(|files| files.is_empty()) {
             return Ok(Vec::new());
         }
         let current = self.order(&["snapshot-current", "--name"]).unwrap_or_default();

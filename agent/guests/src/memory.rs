@@ -5,6 +5,7 @@
 use std::fs;
 
 use palisade_libvirt::{RUNNING, trial};
+use palisade_os::file;
 
 /// The host keeps a sixteenth of its memory for itself and for QEMU's own needs, but at most this much.
 const RESERVE_MAX: u64 = 1 << 30;
@@ -18,12 +19,11 @@ struct Process {
 
 /// `None`: the kernel does not tell.
 pub(crate) fn for_guests(is_ours: impl Fn(&str) -> bool) -> Option<u64> {
-    let processes = fs::read_dir(RUNNING).into_iter().flatten().flatten().filter_map(|entry| {
-        let file = entry.file_name().into_string().ok()?;
-        let (name, pid) = (
-            file.strip_suffix(".pid").filter(|name| *name != trial::NAME)?,
-            fs::read_to_string(entry.path()).ok()?,
-        );
+    let processes = file::list(RUNNING.as_ref()).ok()?.into_iter().filter_map(|path| {
+        let file = path.file_name()?.to_str()?;
+        // A guest may end at any of these readings.
+        let (name, pid) =
+            (file.strip_suffix(".pid").filter(|name| *name != trial::NAME)?, fs::read_to_string(&path).ok()?);
         let of_process = |file| fs::read_to_string(format!("/proc/{}/{file}", pid.trim())).ok();
         let (configured, resident) =
             (configured(&of_process("cmdline")?)?, number(&of_process("status")?, "VmRSS:")? << 10);

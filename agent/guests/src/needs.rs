@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::net::if_::if_nametoindex;
 use palisade_libvirt::definition::{Definition, Disk, Need, Source};
+use palisade_os::file;
 
 use crate::images::Image;
 use crate::libvirt::{Failure, virsh};
@@ -98,7 +99,8 @@ impl Host {
     pub(crate) fn obstacle(&self, guest: &Definition, gets_disks_later: bool) -> Option<Obstacle> {
         let gets_devices_later = gets_disks_later
             || HOOKS.iter().any(|hook| {
-                fs::read_dir(hook).map_or(Path::new(hook).is_file(), |mut all| all.next().is_some())
+                // A hook is a file or a folder of files. One that cannot be read may provide devices too.
+                !file::list(Path::new(hook)).is_ok_and(|hooks| hooks.is_empty())
             });
         let mut disks: Vec<&Disk> =
             guest.disks.iter().filter(|disk| !disk.is_optional && !gets_disks_later).collect();
@@ -194,9 +196,10 @@ fn lacking(found: io::Result<()>) -> Option<String> {
 }
 
 fn has_usb_device(vendor: u64, product: u64) -> bool {
-    fs::read_dir("/sys/bus/usb/devices").into_iter().flatten().flatten().any(|device| {
-        let id =
-            |name| u64::from_str_radix(fs::read_to_string(device.path().join(name)).ok()?.trim(), 16).ok();
+    // If the devices cannot be listed, the start shows whether it is there.
+    let Ok(devices) = file::list(Path::new("/sys/bus/usb/devices")) else { return true };
+    devices.iter().any(|device| {
+        let id = |name| u64::from_str_radix(fs::read_to_string(device.join(name)).ok()?.trim(), 16).ok();
         (id("idVendor"), id("idProduct")) == (Some(vendor), Some(product))
     })
 }

@@ -5,7 +5,7 @@ pub(crate) mod seal;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use palisade_core::guest::StatePlace;
 use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Owner as _, Private, remove_empty_folder};
 use palisade_os::file::{self, Access, Survives};
+use palisade_os::host;
 use seal::Seal;
 use serde::{Deserialize, Serialize};
 pub(crate) use volume::{is_blank_volume, is_standby};
@@ -93,10 +94,6 @@ pub(crate) struct RestoredOn {
     pub(crate) has_devices: bool,
 }
 
-pub(crate) fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
-}
-
 impl State {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         GUEST_STATE.decode(bytes).map_err(|why| why.to_string())
@@ -128,7 +125,9 @@ impl State {
     pub(crate) fn stamp(&mut self) {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         if let Some(claim) = &mut self.claim {
-            (claim.boot, claim.saved_ms) = (boot(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+            // An unknown boot counts as an earlier one, whose files are not trusted.
+            (claim.boot, claim.saved_ms) =
+                (host::boot_id().unwrap_or_default(), u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
         }
     }
 
@@ -248,10 +247,10 @@ impl LocalGuestState {
     }
 
     /// Whether this host holds the claim on the state.
-    pub(crate) fn holds(&self, state: &State) -> bool {
-        state.claim.as_ref().is_some_and(|claim| {
-            fs::read_to_string(self.folder.join("claim")).is_ok_and(|token| token == claim.token)
-        })
+    pub(crate) fn holds(&self, state: &State) -> Result<bool, String> {
+        let Some(claim) = &state.claim else { return Ok(false) };
+        Ok(file::read_if_exists(&self.folder.join("claim"))?
+            .is_some_and(|token| token == claim.token.as_bytes()))
     }
 
     /// A host that loses this file takes the saved state at the next start, which is safe.

@@ -55,11 +55,8 @@ impl Attempt {
         if trial.listens {
             let addresses = getifaddrs().into_iter().flatten().filter_map(|one| one.address);
             network.extend(addresses.filter(|one| one.as_link_addr().is_none()).map(|one| one.to_string()));
-            let files = fs::read_dir(RUNNING)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .filter_map(|entry| entry.file_name().into_string().ok());
+            // A failure gives the result another name, and so only repeats the trial.
+            let files = file::names(Path::new(RUNNING)).unwrap_or_default().into_iter();
             network.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(NAME)));
             network.sort();
         }
@@ -98,7 +95,8 @@ impl Attempt {
         }
         let created = libvirt::virsh(&["create", "--paused", "--autodestroy", "--file", &xml]);
         has_ended();
-        let results = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        // The next trial removes what is left.
+        let results = file::list(folder).unwrap_or_default().into_iter();
         let outdated = results.filter(|path| age(path).is_some_and(|age| age > SUCCESS_LASTS));
         let log = PathBuf::from(format!("/var/log/libvirt/qemu/{NAME}.log"));
         self.trial

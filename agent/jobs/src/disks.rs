@@ -12,6 +12,7 @@ use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
 use palisade_client::size;
+use palisade_os::file;
 
 use crate::trouble::Trouble;
 
@@ -121,7 +122,8 @@ pub(crate) fn usable(folder: &Path) -> Result<u64, Trouble> {
 pub(crate) fn bytes_in(folder: &Path) -> u64 {
     let (mut bytes, mut folders, mut linked) = (0, vec![folder.to_owned()], BTreeSet::new());
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        // It is an estimate, of files that may be written and removed meanwhile.
+        for entry in file::entries(&folder).flatten() {
             let Ok(found) = entry.metadata() else { continue };
             if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
                 bytes += found.blocks() * 512;
@@ -151,9 +153,9 @@ fn under(device: u64) -> BTreeSet<PathBuf> {
 
 fn add(block: &Path, layers: usize, disks: &mut BTreeSet<PathBuf>) {
     let whole = if block.join("partition").exists() { block.parent().unwrap_or(block) } else { block };
-    let below: Vec<PathBuf> = fs::read_dir(whole.join("slaves"))
-        .map(|entries| entries.flatten().filter_map(|entry| fs::canonicalize(entry.path()).ok()).collect())
-        .unwrap_or_default();
+    // A device whose lower layers are not known counts as a disk itself.
+    let below = file::list(&whole.join("slaves")).unwrap_or_default();
+    let below: Vec<PathBuf> = below.iter().filter_map(|block| fs::canonicalize(block).ok()).collect();
     if below.is_empty() || layers == 0 {
         disks.insert(whole.to_owned());
     }

@@ -9,8 +9,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::libc::{self, O_NOFOLLOW, O_PATH};
-
-use crate::mounts::{self, Mount};
+use palisade_os::file;
+use palisade_os::host::{self, Mount};
 
 /// File systems that show the kernel's state or other directories, as in a chroot or a container. Nothing is restored into them.
 const WITHOUT_DATA: [&str; 10] = [
@@ -38,16 +38,16 @@ pub(crate) struct Inner {
 
 impl Layout {
     pub(crate) fn read() -> Result<Self, String> {
-        mounts::all().map(Self)
+        Ok(Self(host::mounts()?))
     }
 
     /// The layout after the automounter has mounted its file systems at and below these paths.
     pub(crate) fn woken(paths: &[PathBuf]) -> Result<Self, String> {
-        let mounts = mounts::all()?;
+        let mounts = host::mounts()?;
         let asleep = mounts.iter().filter(|mount| mount.kind == "autofs");
         for mount in asleep.filter(|mount| paths.iter().any(|path| mount.point.starts_with(path))) {
             // A file system that stays away fails the restore later.
-            drop(fs::read_dir(&mount.point));
+            drop(file::entries(&mount.point));
         }
         Self::read()
     }
@@ -73,10 +73,10 @@ impl Layout {
     }
 
     /// The mount points of /etc/fstab at which nothing is mounted.
-    pub(crate) fn absent(&self) -> Vec<PathBuf> {
-        let mut points: Vec<PathBuf> = mounts::wanted().iter().map(|point| resolved(point)).collect();
+    pub(crate) fn absent(&self) -> Result<Vec<PathBuf>, String> {
+        let mut points: Vec<PathBuf> = host::wanted_mounts()?.iter().map(|point| resolved(point)).collect();
         points.retain(|point| point != Path::new("/") && self.0.iter().all(|mount| mount.point != *point));
-        points
+        Ok(points)
     }
 
     /// The file systems below a path, without those that lie below one of them.
@@ -123,7 +123,8 @@ impl Layout {
 fn subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
     let (own, mut folders, mut found) = (device(path), vec![path.to_owned()], Vec::new());
     while let Some(folder) = folders.pop() {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        // A restore must be able to replace damaged data. A subvolume that is missed is kept with the folder around it.
+        let entries = file::entries(&folder).flatten();
         for point in entries
             .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
             .map(|entry| entry.path())
@@ -139,6 +140,7 @@ fn subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
 }
 
 /// Whether the directory under a mount has entries. It is read in a copy of the mount around it, which has no inner mounts (open_tree(2)).
+/// Not each host permits that, so a failure must not take a restore back.
 pub(crate) fn hides_files(point: &Path) -> bool {
     /// `OPEN_TREE_CLONE`
     const COPY: i32 = 1;
@@ -151,8 +153,9 @@ pub(crate) fn hides_files(point: &Path) -> bool {
     let Some(number) = RawFd::try_from(opened).ok().filter(|number| *number >= 0) else { return false };
     // SAFETY: the kernel has just opened it, and nothing else has it.
     let _copy = unsafe { OwnedFd::from_raw_fd(number) };
-    fs::read_dir(Path::new(&format!("/proc/self/fd/{number}")).join(name))
-        .is_ok_and(|mut entries| entries.next().is_some())
+    file::entries(&Path::new(&format!("/proc/self/fd/{number}")).join(name))
+        .next()
+        .is_some_and(|entry| entry.is_ok())
 }
 
 /// An absolute path without links, `.` and `..`, as far as it exists.

@@ -13,7 +13,6 @@ mod failback;
 mod job;
 mod layout;
 mod leftovers;
-mod mounts;
 pub mod notes;
 pub mod notify;
 mod old_secrets;

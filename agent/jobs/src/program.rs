@@ -151,7 +151,9 @@ fn trouble(error: &Error, limit: Limit) -> Trouble {
         (ErrorKind::TimedOut(time), Limit::OfRun | Limit::Work(_)) => {
             format!("{name} was ended after {}", span(ms(*time))).into()
         }
-        (ErrorKind::TooMuchOutput | ErrorKind::Lost(_), _) => error.to_string().into(),
+        (ErrorKind::TooMuchOutput | ErrorKind::Lost(_) | ErrorKind::Failed { .. }, _) => {
+            error.to_string().into()
+        }
     }
 }
 

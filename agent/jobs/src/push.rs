@@ -16,7 +16,7 @@ use palisade_client::processes::has_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_os::config_file;
 use palisade_os::destroy::{Owner as _, Private};
-use palisade_os::file::{Access, Survives, replace};
+use palisade_os::file::{Access, Survives, list, replace};
 use palisade_os::staged::StagedFile;
 
 use crate::at;
@@ -53,12 +53,12 @@ fn admit() -> Result<(), String> {
         return Err(format!("its {CONFIG} is not valid, or does not have `push_by = \"agents\"`"));
     }
     let folder = Path::new(FOLDER);
-    let files = fs::create_dir_all(folder).and_then(|()| fs::read_dir(folder)).map_err(at(folder))?;
+    fs::create_dir_all(folder).map_err(at(folder))?;
     let is_removed = |path: &PathBuf| {
         let age = fs::metadata(path).and_then(|file| file.modified()).map(|time| time.elapsed());
         matches!(age, Ok(Ok(age)) if age > STALE) && Private.remove(path).is_ok()
     };
-    match files.flatten().map(|entry| entry.path()).filter(|path| !is_removed(path)).count() < FILES_MAX {
+    match list(folder)?.into_iter().filter(|path| !is_removed(path)).count() < FILES_MAX {
         true => Ok(()),
         false => Err("too many pushes were interrupted. Try again in 10 min".to_owned()),
     }

@@ -45,6 +45,10 @@ pub fn lines<R: Read>(file: R) -> Lines<R> {
 }
 
 /// The files in `dir` whose names are `before`, a number and `after`, by their numbers.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this crate does not use palisade_os, and returns each failure"
+)]
 pub fn numbered(dir: &Path, before: &str, after: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -3,10 +3,10 @@
 //! A file that fails the check stays, and the caller gets an error. [`set_aside`] frees its name instead.
 #![expect(clippy::disallowed_methods, reason = "this is the one place")]
 
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -15,6 +15,9 @@ use nix::errno::Errno;
 use nix::libc;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
+
+use crate::file::{ReadError, entries};
+use crate::host::{Mount, mounts};
 
 /// Only Palisade writes below these folders.
 const PRIVATE_FOLDERS: [&str; 4] =
@@ -91,8 +94,8 @@ impl Owned {
         if !self.exists || !self.path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
             return self.remove();
         }
-        let (folder, mounts) = (self.path.canonicalize()?, fs::read("/proc/self/mountinfo")?);
-        if let Some(point) = mount_points(&mounts).find(|point| point.starts_with(&folder)) {
+        let folder = self.path.canonicalize()?;
+        if let Some(Mount { point, .. }) = mounts()?.iter().find(|mount| mount.point.starts_with(&folder)) {
             let why = format!(
                 "it was not removed, because a file system is mounted at {}. Unmount it",
                 point.display()
@@ -175,13 +178,13 @@ impl Owner for CopiedTo<'_> {
         let (Ok(original), Ok(copy)) = (path.symlink_metadata(), self.0.symlink_metadata()) else {
             return false;
         };
-        let has_arrived = |entry: io::Result<fs::DirEntry>| {
+        let has_arrived = |entry: Result<fs::DirEntry, ReadError>| {
             entry.is_ok_and(|entry| CopiedTo(&self.0.join(entry.file_name())).owns(&entry.path()))
         };
         (original.dev(), original.ino()) != (copy.dev(), copy.ino())
             && original.file_type() == copy.file_type()
             && match original.is_dir() {
-                true => fs::read_dir(path).is_ok_and(|mut entries| entries.all(has_arrived)),
+                true => entries(path).all(has_arrived),
                 false => original.len() == copy.len(),
             }
     }
@@ -251,21 +254,6 @@ pub(crate) fn overwrite(new: &Path, path: &Path) -> io::Result<()> {
 
 fn unless_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
-}
-
-/// The fifth field of each line. The kernel writes a space in it as `\040` (proc_pid_mountinfo(5)).
-fn mount_points(mountinfo: &[u8]) -> impl Iterator<Item = PathBuf> {
-    let fields =
-        mountinfo.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    fields.map(|field| {
-        let mut pieces = field.split(|byte| *byte == b'\\');
-        let mut point = pieces.next().unwrap_or_default().to_vec();
-        for (digits, rest) in pieces.filter_map(|piece| piece.split_at_checked(3)) {
-            point.extend(str::from_utf8(digits).ok().and_then(|digits| u8::from_str_radix(digits, 8).ok()));
-            point.extend(rest);
-        }
-        OsString::from_vec(point).into()
-    })
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! Replaces a file in one step: a reader finds the old content or the new one, never a part.
+//! Reads files and folders, and replaces a file in one step: a reader finds the old content or the new one, never a part.
 //!
 //! The content is written to a new file in the same folder, which then takes the name. No symbolic link is followed at either name, so
 //! root may write into the folder of another user. To keep a link, pass the path of its target.
+
+mod read;
 
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -10,6 +12,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+
+pub use read::{ReadError, entries, exists, link_target, list, names, read_if_exists, text_or_empty};
 
 use crate::destroy::{Owner as _, Private, overwrite};
 
@@ -131,8 +135,8 @@ fn remove_abandoned(folder: &Path) {
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         entry.file_name().to_str().is_some_and(is_temporary) && age().is_some_and(|age| age > ABANDONED_AFTER)
     };
-    for entry in fs::read_dir(folder).into_iter().flatten().take(ENTRIES_MAX).flatten().filter(is_abandoned) {
-        // The next call tries again.
+    for entry in entries(folder).take(ENTRIES_MAX).flatten().filter(is_abandoned) {
+        // After a failure, here or in the listing, the next call tries again.
         drop(Private.remove(&entry.path()));
     }
 }
@@ -143,13 +147,6 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap();
-        let mut names: Vec<_> = entries.map(|one| one.unwrap().file_name().into_string().unwrap()).collect();
-        names.sort();
-        names
-    }
 
     #[test]
     #[ignore = "needs root"]
@@ -186,7 +183,7 @@ mod tests {
                 });
             }
         });
-        assert_eq!(names(folder.path()), ["file"]);
+        assert_eq!(names(folder.path()).unwrap(), ["file"]);
     }
 
     #[test]
@@ -200,6 +197,9 @@ mod tests {
         }
         File::create(at(".palisade-new-0-2")).unwrap();
         replace(&at("file"), b"new", Access::Private, Survives::PowerFailure).unwrap();
-        assert_eq!(names(folder.path()), [".palisade-new-0-2", ".palisade-new-notes", "file", "folder"]);
+        assert_eq!(
+            names(folder.path()).unwrap(),
+            [".palisade-new-0-2", ".palisade-new-notes", "file", "folder"]
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! What every program of Palisade asks of the operating system: running a program, replacing or deleting a file, reading a secret, waiting, and
-//! loading `cluster.toml`. All functions block, so the agent's run loop calls none that waits for a disk or a program.
+//! What every program of Palisade asks of the operating system: running a program, reading the host, replacing or deleting a file, reading
+//! a secret, waiting, and loading `cluster.toml`. All functions block, so the agent's run loop calls none that waits for a disk or a
+//! program.
 
 pub mod config_file;
 pub mod destroy;
 pub mod file;
+pub mod host;
 pub mod program;
 pub mod secret;
 pub mod staged;

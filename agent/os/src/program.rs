@@ -1,9 +1,11 @@
-//! Runs a program and waits for it. Each call names its time limit. The caller decides what an exit status means.
+//! Runs a program and waits for it. Each call names its time limit. [`stdout`] needs the exit status 0, and the other functions leave
+//! its meaning to the caller.
 
 mod running;
 #[cfg(test)]
 mod tests;
 
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
@@ -14,6 +16,13 @@ pub use running::{Group, Running, Stream};
 
 /// The most bytes that [`output`] keeps of each stream, and the most bytes of a line (SAFE-12). Some tools write a whole list in one line.
 pub const OUTPUT_MAX: usize = 64 << 20;
+
+/// The message about a failed program has so many of its first lines of errors, and as many of its last ones. Either may have the cause.
+const SHOWN_LINES: usize = 4;
+/// So many characters of each line are shown.
+const SHOWN_CHARS: usize = 400;
+/// SAFE-6: nothing that follows one of these in an argument, or in a line of errors, is shown. `drbdadm` repeats a command that has failed.
+const BEFORE_SECRET: [&str; 2] = ["secret=", "password="];
 
 /// How long a program may run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +58,13 @@ pub enum ErrorKind {
     TooMuchOutput,
     /// Its output or its exit status could not be read.
     Lost(io::Error),
+    /// It has ended with a status other than 0. Only [`stdout`] takes that for an error.
+    Failed {
+        /// The program with its arguments, without secrets.
+        command: String,
+        /// Its exit status, and both of its outputs.
+        output: Box<Output>,
+    },
 }
 
 impl fmt::Display for Error {
@@ -59,6 +75,9 @@ impl fmt::Display for Error {
             ErrorKind::TimedOut(limit) => write!(to, "{program}: no result after {} s", limit.as_secs_f32()),
             ErrorKind::TooMuchOutput => {
                 write!(to, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
+            }
+            ErrorKind::Failed { output, .. } => {
+                write!(to, "{program}: {} ({})", output.errors(), output.status)
             }
         }
     }
@@ -85,14 +104,41 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Runs a program as [`output`] does. It has to end with status 0.
+impl Output {
+    /// The standard error in one line.
+    fn errors(&self) -> String {
+        let own_name = format!("{}: ", self.program.rsplit('/').next().unwrap_or_default());
+        let lines = self.stderr.lines().map(|line| line.strip_prefix(&own_name).unwrap_or(line).trim());
+        let mut lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
+        if lines.len() > 2 * SHOWN_LINES {
+            lines.splice(SHOWN_LINES..lines.len() - SHOWN_LINES, ["..."]);
+        }
+        let short = |line: &&str| without_secret(line).chars().take(SHOWN_CHARS).collect::<String>();
+        if lines.is_empty() {
+            "no message".to_owned()
+        } else {
+            lines.iter().map(short).collect::<Vec<_>>().join(" ")
+        }
+    }
+}
+
+/// Runs a program as [`output`] does, and returns its standard output. It has to end with status 0. It speaks English: `LC_ALL` is `C`,
+/// unless the command sets or removes that variable.
 ///
 /// # Errors
-/// The program has no result, or the last line of its standard error with its exit status.
-pub fn succeeds(command: &mut Command, limit: TimeLimit) -> Result<(), String> {
-    let Output { program, status, stderr, .. } = output(command, limit)?;
-    let last = stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
-    if status.success() { Ok(()) } else { Err(format!("{program}: {last} ({status})")) }
+/// The program has no result, or has ended with another status.
+pub fn stdout(command: &mut Command, limit: TimeLimit) -> Result<String, Error> {
+    if command.get_envs().all(|(name, _)| name != "LC_ALL") {
+        command.env("LC_ALL", "C");
+    }
+    let ended = output(command, limit)?;
+    if ended.status.success() {
+        return Ok(ended.stdout);
+    }
+    Err(Error {
+        program: name(command),
+        kind: ErrorKind::Failed { command: shown(command), output: Box::new(ended) },
+    })
 }
 
 /// Runs a program without input in [`Group::Shared`], and returns what it has printed.
@@ -109,7 +155,10 @@ pub fn output(command: &mut Command, limit: TimeLimit) -> Result<Output, Error> 
             kept.extend_from_slice(bytes);
         }
     };
-    let status = Running::start(command, Group::Shared)?.wait::<Error>(limit, &mut || Ok(()), &mut keep)?;
+    let status = Running::start(command, Group::Shared)
+        .and_then(|running| running.wait::<Error>(limit, &mut || Ok(()), &mut keep));
+    log(command, &status);
+    let status = status?;
     if stdout.len() > OUTPUT_MAX {
         return Err(Error { program, kind: ErrorKind::TooMuchOutput });
     }
@@ -150,6 +199,14 @@ pub fn lines<E: From<Error>>(
     Ok(status)
 }
 
+/// A program with these arguments.
+#[must_use]
+pub fn command(program: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    command
+}
+
 /// A program with its arguments, as the configuration has it.
 #[must_use]
 pub fn of_words(words: &[String]) -> Command {
@@ -177,4 +234,24 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .chain([PathBuf::from("/usr/sbin")])
         .map(|folder| folder.join(program))
         .find(is_program)
+}
+
+/// With `PALISADE_LOG=debug`, says on the standard error how a command has ended.
+fn log(command: &Command, status: &Result<ExitStatus, Error>) {
+    let level = std::env::var("PALISADE_LOG").unwrap_or_default().to_lowercase();
+    if ["debug", "trace"].contains(&level.as_str()) {
+        let ended = status.as_ref().map_or_else(Error::to_string, ExitStatus::to_string);
+        // A keeper outlives the reader of its errors.
+        drop(writeln!(io::stderr(), "DEBUG `{}`: {ended}", shown(command)));
+    }
+}
+
+fn shown(command: &Command) -> String {
+    let arguments = command.get_args().map(|argument| without_secret(&argument.to_string_lossy()));
+    [name(command)].into_iter().chain(arguments).collect::<Vec<_>>().join(" ")
+}
+
+fn without_secret(text: &str) -> String {
+    let end = BEFORE_SECRET.iter().filter_map(|mark| Some(text.find(mark)? + mark.len())).min();
+    end.and_then(|end| text.get(..end)).map_or_else(|| text.to_owned(), |start| format!("{start}(secret)"))
 }

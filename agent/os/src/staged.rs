@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     fn files(folder: &Path) -> BTreeMap<String, String> {
-        let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
+        let entries = crate::file::entries(folder).map(|entry| entry.unwrap());
         entries
             .map(|one| {
                 (one.file_name().into_string().unwrap(), fs::read_to_string(one.path()).unwrap_or_default())

@@ -11,15 +11,16 @@ mod places;
 mod running;
 
 use std::ffi::OsStr;
+use std::fmt;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
-use std::{fmt, fs};
 
 pub use control::{Control, STANDBY_MINIMUMS, State};
 pub use lsn::Lsn;
 use nix::unistd::{User, geteuid};
+use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 pub use places::{LOST_AND_FOUND, Places, bytes_in, is_mount_point, is_used};
 pub use running::Running;
@@ -38,6 +39,42 @@ pub struct Cluster {
     pub version: u32,
     /// The name, such as `main`.
     pub name: String,
+}
+
+/// Why a setting of a cluster is not known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// This host does not have the cluster's configuration.
+    NoSuchCluster(Cluster),
+    /// The configuration or PostgreSQL's program has a fault, which says nothing about a server that runs already.
+    Settings {
+        /// The cluster that was asked.
+        cluster: Cluster,
+        /// PostgreSQL's own words, or the error of the system.
+        why: String,
+    },
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoSuchCluster(cluster @ Cluster { version, name }) => write!(
+                to,
+                "PostgreSQL cluster {cluster} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {version} {name}`"
+            ),
+            Self::Settings { cluster, why } => {
+                write!(to, "cannot read the settings of PostgreSQL {cluster}: {why}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.to_string()
+    }
 }
 
 impl FromStr for Cluster {
@@ -64,20 +101,20 @@ impl fmt::Display for Cluster {
 
 impl Cluster {
     /// The clusters of this host.
-    #[must_use]
-    pub fn all() -> Vec<Self> {
-        let names = |folder: PathBuf| {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-            entries.filter_map(|entry| entry.file_name().into_string().ok())
-        };
-        let of_version = |version: String| {
-            names(Path::new(CONFIGURATIONS).join(&version))
-                .filter_map(move |name| format!("{version}/{name}").parse().ok())
-        };
-        let mut all: Vec<Self> =
-            names(CONFIGURATIONS.into()).flat_map(of_version).filter(Self::exists).collect();
+    ///
+    /// # Errors
+    /// A folder of the configurations cannot be read.
+    pub fn all() -> Result<Vec<Self>, ReadError> {
+        let mut all = Vec::new();
+        for version in
+            file::names(Path::new(CONFIGURATIONS))?.iter().filter(|name| name.parse::<u32>().is_ok())
+        {
+            let names = file::names(&Path::new(CONFIGURATIONS).join(version))?;
+            let clusters = names.iter().filter_map(|name| format!("{version}/{name}").parse::<Self>().ok());
+            all.extend(clusters.filter(Self::exists));
+        }
         all.sort();
-        all
+        Ok(all)
     }
 
     /// Whether this host has the cluster's configuration.
@@ -122,18 +159,14 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster does not exist, or PostgreSQL's own words about a fault in its files.
-    pub fn setting(&self, name: &str) -> Result<String, String> {
-        let Self { version, name: cluster } = self;
-        if !self.exists() {
-            return Err(format!(
-                "PostgreSQL cluster {self} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {version} {cluster}`"
-            ));
+    pub fn setting(&self, name: &str) -> Result<String, Error> {
+        let failed = |why: String| Error::Settings { cluster: self.clone(), why };
+        if !file::exists(&self.config_file()).map_err(|error| failed(error.into()))? {
+            return Err(Error::NoSuchCluster(self.clone()));
         }
-        let mut postgres = self.program("postgres")?;
+        let mut postgres = self.program("postgres").map_err(failed)?;
         postgres.args(["-C", name, "-c", "log_line_prefix=", "-D"]).arg(self.config_folder());
-        let value = output(&mut postgres)
-            .map_err(|why| format!("cannot read the settings of PostgreSQL {self}: {why}"))?;
-        Ok(value.trim_end_matches('\n').to_owned())
+        Ok(output(&mut postgres).map_err(failed)?.trim_end_matches('\n').to_owned())
     }
 
     /// The data directory. A running server keeps its own, whatever has happened to its files since.
@@ -143,7 +176,7 @@ impl Cluster {
     pub fn data(&self) -> Result<PathBuf, String> {
         match self.running() {
             Some(running) => Ok(running.data),
-            None => self.setting("data_directory").map(PathBuf::from),
+            None => Ok(self.setting("data_directory")?.into()),
         }
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 
 use crate::Cluster;
@@ -28,30 +29,39 @@ pub struct Places {
 
 impl Places {
     /// Reads the links in a data directory.
-    #[must_use]
-    pub fn of(data: &Path) -> Self {
-        let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
-        let links = links.filter_map(|link| {
-            Some((link.file_name().into_string().ok()?, fs::read_link(link.path()).ok()?))
-        });
-        Self {
-            data: data.to_owned(),
-            wal: fs::read_link(data.join("pg_wal")).ok().map(|target| data.join(target)),
-            tablespaces: links.filter(|(_, location)| location.is_absolute()).collect(),
+    ///
+    /// # Errors
+    /// They cannot be read. A missing data directory has none.
+    pub fn of(data: &Path) -> Result<Self, ReadError> {
+        let (links, mut tablespaces) = (data.join("pg_tblspc"), BTreeMap::new());
+        for oid in file::names(&links)? {
+            if let Some(location) =
+                file::link_target(&links.join(&oid))?.filter(|location| location.is_absolute())
+            {
+                tablespaces.insert(oid, location);
+            }
         }
+        let wal = file::link_target(&data.join("pg_wal"))?.map(|target| data.join(target));
+        Ok(Self { data: data.to_owned(), wal, tablespaces })
     }
 }
 
 impl Cluster {
     /// Another cluster of this host that has its data, its WAL or a tablespace in this folder.
-    #[must_use]
-    pub fn other_in(&self, folder: &Path) -> Option<Self> {
-        let folder = folder.canonicalize().ok()?;
+    ///
+    /// # Errors
+    /// The folder, or the list of the clusters, cannot be read.
+    pub fn other_in(&self, folder: &Path) -> Result<Option<Self>, ReadError> {
+        if !file::exists(folder)? {
+            return Ok(None);
+        }
+        let folder = folder.canonicalize().map_err(|error| ReadError { path: folder.to_owned(), error })?;
         let real = |path: &Path| path.canonicalize().ok();
         let is_there = |other: &Self| {
-            let Ok(Places { data, wal, tablespaces }) = other.data().map(|data| Places::of(&data)) else {
-                return false;
-            };
+            // A cluster that is broken, or belongs to another user, must not block this one. It counts as far as it can be read.
+            let Ok(data) = other.data() else { return false };
+            let (wal, tablespaces) =
+                Places::of(&data).map(|places| (places.wal, places.tablespaces)).unwrap_or_default();
             // Each major version has a folder of its own in the location of a tablespace.
             let shares = |location: &PathBuf| {
                 other.version == self.version && real(location).as_ref() == Some(&folder)
@@ -59,30 +69,43 @@ impl Cluster {
             wal.iter().chain([&data]).any(|path| real(path).is_some_and(|path| path == folder))
                 || tablespaces.values().any(shares)
         };
-        Self::all().into_iter().filter(|other| other != self).find(is_there)
+        Ok(Self::all()?.into_iter().filter(|other| other != self).find(is_there))
     }
 
     /// The folders of this major version in the location of a tablespace, such as `PG_15_202209061`.
-    #[must_use]
-    pub fn tablespace_folders(&self, location: &Path) -> Vec<PathBuf> {
+    ///
+    /// # Errors
+    /// The location cannot be read.
+    pub fn tablespace_folders(&self, location: &Path) -> Result<Vec<PathBuf>, ReadError> {
         let prefix = format!("PG_{}_", self.version);
         let is_one =
             |name: &String| name.strip_prefix(&prefix).is_some_and(|rest| rest.parse::<u64>().is_ok());
-        names(location).filter(is_one).map(|name| location.join(name)).collect()
+        Ok(file::names(location)?.into_iter().filter(is_one).map(|name| location.join(name)).collect())
     }
 }
 
 /// Whether a data directory has a database, a table or an index that PostgreSQL has not made for itself.
-#[must_use]
-pub fn is_used(data: &Path) -> bool {
+///
+/// # Errors
+/// One of its folders cannot be read.
+pub fn is_used(data: &Path) -> Result<bool, ReadError> {
     let is_of_users = |name: &str| {
         let number = name.split(['.', '_']).next().and_then(|number| number.parse::<u32>().ok());
         number.is_some_and(|number| number >= FIRST_OF_USERS)
     };
     let base = data.join("base");
-    let has_tables = |database: &str| names(&base.join(database)).any(|table| is_of_users(&table));
-    names(&base).any(|database| is_of_users(&database) || has_tables(&database))
-        || names(&data.join("pg_tblspc")).next().is_some()
+    for database in file::names(&base)? {
+        if is_of_users(&database) {
+            return Ok(true);
+        }
+        // Only a folder with a number is a database. `base` may be a disk with a folder of root.
+        if database.parse::<u32>().is_ok()
+            && file::names(&base.join(&database))?.iter().any(|table| is_of_users(table))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(!file::list(&data.join("pg_tblspc"))?.is_empty())
 }
 
 /// Whether a folder is the root of another file system than that of its parent. A link is none.
@@ -101,9 +124,4 @@ pub fn bytes_in(folder: &Path) -> u64 {
     let printed =
         program::output(&mut du, TimeLimit::Unlimited).map(|ended| ended.stdout).unwrap_or_default();
     printed.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
-}
-
-fn names(folder: &Path) -> impl Iterator<Item = String> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
 }

@@ -5,6 +5,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::Pid;
+use palisade_os::file::ReadError;
+use palisade_os::host;
 
 use crate::Cluster;
 
@@ -85,15 +87,58 @@ impl Cluster {
         let started = all_of_postgres().filter_map(data_of).find_map(|data| Running::in_folder(&data));
         started.or_else(|| Running::in_folder(Path::new(&self.setting("data_directory").ok()?)))
     }
+
+    /// Whether this host has a process of PostgreSQL that may be this cluster's. This needs neither its settings nor its data.
+    ///
+    /// # Errors
+    /// The processes or the clusters cannot be listed.
+    pub fn may_run(&self) -> Result<bool, ReadError> {
+        let others: Vec<Self> = Self::all()?.into_iter().filter(|other| other != self).collect();
+        for pid in host::processes()? {
+            if host::process_file(pid, "comm")?.starts_with("postgres")
+                && may_be_own(&host::process_file(pid, "cmdline")?, &others)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 fn all_of_postgres() -> impl Iterator<Item = Pid> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(Pid::from_raw))
-        .filter(|pid| is_postgres(*pid))
+    // Without /proc, no process can be told from another, so none gets a signal.
+    host::processes().unwrap_or_default().into_iter().map(Pid::from_raw).filter(|pid| is_postgres(*pid))
 }
 
 fn is_postgres(pid: Pid) -> bool {
     fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|program| program.starts_with("postgres"))
+}
+
+/// By the command line of a process of PostgreSQL. Debian names the cluster in that of a server, and in the titles of its children.
+fn may_be_own(line: &str, others: &[Cluster]) -> bool {
+    let is_of = |other: &Cluster| {
+        line.contains(&format!("config_file={}", other.config_file().display()))
+            || line.starts_with(&format!("postgres: {other}: "))
+    };
+    // A process that has ended has no command line, and one with `-C` only prints a setting.
+    !line.is_empty() && !line.contains("\0-C\0") && !others.iter().any(is_of)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_may_be_ours_unless_it_names_another_cluster() {
+        for (line, expected) in [
+            ("postgres\0-D\0/srv/db\0", true),
+            ("postgres: 15/main2: checkpointer ", true),
+            ("postgres: 15/main: checkpointer ", false),
+            ("postgres\0-c\0config_file=/etc/postgresql/15/main/postgresql.conf\0", false),
+            ("postgres\0-C\0port\0", false),
+            ("", false),
+        ] {
+            assert_eq!(may_be_own(line, &["15/main".parse().unwrap()]), expected, "{line}");
+        }
+    }
 }

@@ -19,9 +19,13 @@ use std::path::Path;
 
 pub use status::status;
 
-/// Clippy forbids these three in the crates of the product, and so in their tests too.
+/// Clippy forbids these four in the crates of the product, and so in their tests too.
 pub fn remove_file(path: impl AsRef<Path>) -> std::io::Result<()> {
     std::fs::remove_file(path)
+}
+
+pub fn read_dir(path: impl AsRef<Path>) -> std::io::Result<std::fs::ReadDir> {
+    std::fs::read_dir(path)
 }
 
 pub fn remove_dir_all(path: impl AsRef<Path>) -> std::io::Result<()> {

@@ -512,7 +512,7 @@ mod tests {
         std::fs::write(&cert, text).unwrap();
         assert_eq!(verified(&[&cert]).unwrap_err().status, 1);
         assert_eq!(verified(&[&dir.path().join("nowhere")]).unwrap_err().status, 2);
-        let file = std::fs::read_dir(dir.path().join("a")).unwrap().next().unwrap().unwrap().path();
+        let file = palisade_testing::read_dir(dir.path().join("a")).unwrap().next().unwrap().unwrap().path();
         assert!(verified(&[&file]).unwrap_err().message.contains("the audit log's directory"));
         let mut text = std::fs::read_to_string(&file).unwrap();
         text = text.replace("power_off", "power_ofF");

@@ -394,7 +394,7 @@ mod tests {
         std::fs::write(&config, text).unwrap();
         let failure = keygen(Kind::Witness, None, &config).unwrap_err();
         assert!(failure.message.contains("--out /etc/credstore/witness.key"), "{}", failure.message);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert_eq!(palisade_testing::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     /// The printed line is pasted into the configuration. With an id that another key has, hosts would no longer hear one another.

@@ -71,7 +71,7 @@ fn the_reference_has_the_present_lists() {
 #[test]
 fn each_command_in_a_block_of_the_manual_is_valid() {
     let mut found = 0;
-    let pages = |folder| std::fs::read_dir(Path::new(FOLDER).join(folder)).unwrap().flatten();
+    let pages = |folder| palisade_testing::read_dir(Path::new(FOLDER).join(folder)).unwrap().flatten();
     for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages) {
         let text = std::fs::read_to_string(file.path()).unwrap();
         let blocks = text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());

@@ -11,6 +11,7 @@ use palisade_agent::{identity, watchdog};
 use palisade_core::config::part::{HandOver, Libvirt, Systemd};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL};
+use palisade_os::program::{self, TimeLimit};
 use palisade_os::staged::StagedFile;
 use palisade_os::wait::{self, Poll, Unreached};
 use serde::Serialize;
@@ -24,7 +25,7 @@ use crate::files::{CONFIG, configuration};
 use crate::parcel::Packed;
 use crate::socket::reload;
 use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
-use crate::this_host::{self, answer_of, unit_property};
+use crate::this_host::{self, unit_property};
 use crate::{fence_paths, hand_back, losses, own_data, parcel, tasks};
 
 /// More than a configuration and its secrets ever have.
@@ -278,7 +279,7 @@ fn release(cluster: &Cluster) -> Result<(), String> {
         }
         // If libvirt does not answer, the agent reports the setting.
         if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
-            && let Ok(all) = answer_of("virsh", &LIST_ALL)
+            && let Ok(all) = program::stdout(&mut program::command("virsh", &LIST_ALL), TimeLimit::QUESTION)
             && let Some(domain) = DomainRef::in_list(&all, domain)
         {
             quietly("virsh", &domain.command(&["autostart", "--disable"]));

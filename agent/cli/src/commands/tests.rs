@@ -212,7 +212,7 @@ fn each_everyday_command_has_an_example_and_each_example_can_be_typed() {
 fn a_command_that_a_message_names_works_as_it_stands() {
     let (mut folders, mut found) = (vec![PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))], 0);
     while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).unwrap() {
+        for entry in palisade_testing::read_dir(&folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() && !path.ends_with("tests") {
                 folders.push(path);

@@ -1,9 +1,10 @@
 //! Installs the package on a host that lacks it: from this host's repository, or else as a copy of this host's own package.
 
+use palisade_os::program::{self, TimeLimit};
+
 use super::{Host, Hosts};
 use crate::command::print;
 use crate::terminal;
-use crate::this_host::answer_of;
 
 /// Where the manual puts the repository's file, and the commands that install the version `$2` from it.
 const REPOSITORIES: [(&str, &str); 2] = [
@@ -33,9 +34,9 @@ pub(super) fn install(hosts: &Hosts, host: &Host, yes: bool) -> Result<(), Strin
         }
         print(&format!("{name}: {why}\n"));
     }
-    if answer_of("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]).as_deref()
-        != Ok("installed")
-    {
+    let mut status =
+        program::command("dpkg-query", &["--show", "--showformat=${db:Status-Status}", "palisade"]);
+    if !program::stdout(&mut status, TimeLimit::QUESTION).is_ok_and(|status| status.trim() == "installed") {
         return Err(why);
     }
     let question = format!(

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::run::in_force;
 use palisade_core::config::{Cluster, SecretRef, Web, Withheld};
+use palisade_os::file;
 use palisade_os::staged::StagedFile;
 use zeroize::Zeroizing;
 
@@ -72,6 +73,7 @@ fn read(path: &Path) -> Option<Zeroizing<Vec<u8>>> {
 /// All that lies at most so many levels below a folder.
 fn below(folder: &Path, levels: u8) -> Vec<PathBuf> {
     let Some(levels) = levels.checked_sub(1) else { return Vec::new() };
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    // Most paths are files. A folder that cannot be read must not prevent a report.
+    let entries = file::entries(folder).flatten().map(|entry| entry.path());
     entries.flat_map(|path| below(&path, levels).into_iter().chain([path])).collect()
 }

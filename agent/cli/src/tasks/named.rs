@@ -51,7 +51,7 @@ tasks! {
     fn remove_key(path: &Path, digest: &[u8]) -> bool { rotate_keys::remove_key(path, digest) }
 
     fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
-    fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { Ok(needs.check(cluster)) }
+    fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { needs.check(cluster) }
     fn listen(route: &Route) -> () { route.listen() }
     fn connect(route: &Route) -> () { route.connect() }
     fn save_database_configuration(cluster: &Cluster) -> () { setup::save(cluster) }

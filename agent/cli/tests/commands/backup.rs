@@ -63,14 +63,14 @@ fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     );
     let mut other = host.command("unshare", "--uts sh -c");
     let mut other = other.arg(script).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    host.waits("shop", |_| std::fs::read_dir(repository.join("locks")).unwrap().count() > 0);
+    host.waits("shop", |_| palisade_testing::read_dir(repository.join("locks")).unwrap().count() > 0);
     let said = host.palisade("backup run shop");
     assert!(said.contains("old backups were not deleted: the repository is locked by process"), "{said}");
     host.waits("shop", |row| row["cause"] == "locked");
     other.kill().unwrap();
     other.wait().unwrap();
     // As restic does after 30 min.
-    for lock in std::fs::read_dir(repository.join("locks")).unwrap() {
+    for lock in palisade_testing::read_dir(repository.join("locks")).unwrap() {
         palisade_testing::remove_file(lock.unwrap().path()).unwrap();
     }
     let said = host.palisade("backup run shop");

@@ -49,7 +49,8 @@ fn each_manual_page_renders_without_a_warning() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man1");
     assert!(Command::new(PALISADE).arg("man").arg(&pages).status().unwrap().success());
-    let files: Vec<_> = std::fs::read_dir(&pages).unwrap().map(|page| page.unwrap().path()).collect();
+    let files: Vec<_> =
+        palisade_testing::read_dir(&pages).unwrap().map(|page| page.unwrap().path()).collect();
     // As Debian's lintian looks at a page.
     let warnings = |page: &std::path::Path| {
         let mut man = Command::new("man");

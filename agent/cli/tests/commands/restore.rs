@@ -87,7 +87,7 @@ fn a_restore_overwrites_nothing() {
     let kept =
         said.lines().find_map(|line| line.trim().strip_prefix("The present files are kept as ")).unwrap();
     assert_eq!([read("/run/shop/orders"), read(&format!("{kept}/orders"))], ["first\n", "third"]);
-    let left = std::fs::read_dir(host.path("/run/shop")).unwrap().count();
+    let left = palisade_testing::read_dir(host.path("/run/shop")).unwrap().count();
     assert_eq!(left, 3, "orders, empty, and what was there before");
 }
 

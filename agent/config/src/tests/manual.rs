@@ -43,6 +43,7 @@ operator = [
     r#"host = [ { name = "a", site = "north" }, { name = "b", site = "south" } ]"#,
 ];
 
+#[expect(clippy::disallowed_methods, reason = "a failure fails the test")]
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let folders = ["guide", "how-to", "reference"].map(|name| root.join("agent/manual").join(name));

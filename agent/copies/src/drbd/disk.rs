@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use palisade_drbd::{Disk, State};
 use palisade_os::destroy::{Owner as _, Private, rename};
+use palisade_os::file;
 use palisade_proto::copies::{CopyState, SyncSet};
 
 use super::{Drbd, TRY_AGAIN};
@@ -25,7 +26,10 @@ impl Drbd {
         let named = |disks: &str| Path::new(FOLDER).join(format!("drbd-{}-{disks}", self.resource.name));
         let disks = self.resource.disks()?;
         let (folder, before) = (named(&disks), disks.rsplit_once('-').map(|(earlier, _)| named(earlier)));
-        if let Some(before) = before.filter(|before| before.exists() && !folder.exists()) {
+        if let Some(before) = before
+            && file::exists(&before)?
+            && !file::exists(&folder)?
+        {
             rename(&before, &folder)
                 .and_then(|()| palisade_os::file::sync_folder(Path::new(FOLDER)))
                 .map_err(at(&before))?;
@@ -137,8 +141,9 @@ impl Drbd {
             name.strip_prefix(&prefix)
                 .is_some_and(|disks| disks.split('-').all(super::resource::is_disk_name))
         };
-        let folders = fs::read_dir(FOLDER).ok()?.flatten();
-        let own = folders.filter(|entry| entry.file_name().to_str().is_some_and(is_own));
+        // It may be on the failed controller, and the report of the disk must not depend on it. The next look tries again.
+        let folders: Vec<_> = file::entries(FOLDER.as_ref()).collect::<Result<_, _>>().ok()?;
+        let own = folders.into_iter().filter(|entry| entry.file_name().to_str().is_some_and(is_own));
         own.max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
             .map(|entry| entry.path())
     }

@@ -11,6 +11,9 @@ use palisade_os::program::{self, ErrorKind, TimeLimit};
 use super::settings;
 use super::state;
 
+/// A promotion waits for the fence of the other host, and `drbdadm` has time limits of its own.
+const LIMIT: TimeLimit = TimeLimit::Unlimited;
+
 /// One resource of DRBD's configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Resource {
@@ -78,17 +81,20 @@ impl Resource {
 
     /// Runs `drbdadm` with these words and the name of the resource.
     pub(super) fn adm(&self, words: &[&str]) -> Result<String, String> {
-        run(Command::new("drbdadm").args(words).arg(&self.name))
-            .map_err(|why| format!("DRBD resource {}: {why}", self.name))
+        program::stdout(Command::new("drbdadm").args(words).arg(&self.name), LIMIT).map_err(|error| {
+            let is_missing = matches!(error.kind, ErrorKind::NotStarted(_));
+            let hint = if is_missing { ". It comes with the package drbd-utils" } else { "" };
+            format!("DRBD resource {}: {error}{hint}", self.name)
+        })
     }
 
     /// Makes the volumes secondary that are still primary. A kill gives this little time, so each attempt goes on where the last one ended.
     pub(super) fn demote(&self) -> Result<(), String> {
         for minor in self.minors()? {
             if state::read(&[*minor])?.is_some_and(|state| state.is_primary) {
-                run(Command::new("drbdsetup").args(["secondary", &minor.to_string()])).map_err(|why| {
+                program::stdout(Command::new("drbdsetup").args(["secondary", &minor.to_string()]), LIMIT).map_err(|why| {
                     // The code of "Device is held open by someone".
-                    match why.contains("(-12)") {
+                    match why.to_string().contains("(-12)") {
                         true => format!(
                             "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
                         ),
@@ -128,7 +134,7 @@ impl Resource {
         for line in changes.lines().filter(|line| line.contains("-options ")) {
             let mut words = line.split_whitespace();
             let Some(program) = words.next() else { continue };
-            run(Command::new(program).args(words))?;
+            program::stdout(Command::new(program).args(words), LIMIT)?;
         }
         Ok(())
     }
@@ -160,7 +166,7 @@ impl Resource {
             let place = if place == "flexible" { "flex-external" } else { place };
             // The disk may be in use, and the number never changes.
             let words = ["--force", &minor.to_string(), "v08", device, place, "read-dev-uuid"];
-            let told = run(Command::new("drbdmeta").args(words))?;
+            let told = program::stdout(Command::new("drbdmeta").args(words), LIMIT)?;
             let name = told.split_whitespace().rfind(|word| is_disk_name(word));
             names.push(name.ok_or_else(|| format!("`drbdmeta` does not name the disk {device}"))?.to_owned());
         }
@@ -190,18 +196,4 @@ fn own_address(command: &str) -> Option<SocketAddr> {
 /// Whether this word is a number by which DRBD names a disk.
 pub(super) fn is_disk_name(word: &str) -> bool {
     word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-/// Runs a program to its end. The error has the first line that the program has written, because the last one only repeats the command.
-fn run(command: &mut Command) -> Result<String, String> {
-    // A promotion waits for the fence of the other host, and `drbdadm` has time limits of its own.
-    let ended = program::output(command, TimeLimit::Unlimited).map_err(|error| match error.kind {
-        ErrorKind::NotStarted(_) => format!("{error}. It comes with the package drbd-utils"),
-        ErrorKind::TimedOut(_) | ErrorKind::TooMuchOutput | ErrorKind::Lost(_) => error.to_string(),
-    })?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
-    }
-    let first = ended.stderr.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no message");
-    Err(format!("{}: {first} ({})", ended.program, ended.status))
 }

@@ -27,7 +27,10 @@ pub(super) fn run(
     let status = ended.map_err(|error| match error.kind {
         // Often all programs of a copy are one script, so its arguments tell which one hangs.
         ErrorKind::TimedOut(_) => Error { program: words.join(" "), ..error },
-        ErrorKind::NotStarted(_) | ErrorKind::TooMuchOutput | ErrorKind::Lost(_) => error,
+        ErrorKind::NotStarted(_)
+        | ErrorKind::TooMuchOutput
+        | ErrorKind::Lost(_)
+        | ErrorKind::Failed { .. } => error,
     })?;
     Ok((code(status), String::from_utf8_lossy(&output).into_owned()))
 }

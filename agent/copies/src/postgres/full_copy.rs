@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use palisade_client::format::COPY_MARKS;
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{Generated, KEEP_FILE, KEPT_FILE, MIXED_FILE};
 use palisade_postgres::is_used;
@@ -34,7 +35,7 @@ impl Outdated {
         old: Old,
         old_copy: &OldCopy<'_>,
     ) -> Result<Self, String> {
-        if old != Old::Remove && is_used(&server.data) && is_other_database(server, primary)? {
+        if old != Old::Remove && is_used(&server.data)? && is_other_database(server, primary)? {
             keep_old(server)?;
         }
         move_aside(server, old_copy).map(Self)
@@ -48,7 +49,7 @@ impl Outdated {
 
 /// Decides for good that the old copy is kept.
 pub(super) fn keep_old(server: &Server) -> Result<(), String> {
-    if server.config.join(KEEP_FILE).exists() || !server.has_data() {
+    if exists(&server.config.join(KEEP_FILE))? || !exists(&server.data.join("PG_VERSION"))? {
         return Ok(());
     }
     write_if_changed(
@@ -112,9 +113,9 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     if let Some(wal) = &wal {
         copy.arg("--waldir").arg(wal.join(NEW));
     }
-    if let Err(why) = program::succeeds(&mut copy, TimeLimit::Unlimited) {
+    if let Err(why) = program::stdout(&mut copy, TimeLimit::Unlimited) {
         remove_new()?;
-        return Err(why);
+        return Err(why.into());
     }
     begin_to_mix(server)?;
     tablespaces.link(&new)?;
@@ -123,6 +124,7 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     old_copy.remove(&outdated, &new)?;
     old_copy::move_in(&new, data, || tablespaces.move_in(cluster))?;
     remove_new()?;
+    // It is only shown, and the new replica is complete.
     let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok();
     Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
 }
@@ -138,7 +140,7 @@ fn is_other_database(server: &Server, primary: &mut Remote<'_>) -> Result<bool, 
 /// Moves an old copy that has to be kept out of the way.
 fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
     let file = server.config.join(KEEP_FILE);
-    if !file.exists() {
+    if !exists(&file)? {
         return Ok(());
     }
     let kept = fs::read_to_string(&file).map_err(at(&file))?;

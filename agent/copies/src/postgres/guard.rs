@@ -14,7 +14,7 @@ use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE, SLOTS_FILE};
 use super::relied::{AT_START, FIXED, OWN, PLACES, forbids, misplaced};
 use super::server::Server;
 use super::session::Session;
-use crate::files::{at, write_if_changed};
+use crate::files::at;
 
 /// By this line, Debian's `postgresql.conf` reads the keeper's file.
 const INCLUDE: &str = "include_dir = 'conf.d'";
@@ -253,10 +253,18 @@ fn switch_off(line: &Line) -> Result<(), String> {
 /// PostgreSQL writes this file itself, with one setting on each line.
 pub(super) fn forget_copied_settings(server: &Server) -> Result<(), String> {
     let path = server.data.join(AUTO_FILE);
-    let Ok(old) = fs::read_to_string(&path) else { return Ok(()) };
-    let kept: String =
-        old.lines().filter(|line| !is_forgotten(line)).map(|line| format!("{line}\n")).collect();
-    write_if_changed(&path, &kept, 0o600)
+    let old = file::read_if_exists(&path)?.unwrap_or_default();
+    // A value may have the encoding of its database.
+    let lines = old.split_inclusive(|byte| *byte == b'\n');
+    let kept: Vec<u8> = lines
+        .filter(|line| !is_forgotten(String::from_utf8_lossy(line).trim_end()))
+        .flatten()
+        .copied()
+        .collect();
+    if kept == old {
+        return Ok(());
+    }
+    file::replace(&path, &kept, Access::Mode(0o600), Survives::PowerFailure).map_err(at(&path))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use palisade_core::status::WalPosition;
+use palisade_os::file;
 use palisade_postgres::Lsn;
 use palisade_postgres::files::{POSITIONS_FILE, RESTORED_AT};
 
@@ -138,9 +139,9 @@ pub(super) fn newest_timeline(data: &Path) -> Result<u32, String> {
     timeline.ok_or_else(|| format!("{} has no WAL", data.display()))
 }
 
+/// A missing folder is an error too, because no WAL would compare as equal to the primary's.
 fn names_in(folder: &Path) -> Result<Vec<String>, String> {
-    let files = fs::read_dir(folder).map_err(at(folder))?.flatten();
-    Ok(files.filter_map(|file| file.file_name().into_string().ok()).collect())
+    file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Compares this host's WAL in `folder` with the primary's, which has the files `theirs`, in the order of their names. `has_the_same` says

@@ -4,7 +4,7 @@
 //! PostgreSQL's user cannot write. Files that PostgreSQL has not made stay where they are.
 
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use std::process::Command;
 
 use palisade_client::copies::COPY_FILE;
 use palisade_os::destroy::{CopiedTo, NEW_COPY_FOLDER, Owner, Private, rename};
+use palisade_os::file::{ReadError, exists, list};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind, POSITIONS_FILE};
 use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
@@ -86,17 +87,16 @@ impl Owner for OutdatedFiles<'_> {
         let OldCopy { cluster, places, .. } = self.0;
         let top = path.strip_prefix(&places.data).ok().and_then(|inside| inside.iter().next());
         top.is_some_and(|top| self.0.is_of_postgres(Path::new(top)))
-            || places
-                .tablespaces
-                .values()
-                .any(|location| cluster.tablespace_folders(location).iter().any(|own| own == path))
+            || places.tablespaces.values().any(|location| {
+                cluster.tablespace_folders(location).is_ok_and(|own| own.iter().any(|own| own == path))
+            })
     }
 }
 
 impl<'a> OldCopy<'a> {
     /// Creates the data directory and the folder of the WAL if they are missing, as on a new disk.
     pub(super) fn find(cluster: &'a Cluster, data: &Path) -> Result<Self, String> {
-        let places = Places::of(data);
+        let places = Places::of(data)?;
         for folder in [&places.data].into_iter().chain(&places.wal).filter(|folder| !folder.is_dir()) {
             DirBuilder::new().mode(0o700).create(folder).map_err(|error| {
                 format!(
@@ -106,7 +106,7 @@ impl<'a> OldCopy<'a> {
             })?;
         }
         for folder in [&places.data].into_iter().chain(&places.wal).chain(places.tablespaces.values()) {
-            if let Some(other) = cluster.other_in(folder) {
+            if let Some(other) = cluster.other_in(folder)? {
                 return Err(format!(
                     "PostgreSQL cluster {other} also has files in {}. Give one of the clusters another folder",
                     folder.display()
@@ -137,52 +137,50 @@ impl<'a> OldCopy<'a> {
     }
 
     /// The files in the data directory that are not PostgreSQL's, by their paths in it. A link or an unreadable folder counts as a file.
-    fn other_files(&self) -> Vec<PathBuf> {
-        let (mut open, mut files) = (self.files(|file| !self.is_of_postgres(file)), Vec::new());
+    fn other_files(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let (mut open, mut files) = (self.files(|file| !self.is_of_postgres(file))?, Vec::new());
         while let Some(file) = open.pop() {
             if self.places.tablespaces.values().any(|location| *location == file) {
                 continue;
             }
-            if !file.is_symlink() && fs::read_dir(&file).is_ok() {
-                open.extend(entries(&file));
+            if !file.is_symlink()
+                && let Ok(inside) = list(&file)
+            {
+                open.extend(inside);
             } else {
                 files.extend(file.strip_prefix(&self.places.data).map(Path::to_owned));
             }
         }
-        files
+        Ok(files)
     }
 
-    fn other_files_in_wal(&self) -> Vec<PathBuf> {
-        let mut files = entries(&self.places.data.join(WAL));
+    fn other_files_in_wal(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let mut files = list(&self.places.data.join(WAL))?;
         files.retain(|file| !is_of_wal(name(file)) && name(file) != NEW);
-        files
+        Ok(files)
     }
 
-    /// Fails with a file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on the primary.
-    /// `is_on_primary` says whether the primary has the same content at this path in its data directory.
+    /// The inner error is a file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on
+    /// the primary. `is_on_primary` says whether the primary has the same content at this path in its data directory.
     pub(super) fn rewindable(
         &self,
         mut is_on_primary: impl FnMut(&Path) -> bool,
-    ) -> Result<Rewindable, PathBuf> {
+    ) -> Result<Result<Rewindable, PathBuf>, ReadError> {
         let data = &self.places.data;
-        let others = self.other_files().into_iter().filter(|file| !is_on_primary(file));
-        let lost = Some(data.join(LOST_AND_FOUND)).filter(|folder| folder.exists());
+        let others = self.other_files()?.into_iter().filter(|file| !is_on_primary(file));
+        let lost = exists(&data.join(LOST_AND_FOUND))?.then(|| data.join(LOST_AND_FOUND));
         let in_data = lost.into_iter().chain(others.map(|file| data.join(file)));
-        let in_wal = self.other_files_in_wal();
-        let in_locations = self.places.tablespaces.values().flat_map(|location| {
-            let own = self.cluster.tablespace_folders(location);
-            entries(location).into_iter().filter(move |file| !own.contains(file))
-        });
-        in_data
-            .chain(in_wal)
-            .chain(in_locations)
-            .find(|file| name(file) != NEW)
-            .map_or(Ok(Rewindable(())), Err)
+        let mut elsewhere = self.other_files_in_wal()?;
+        for location in self.places.tablespaces.values() {
+            let own = self.cluster.tablespace_folders(location)?;
+            elsewhere.extend(list(location)?.into_iter().filter(|file| !own.contains(file)));
+        }
+        Ok(in_data.chain(elsewhere).find(|file| name(file) != NEW).map_or(Ok(Rewindable(())), Err))
     }
 
     /// Takes out of the `new` copy whatever would replace a file of this host that is not PostgreSQL's.
     pub(super) fn spare_other_files(&self, new: &Path) -> Result<(), String> {
-        for file in self.other_files() {
+        for file in self.other_files()? {
             let is_in_the_way = |path: &&Path| *path == file || new.join(path).is_file();
             if let Some(path) = file.ancestors().filter(is_in_the_way).last().map(|path| new.join(path)) {
                 Private.remove_all(&path).map_err(at(&path))?;
@@ -200,17 +198,18 @@ impl<'a> OldCopy<'a> {
         sync_folder(data)?;
         // Before their links, which prove whose they are.
         for location in self.places.tablespaces.values() {
-            self.cluster.tablespace_folders(location).iter().try_for_each(|folder| remove(folder))?;
+            self.cluster.tablespace_folders(location)?.iter().try_for_each(|folder| remove(folder))?;
         }
         let is_replaced = |file: &Path| {
             OF_POSTGRES.contains(&name(file)) || (self.is_of_postgres(file) && new.join(name(file)).exists())
         };
-        let locations: Vec<PathBuf> = [data.as_path(), new]
-            .into_iter()
-            .flat_map(|data| Places::of(data).tablespaces.into_values())
+        let locations: Vec<PathBuf> = Places::of(data)?
+            .tablespaces
+            .into_values()
+            .chain(Places::of(new)?.tablespaces.into_values())
             .collect();
         let holds_tablespace = |file: &Path| locations.iter().any(|location| location.starts_with(file));
-        let own = self.files(|file| is_replaced(file) && !holds_tablespace(file));
+        let own = self.files(|file| is_replaced(file) && !holds_tablespace(file))?;
         own.iter().try_for_each(|file| remove(file))
     }
 
@@ -219,13 +218,13 @@ impl<'a> OldCopy<'a> {
         let data = &self.places.data;
         let mut moves = Vec::new();
         for (oid, location) in &self.places.tablespaces {
-            let folders = self.cluster.tablespace_folders(location).into_iter();
+            let folders = self.cluster.tablespace_folders(location)?.into_iter();
             moves.extend(folders.map(|folder| (kept.join(ENCLOSED).join(oid).join(name(&folder)), folder)));
         }
         let holds_tablespace =
             |file: &Path| self.places.tablespaces.values().any(|location| location.starts_with(file));
         // The file that says that the copy is partial belongs to the place.
-        let files = self.files(|file| !holds_tablespace(file) && name(file) != COPY_FILE).into_iter();
+        let files = self.files(|file| !holds_tablespace(file) && name(file) != COPY_FILE)?.into_iter();
         moves.extend(files.filter_map(|file| Some((kept.join(file.strip_prefix(data).ok()?), file))));
         let disk = |path: &Path| path.symlink_metadata().ok().map(|found| found.dev());
         let needed: u64 =
@@ -241,7 +240,7 @@ impl<'a> OldCopy<'a> {
         }
         moves.iter().try_for_each(|(to, from)| move_file(from, to))?;
         // Not within the location, where the next `pg_rewind` would delete them.
-        for oid in entries(&kept.join(ENCLOSED)) {
+        for oid in list(&kept.join(ENCLOSED))? {
             relink(kept, name(&oid), &Path::new("..").join(ENCLOSED).join(name(&oid)))?;
         }
         sync_folder(kept)?;
@@ -249,21 +248,23 @@ impl<'a> OldCopy<'a> {
     }
 
     /// The wanted files and folders of the data directory. A folder that has to stay is replaced by its content.
-    fn files(&self, is_wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+    fn files(&self, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>, ReadError> {
         let is_own = |file: &PathBuf| ![NEW, LOST_AND_FOUND].contains(&name(file));
-        let content = |file: PathBuf| match name(&file) {
-            WAL if self.wal_apart().is_some() || !self.other_files_in_wal().is_empty() => {
-                entries(&file).into_iter().filter(|file| is_of_wal(name(file))).collect()
+        let mut files = Vec::new();
+        for file in list(&self.places.data)?.into_iter().filter(is_own).filter(|file| is_wanted(file)) {
+            if name(&file) == WAL && (self.wal_apart().is_some() || !self.other_files_in_wal()?.is_empty()) {
+                files.extend(list(&file)?.into_iter().filter(|file| is_of_wal(name(file))));
+            } else if is_mount_point(&file) {
+                // An administrator's disk may belong to root, and is then out of reach of PostgreSQL's programs too.
+                let inside = list(&file).or_else(|error| {
+                    if self.is_of_postgres(&file) { Err(error) } else { error.empty_if_denied() }
+                })?;
+                files.extend(inside.into_iter().filter(is_own));
+            } else {
+                files.push(file);
             }
-            _ if is_mount_point(&file) => entries(&file).into_iter().filter(is_own).collect(),
-            _ => vec![file],
-        };
-        entries(&self.places.data)
-            .into_iter()
-            .filter(is_own)
-            .filter(|file| is_wanted(file))
-            .flat_map(content)
-            .collect()
+        }
+        Ok(files)
     }
 }
 
@@ -280,10 +281,10 @@ pub(super) fn move_in(
         if !to.is_dir() {
             return move_file(from, &to);
         }
-        entries(from).iter().try_for_each(|file| move_file(file, &to.join(name(file))))?;
+        list(from)?.iter().try_for_each(|file| move_file(file, &to.join(name(file))))?;
         sync_folder(&to)
     };
-    for file in entries(new).into_iter().filter(is_wanted) {
+    for file in list(new)?.into_iter().filter(is_wanted) {
         match one(&file) {
             // An administrator's folder may belong to root. PostgreSQL does without its files, which the primary still has.
             Err(why) if !OF_POSTGRES.contains(&name(&file)) => {
@@ -306,8 +307,8 @@ pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
         Err(error) if [ErrorKind::CrossesDevices, ErrorKind::AlreadyExists].contains(&error.kind()) => {
             let mut copy = Command::new("cp");
             copy.args(["--archive", "--remove-destination", "--no-target-directory", "--"]).arg(from).arg(to);
-            program::succeeds(&mut copy, TimeLimit::Unlimited)?;
-            program::succeeds(
+            program::stdout(&mut copy, TimeLimit::Unlimited)?;
+            program::stdout(
                 Command::new("sync").args(["--file-system", "--"]).arg(folder),
                 TimeLimit::Unlimited,
             )?;
@@ -329,10 +330,6 @@ fn is_of_wal(name: &str) -> bool {
         || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
-}
-
 /// A name that is not UTF-8 is not PostgreSQL's, so it is left alone as that of the file system's own folder is.
 fn name(file: &Path) -> &str {
     file.file_name().and_then(OsStr::to_str).unwrap_or(LOST_AND_FOUND)
@@ -340,6 +337,7 @@ fn name(file: &Path) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -389,7 +387,7 @@ mod tests {
         write(&root.join("wal").join(NEW), "new", &[SEGMENT]);
         symlink(root.join("wal").join(NEW), new.join(WAL)).unwrap();
         let old = OldCopy::find(&cluster, &data).unwrap();
-        assert!(old.rewindable(|_| true).is_err());
+        assert!(old.rewindable(|_| true).unwrap().is_err());
         old.spare_other_files(&new).unwrap();
         old.remove(&Outdated::for_tests(), &new).unwrap();
         // A crash before the last step leaves no control file.
@@ -427,7 +425,7 @@ mod tests {
             ],
         );
         let on_primary = |file: &Path| file == "dumps/nightly.sql";
-        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().rewindable(on_primary).err();
+        let foreign = || OldCopy::find(&cluster, data.path()).unwrap().rewindable(on_primary).unwrap().err();
         for (file, is_foreign) in [
             ("dumps/nightly.sql", false),
             ("dumps/own.sql", true),
@@ -454,5 +452,36 @@ mod tests {
         assert_eq!(files.map(read), ["old"; 3]);
         assert_eq!(OF_OTHERS.map(read), ["other"; 4]);
         assert!(root.join("data/pg_wal").is_symlink() && !root.join("wal").join(SEGMENT).exists());
+    }
+
+    /// Not even root can list a link that leads to itself.
+    fn make_unreadable(folder: &Path) {
+        drop(palisade_testing::remove_dir_all(folder));
+        symlink(folder, folder).unwrap();
+    }
+
+    #[test]
+    fn a_folder_that_cannot_be_read_does_not_count_as_empty() {
+        for folder in ["data/pg_tblspc", "fast", "wal"] {
+            let (disks, cluster) = disks();
+            let (data, kept) = (disks.path().join("data"), disks.path().join("kept"));
+            fs::create_dir(&kept).unwrap();
+            make_unreadable(&disks.path().join(folder));
+            let moved = OldCopy::find(&cluster, &data).and_then(|old| old.move_to(&kept));
+            assert!(moved.is_err() && data.join("base/1/2").exists(), "{folder}");
+        }
+        let (disks, _) = disks();
+        make_unreadable(&disks.path().join("data/base/1"));
+        assert!(palisade_postgres::is_used(&disks.path().join("data")).is_err());
+    }
+
+    #[test]
+    fn a_new_copy_that_cannot_be_read_gets_no_control_file() {
+        let data = tempfile::tempdir().unwrap();
+        let new = data.path().join(NEW);
+        write(&new, "new", &["global/pg_control"]);
+        fs::create_dir(data.path().join(WAL)).unwrap();
+        make_unreadable(&new.join(WAL));
+        assert!(move_in(&new, data.path(), || Ok(())).is_err() && !data.path().join(GLOBAL).exists());
     }
 }

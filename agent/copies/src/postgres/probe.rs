@@ -4,6 +4,8 @@
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_os::file;
+
 use super::client::{self, Failure};
 use super::lineage::is_segment;
 use super::server::Server;
@@ -152,7 +154,8 @@ fn write(server: &Server, spare: &mut Option<Session>, limit: Duration) -> Resul
 }
 
 fn wal_written(server: &Server) -> Option<SystemTime> {
-    let files = std::fs::read_dir(server.data.join("pg_wal")).ok()?.flatten();
+    // A WAL that cannot be read gives no sign of life.
+    let files = file::entries(&server.data.join("pg_wal")).flatten();
     let segments = files.filter(|file| file.file_name().to_str().is_some_and(is_segment));
     segments.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
 }

@@ -183,7 +183,7 @@ impl Postgres {
         if !self.server.is_primary() {
             let mut promote = self.server.program("pg_ctl");
             promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data);
-            program::succeeds(&mut promote, TimeLimit::QUESTION)?;
+            program::stdout(&mut promote, TimeLimit::QUESTION)?;
         }
         while self.server.state() != Some(State::Primary) {
             if self.server.pid().is_none() || Instant::now() > end {

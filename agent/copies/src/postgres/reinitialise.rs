@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use palisade_client::copies::CopySettings;
+use palisade_os::file;
 use palisade_os::program::{self, Group, Stream, TimeLimit};
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
@@ -69,7 +70,7 @@ pub(super) fn reinitialise(
 ) -> Result<(Done, Source), String> {
     let file = CopyFile::new(settings.me, CopyState::Partial, SyncSet::default());
     let control = server.data.join("global/pg_control");
-    let before = CopyFile::read(&server.data, settings.me, control.exists())?;
+    let before = CopyFile::read(&server.data, settings.me, file::exists(&control)?)?;
     full_copy::check_marks(server)?;
     if old == Old::Rewind && before.state == CopyState::Partial && before.is_made {
         // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
@@ -78,7 +79,7 @@ pub(super) fn reinitialise(
     if old == Old::Keep {
         full_copy::keep_old(server)?;
     }
-    if control.exists() {
+    if file::exists(&control)? {
         // A power failure from now on leaves a copy that nobody starts.
         // On a full disk, only the other way is possible: data without the file is partial, too.
         file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
@@ -88,9 +89,9 @@ pub(super) fn reinitialise(
     server.write_password(settings)?;
     let start = primary.start()?;
     let rewound = match old {
-        Old::Rewind if control.exists() && !full_copy::is_needed(server) => {
+        Old::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
             let is_on_primary = |file: &Path| is_same_there(server, primary, file) == Some(true);
-            match OldCopy::find(&server.cluster, &server.data)?.rewindable(is_on_primary) {
+            match OldCopy::find(&server.cluster, &server.data)?.rewindable(is_on_primary)? {
                 Err(file) => Err(format!("pg_rewind would delete or change {}", file.display())),
                 Ok(checked) => {
                     await_checkpoint(primary)?;
@@ -235,7 +236,7 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     let write = || -> std::io::Result<()> {
         fs::write(kept.join("transactions.txt"), &commits)?;
         let first = segment(position, timeline, segment_bytes);
-        for entry in fs::read_dir(&log)? {
+        for entry in file::entries(&log) {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_segment = name.len() == 24 && name.chars().all(|one| one.is_ascii_hexdigit());

@@ -1,8 +1,10 @@
 //! How much WAL a server keeps for the other copies. A host that returns needs all WAL since it has left, or a copy of all data.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
+
+use palisade_os::file;
 
 use super::lineage::is_segment;
 use super::server::Server;
@@ -17,10 +19,9 @@ const TIMELINE_DIGITS: usize = 8;
 /// Chooses `wal_keep_size` for the room that the disk has now. True if the settings have to be written again.
 pub(super) fn adjust(server: &Server, session: &mut Session, is_needed: bool) -> Result<bool, String> {
     let folder = server.data.join("pg_wal");
-    let files = fs::read_dir(&folder).into_iter().flatten().flatten();
-    let used = span_bytes(
-        files.filter_map(|file| Some((file.file_name().into_string().ok()?, file.metadata().ok()?.len()))),
-    );
+    // PostgreSQL may remove a segment after the listing.
+    let size = |path: &PathBuf| Some((path.file_name()?.to_str()?.to_owned(), path.metadata().ok()?.len()));
+    let used = span_bytes(file::list(&folder)?.iter().filter_map(size));
     let (free, size) = disk_bytes(&folder)?;
     let [between_checkpoints] =
         session.polled_row("select (pg_size_bytes(current_setting('max_wal_size')) >> 20)::text")?;

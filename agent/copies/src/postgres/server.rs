@@ -66,8 +66,7 @@ pub(crate) fn standby_name(host: HostId) -> String {
 
 impl Server {
     /// Looks for a cluster such as `15/main`.
-    pub(crate) fn find(name: &str) -> Result<Self, String> {
-        let cluster: Cluster = name.parse()?;
+    pub(crate) fn find(cluster: Cluster) -> Result<Self, palisade_postgres::Error> {
         let usual = cluster.usual_data();
         let (data, port) = match cluster.running() {
             Some(running) => (running.data, running.port),
@@ -278,12 +277,15 @@ impl Server {
         command.args(options);
         let (sender, ended) = channel();
         // Debian's program returns half a second or more after the server answers.
-        std::thread::spawn(move || drop(sender.send(program::succeeds(&mut command, TimeLimit::Unlimited))));
+        std::thread::spawn(move || drop(sender.send(program::stdout(&mut command, TimeLimit::Unlimited))));
         while self.pid().is_none() {
             match ended.recv_timeout(POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Err("pg_ctlcluster has crashed".to_owned()),
-                Ok(done) => return done.map_err(|why| self.cluster.last_error(&self.data).unwrap_or(why)),
+                Ok(Ok(_)) => break,
+                Ok(Err(why)) => {
+                    return Err(self.cluster.last_error(&self.data).unwrap_or_else(|| why.into()));
+                }
             }
         }
         Ok(())

@@ -131,6 +131,7 @@ impl Server {
     /// Returns what the keeper wants, if its files have something else.
     fn find_edit(&self) -> Option<(String, CopySettings)> {
         let (text, settings) = self.lock_wanted().files.clone()?;
+        // A file that cannot be read counts as edited, and writing it anew reports the failure.
         let read = |path: &PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let (own, hba) = (self.config.join(SETTINGS_FILE), self.config.join("pg_hba.conf"));
         let (found, rules) = (read(&own), read(&hba));

@@ -14,6 +14,7 @@ pub(super) use mirror::{Mirror, Primary};
 use nix::sys::signal::{Signal, kill};
 pub(super) use own::OwnSlots;
 use palisade_os::destroy::{Owner as _, rename};
+use palisade_os::file;
 use palisade_postgres::files::{Generated, SLOTS_FILE};
 use palisade_postgres::{Lsn, Running};
 use serde::Deserialize;
@@ -139,7 +140,8 @@ pub(super) fn forget_own(site: &Instance) {
         return;
     }
     drop(remove_settings(site));
-    for entry in fs::read_dir(site.data.join("pg_replslot")).into_iter().flatten().flatten() {
+    // A slot that stays only keeps WAL, and must not fail the stop.
+    for entry in file::entries(&site.data.join("pg_replslot")).flatten() {
         let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
         // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
         if slot.is_own() {

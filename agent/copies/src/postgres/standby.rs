@@ -191,8 +191,13 @@ impl Postgres {
         if self.following.is_none() && self.server.is_stopped_primary() {
             "is stopped".clone_into(&mut self.details.does);
             self.standby.answered = now;
-            self.details.cannot_take_over =
-                self.server.cluster.setting("port").and(probe::has_room(&self.server)).err();
+            self.details.cannot_take_over = self
+                .server
+                .cluster
+                .setting("port")
+                .map_err(String::from)
+                .and(probe::has_room(&self.server))
+                .err();
             self.details.takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
             let stopped = std::fs::metadata(self.server.data.join("global/pg_control"))
                 .and_then(|file| file.modified());

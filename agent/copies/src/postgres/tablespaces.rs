@@ -36,7 +36,7 @@ impl Tablespaces {
             }
             // No link of the old copy leads to these files, so they may belong to another cluster.
             let is_linked = old.tablespaces.values().any(|old| old == location);
-            if let Some(unknown) = cluster.tablespace_folders(location).first().filter(|_| !is_linked) {
+            if let Some(unknown) = cluster.tablespace_folders(location)?.first().filter(|_| !is_linked) {
                 return Err(format!(
                     "{} is in the way of a tablespace. If no other cluster uses it, delete it",
                     unknown.display()
@@ -64,7 +64,7 @@ impl Tablespaces {
     /// Puts the new files in their locations.
     pub(super) fn move_in(&self, cluster: &Cluster) -> Result<(), String> {
         for location in self.locations() {
-            for folder in cluster.tablespace_folders(&location.join(NEW)) {
+            for folder in cluster.tablespace_folders(&location.join(NEW))? {
                 move_file(&folder, &location.join(folder.file_name().unwrap_or_default()))?;
             }
             sync_folder(location)?;

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use palisade_postgres::{Cluster, is_used};
+use palisade_os::program::{self, TimeLimit};
+use palisade_postgres::{Cluster, Error, is_used};
 use serde::{Deserialize, Serialize};
-
-use super::answer_of;
 
 /// One host's cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,22 +32,24 @@ pub struct DatabaseFacts {
 impl DatabaseFacts {
     /// Asks PostgreSQL and the C library.
     pub fn of(cluster: &Cluster) -> Result<Self, String> {
+        let ask = |name: &str, argument: &str| {
+            program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUESTION)
+        };
         let postgres = cluster.program_file("postgres");
-        let version = postgres
-            .exists()
-            .then(|| answer_of(&postgres.display().to_string(), &["--version"]))
-            .transpose()?;
+        let version =
+            postgres.exists().then(|| ask(&postgres.display().to_string(), "--version")).transpose()?;
         let data = cluster.setting("data_directory").map(PathBuf::from);
-        let fault = data.clone().err().filter(|_| cluster.exists());
+        let fault =
+            data.clone().err().filter(|error| !matches!(error, Error::NoSuchCluster(_))).map(String::from);
         let data = data.ok();
         Ok(Self {
             version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
-            libc: answer_of("getconf", &["GNU_LIBC_VERSION"])?,
-            locales: answer_of("locale", &["-a"])?.lines().map(str::to_owned).collect(),
+            libc: ask("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
+            locales: ask("locale", "-a")?.lines().map(str::to_owned).collect(),
             port: cluster.setting("port").ok().and_then(|port| port.parse().ok()),
             fault,
             system: data.as_ref().and_then(|data| cluster.control(data).ok()).map(|control| control.system),
-            is_used: data.as_deref().is_some_and(is_used),
+            is_used: data.as_deref().map_or(Ok(false), is_used)?,
             runs: cluster.running().is_some(),
             data,
         })

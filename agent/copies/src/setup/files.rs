@@ -8,13 +8,13 @@ use std::process::Command;
 
 use nix::unistd::User;
 use palisade_os::destroy::{free_name, remove_empty_folder, rename};
-use palisade_os::file::{self, Access, Survives};
-use palisade_os::program::TimeLimit;
+use palisade_os::file::{self, Access, ReadError, Survives};
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 use palisade_postgres::{Cluster, OWNER, Places};
 use zeroize::Zeroizing;
 
-use super::{Needs, at, disable_autostart, run, stop};
+use super::{Needs, at, disable_autostart, stop};
 
 /// A file of the configuration: its path, its mode and its content.
 type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
@@ -32,7 +32,7 @@ pub fn configuration(cluster: &Cluster) -> Result<Vec<ConfigurationFile>, String
         let is_for_group = found.uid() != owner && found.mode() & 0o004 == 0;
         Ok((path, found.mode() & if is_for_group { 0o700 } else { 0o777 }, Zeroizing::new(content)))
     };
-    let shared = files_below(&cluster.config_folder()).into_iter().filter(|path| is_shared(cluster, path));
+    let shared = files_below(&cluster.config_folder())?.into_iter().filter(|path| is_shared(cluster, path));
     shared.chain([cluster.data()?.join(AUTO_FILE)]).filter(|path| path.is_file()).map(read).collect()
 }
 
@@ -41,16 +41,16 @@ fn is_shared(cluster: &Cluster, file: &Path) -> bool {
 }
 
 /// The files and links in a folder, and in its folders.
-pub(super) fn files_below(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn files_below(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
     let (mut files, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     for _ in 0..DEPTH_MAX {
-        let entries = std::mem::take(&mut folders).into_iter().flat_map(fs::read_dir).flatten().flatten();
-        for entry in entries {
-            let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            if is_folder { &mut folders } else { &mut files }.push(entry.path());
+        for folder in std::mem::take(&mut folders) {
+            for path in file::list(&folder)? {
+                if path.is_dir() && !path.is_symlink() { &mut folders } else { &mut files }.push(path);
+            }
         }
     }
-    files
+    Ok(files)
 }
 
 /// Stops this host's cluster, and creates the folders that the copy needs.
@@ -64,14 +64,14 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     give(data, 0o700, &owner).map_err(at(data))?;
     // An old copy is kept here if it cannot be kept beside the data.
     make_folder(cluster.usual_data().parent().unwrap_or(data), 0o755, &owner)?;
-    let Some(wal) = needs.new_wal_folder(&Places::of(data)) else { return Ok(()) };
+    let Some(wal) = needs.new_wal_folder(&Places::of(data)?)? else { return Ok(()) };
     make_folder(wal, 0o700, &owner)?;
     give(wal, 0o700, &owner).map_err(at(wal))?;
     let link = data.join("pg_wal");
     if link.exists() {
-        for entry in fs::read_dir(&link).map_err(at(&link))?.flatten() {
-            run(
-                Command::new("mv").args(["--no-clobber", "--"]).arg(entry.path()).arg(wal),
+        for path in file::list(&link)? {
+            program::stdout(
+                Command::new("mv").args(["--no-clobber", "--"]).arg(path).arg(wal),
                 TimeLimit::Unlimited,
             )?;
         }
@@ -86,7 +86,7 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
 /// present files.
 pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
     let (owner, config) = (owner()?, cluster.config_folder());
-    for own in files_below(&config.join("conf.d")) {
+    for own in files_below(&config.join("conf.d"))? {
         let is_read = own.extension().is_some_and(|ending| ending == "conf");
         if is_read && is_shared(cluster, &own) && !files.iter().any(|(path, ..)| *path == own) {
             let name = format!("palisade-unused-{}.txt", own.file_name().unwrap_or_default().display());

@@ -10,12 +10,11 @@ use std::process::Command;
 
 use nix::sys::statvfs::statvfs;
 use palisade_client::size;
-use palisade_os::program::TimeLimit;
+use palisade_os::file::{self, ReadError};
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::AUTO_FILE;
 use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
 use serde::{Deserialize, Serialize};
-
-use super::run;
 
 /// The setting whose file PostgreSQL rejects if other users can read it.
 pub(super) const KEY: &str = "ssl_key_file";
@@ -63,9 +62,12 @@ impl Needs {
     }
 
     /// What this host lacks.
-    pub fn check(&self, cluster: &Cluster) -> Findings {
-        let (own, mut found) = (Places::of(&self.data.path), Findings::default());
-        found.objections.extend(self.taken_port(cluster));
+    ///
+    /// # Errors
+    /// A folder of the database cannot be read.
+    pub fn check(&self, cluster: &Cluster) -> Result<Findings, String> {
+        let (own, mut found) = (Places::of(&self.data.path)?, Findings::default());
+        found.objections.extend(self.taken_port(cluster)?);
         found.objections.extend(self.files.iter().filter_map(|(setting, file)| unusable_file(setting, file)));
         for (setting, folder) in self.folders.iter().filter(|(_, folder)| !may("-w", folder)) {
             let folder = folder.display();
@@ -81,13 +83,13 @@ impl Needs {
             ));
         }
         if self.is_origin {
-            return found;
+            return Ok(found);
         }
-        found.objections.extend(self.taken_data(cluster));
-        found
-            .objections
-            .extend(self.tablespaces.iter().filter_map(|one| unusable_location(cluster, &own, &one.path)));
-        let wal = own.wal.as_deref().or(self.new_wal_folder(&own));
+        found.objections.extend(self.taken_data(cluster)?);
+        for tablespace in &self.tablespaces {
+            found.objections.extend(unusable_location(cluster, &own, &tablespace.path)?);
+        }
+        let wal = own.wal.as_deref().or(self.new_wal_folder(&own)?);
         if let Some(wal) = own.wal.as_ref().filter(|wal| !wal.is_dir()) {
             found
                 .objections
@@ -102,53 +104,59 @@ impl Needs {
             ));
         }
         found.objections.extend(self.lacking_room(wal.unwrap_or(&own.data.join("pg_wal"))));
-        found
+        Ok(found)
     }
 
     /// The folder that this host can use for the WAL as the origin does, if it has no such folder of its own yet.
-    pub(super) fn new_wal_folder(&self, own: &Places) -> Option<&Path> {
+    pub(super) fn new_wal_folder(&self, own: &Places) -> Result<Option<&Path>, ReadError> {
         let has_own = own.wal.is_some() || is_mount_point(&own.data.join("pg_wal"));
-        self.wal.as_deref().filter(|_| !has_own).filter(|wal| match wal.exists() {
-            true => first_entry(wal, &[LOST_AND_FOUND]).is_none(),
+        let Some(wal) = self.wal.as_deref().filter(|_| !has_own) else { return Ok(None) };
+        let is_free = match file::exists(wal)? {
+            true => first_entry(wal, &[LOST_AND_FOUND])?.is_none(),
             // Otherwise, the disk that is meant may not be mounted.
             false => wal.parent().is_some_and(is_mount_point),
-        })
+        };
+        Ok(is_free.then_some(wal))
     }
 
-    fn taken_port(&self, cluster: &Cluster) -> Option<String> {
+    fn taken_port(&self, cluster: &Cluster) -> Result<Option<String>, ReadError> {
         let port = self.port;
-        if let Some(other) = Cluster::all().iter().find(|other| *other != cluster && other.port() == Ok(port))
+        if let Some(other) =
+            Cluster::all()?.iter().find(|other| *other != cluster && other.port() == Ok(port))
         {
-            return Some(format!(
+            return Ok(Some(format!(
                 "PostgreSQL cluster {other} has the port {port}, which {cluster} needs on all its hosts. Give one of them another port, and restart it"
-            ));
+            )));
         }
         let is_own = cluster.running().is_some_and(|running| running.port == port);
         let is_taken = || {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
                 .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         };
-        (!is_own && is_taken()).then(|| {
+        Ok((!is_own && is_taken()).then(|| {
             format!("another program listens on the port {port}, which {cluster} needs. `ss -ltnp 'sport = {port}'` names the program")
-        })
+}))
     }
 
-    fn taken_data(&self, cluster: &Cluster) -> Option<String> {
+    fn taken_data(&self, cluster: &Cluster) -> Result<Option<String>, ReadError> {
         let (data, shown) = (&self.data.path, self.data.path.display());
-        if let Some(other) = cluster.other_in(data) {
-            return Some(format!(
+        if let Some(other) = cluster.other_in(data)? {
+            return Ok(Some(format!(
                 "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for its data"
-            ));
+            )));
         }
         if data.is_symlink() && !data.exists() {
-            return Some(format!("{shown} leads to a folder that does not exist. Mount it"));
+            return Ok(Some(format!("{shown} leads to a folder that does not exist. Mount it")));
         }
-        let is_own = cluster.data().is_ok_and(|own| own == *data);
-        let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_FILE, "pg_wal"]).filter(|_| !is_own)?;
-        Some(format!(
-            "{cluster} needs {shown} for its data, but the folder contains {}. Move its files away",
-            entry.display()
-        ))
+        if cluster.data().is_ok_and(|own| own == *data) {
+            return Ok(None);
+        }
+        let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_FILE, "pg_wal"])?;
+        Ok(entry.map(|entry| {
+            format!(
+                "{cluster} needs {shown} for its data, but the folder contains {entry}. Move its files away"
+            )
+        }))
     }
 
     /// Folders on one disk share its room.
@@ -195,33 +203,37 @@ fn unusable_file(setting: &str, file: &Path) -> Option<String> {
     })
 }
 
-fn unusable_location(cluster: &Cluster, own: &Places, location: &Path) -> Option<String> {
+fn unusable_location(cluster: &Cluster, own: &Places, location: &Path) -> Result<Option<String>, ReadError> {
     let shown = location.display();
     // One within the data directory comes with the data.
     if !location.starts_with(&own.data) && !may("-w", location) {
-        return Some(format!(
+        return Ok(Some(format!(
             "{cluster} has a tablespace in {shown}, where the user {OWNER} cannot write. Mount its disk, and run `install -d -o {OWNER} -g {OWNER} -m 0700 {shown}`"
-        ));
+        )));
     }
-    if let Some(other) = cluster.other_in(location) {
-        return Some(format!(
+    if let Some(other) = cluster.other_in(location)? {
+        return Ok(Some(format!(
             "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for a tablespace"
-        ));
+        )));
     }
     let is_own = own.tablespaces.values().any(|known| known == location);
-    let unknown = cluster.tablespace_folders(location).into_iter().find(|_| !is_own)?;
-    Some(format!("{} is in the way of a tablespace of {cluster}. Move it away", unknown.display()))
+    let unknown = cluster.tablespace_folders(location)?.into_iter().find(|_| !is_own);
+    Ok(unknown.map(|unknown| {
+        format!("{} is in the way of a tablespace of {cluster}. Move it away", unknown.display())
+    }))
 }
 
-fn first_entry(folder: &Path, except: &[&str]) -> Option<PathBuf> {
-    let mut names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.find(|name| !except.iter().any(|other| name == other)).map(PathBuf::from)
+fn first_entry(folder: &Path, except: &[&str]) -> Result<Option<String>, ReadError> {
+    Ok(file::names(folder)?.into_iter().find(|name| !except.contains(&name.as_str())))
 }
 
 /// Whether PostgreSQL's user, with all its groups, passes this test of a file.
 fn may(test: &str, path: &Path) -> bool {
-    run(Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path), TimeLimit::QUESTION)
-        .is_ok()
+    program::stdout(
+        Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path),
+        TimeLimit::QUESTION,
+    )
+    .is_ok()
 }
 
 #[cfg(test)]

@@ -135,17 +135,18 @@ fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
 }
 
 fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
-    let places = Places::of(data);
+    let places = Places::of(data)?;
     let port = cluster
         .setting("port")?
         .parse()
         .map_err(|error| format!("the port of PostgreSQL {cluster}: {error}"))?;
     let wal = data.join("pg_wal");
     let (wal_bytes, is_apart) = (bytes_in(&wal), places.wal.is_some() || is_mount_point(&wal));
-    let tablespace = |location: &PathBuf| Folder {
-        path: location.clone(),
-        bytes: cluster.tablespace_folders(location).iter().map(|folder| bytes_in(folder)).sum(),
-    };
+    let mut tablespaces = Vec::new();
+    for location in places.tablespaces.values() {
+        let bytes = cluster.tablespace_folders(location)?.iter().map(|folder| bytes_in(folder)).sum();
+        tablespaces.push(Folder { path: location.clone(), bytes });
+    }
     let list = |name: &str| -> Result<Vec<String>, String> {
         let text = cluster.setting(name)?;
         Ok(text
@@ -178,7 +179,7 @@ fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
             bytes: bytes_in(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
         },
         wal_bytes,
-        tablespaces: places.tablespaces.values().map(tablespace).collect(),
+        tablespaces,
         wal: places.wal,
         files,
         folders,

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use palisade_client::copies::COPY_FILE;
 use palisade_os::destroy::{CopiedTo, Owner as _, Private, remove_empty_folder, set_aside};
-use palisade_os::program::TimeLimit;
+use palisade_os::file::exists;
+use palisade_os::program::{self, TimeLimit};
 use palisade_os::wait;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, POSITIONS_FILE, SETTINGS_FILE};
 
 use super::files::files_below;
-use super::{at, reload_units, run, stop};
+use super::{at, reload_units, stop};
 
 /// The files in the data directory that the setup or the first start changes.
 const IN_DATA: [&str; 4] = [AUTO_FILE, COPY_FILE, POSITIONS_FILE, "standby.signal"];
@@ -35,7 +36,7 @@ pub fn save(cluster: &Cluster) -> Result<(), String> {
 
 fn save_in(saved: &Path, cluster: &Cluster) -> Result<(), String> {
     DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(at(saved))?;
-    if cluster.config_folder().exists() {
+    if exists(&cluster.config_folder())? {
         copy(&cluster.config_folder().join("."), &saved.join("etc"))?;
     }
     let Ok(data) = cluster.data() else { return Ok(()) };
@@ -61,10 +62,10 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
         // If this fails, the previous files still come back, and only the new ones stay.
         drop(Private.remove_all(&undone).map_err(at(&undone)).and_then(|()| save_in(&undone, cluster)));
         let remove = |file: &Path, copy: PathBuf| CopiedTo(&undone.join(copy)).remove(file).map_err(at(file));
-        if etc.exists() {
+        if exists(&etc)? {
             copy(&etc.join("."), &config.join("."))?;
         }
-        for file in files_below(&config) {
+        for file in files_below(&config)? {
             let inside = Path::new("etc").join(file.strip_prefix(&config).unwrap_or(&file));
             if saved.join(&inside).symlink_metadata().is_err() {
                 remove(&file, inside)?;
@@ -78,7 +79,7 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
         }
         let data = cluster.data()?;
         IN_DATA.into_iter().try_for_each(|name| match (saved.join(name), data.join(name)) {
-            (before, file) if before.exists() => copy(&before, &file),
+            (before, file) if exists(&before)? => copy(&before, &file),
             // Without its configuration, the cluster of a moment ago may have had other data.
             (_, file) => copy_if_there(&file, &undone.join(name)).and_then(|()| remove(&file, name.into())),
         })
@@ -88,11 +89,12 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
 }
 
 fn copy_if_there(from: &Path, to: &Path) -> Result<(), String> {
-    if from.exists() { copy(from, to) } else { Ok(()) }
+    if exists(from)? { copy(from, to) } else { Ok(()) }
 }
 
 /// With owners, modes and links.
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let options = ["--archive", "--remove-destination", "--no-target-directory", "--"];
-    run(Command::new("cp").args(options).arg(from).arg(to), TimeLimit::Unlimited).map(drop)
+    program::stdout(Command::new("cp").args(options).arg(from).arg(to), TimeLimit::Unlimited)?;
+    Ok(())
 }

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::Path;
 
+use palisade_os::file;
 use palisade_postgres::Cluster;
 use palisade_postgres::files::{AUTO_FILE, FileKind};
 
@@ -73,8 +74,8 @@ fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: u
         fs::create_dir(to)
             .and_then(|()| fs::set_permissions(to, fs::metadata(from)?.permissions()))
             .map_err(at(to))?;
-        for entry in fs::read_dir(from).map_err(at(from))? {
-            let name = entry.map_err(at(from))?.file_name();
+        for entry in file::entries(from) {
+            let name = entry?.file_name();
             let inside = inside.join(&name);
             if FileKind::of(&inside) != FileKind::Generated {
                 copy_tree(&from.join(&name), &to.join(&name), &inside, names, depth_left)?;

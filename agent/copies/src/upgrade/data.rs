@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::Command;
 
 use palisade_os::destroy::{Owner as _, rename};
 use palisade_os::program::{self, TimeLimit};
@@ -41,7 +40,7 @@ pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
     if let Some(wal) = &places.wal {
         initdb.arg("--waldir").arg(wal);
     }
-    run(&mut initdb)?;
+    program::stdout(&mut initdb, TimeLimit::Unlimited)?;
     INITIAL_FILES.iter().try_for_each(|file| remove(record, &data.join(file)))
 }
 
@@ -49,10 +48,13 @@ pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
 pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
     become_owner()?;
     pg_upgrade(record, &record.places.data, &["--check"])?;
-    let slots = run(&mut record
-        .upgrade
-        .old
-        .psql("select string_agg(slot_name, ', ') from pg_replication_slots where not temporary")?)?;
+    let slots = program::stdout(
+        &mut record
+            .upgrade
+            .old
+            .psql("select string_agg(slot_name, ', ') from pg_replication_slots where not temporary")?,
+        TimeLimit::Unlimited,
+    )?;
     let slots = Some(slots.trim()).filter(|slots| !slots.is_empty());
     Ok(slots.map(|slots| format!("Check afterwards whether these replication slots still exist: {slots}")))
 }
@@ -95,7 +97,8 @@ pub fn analyze(cluster: &Cluster) -> Result<(), String> {
     ]);
     // With `synchronous_strict`, it would wait for the copy of all data.
     vacuumdb.arg(running.sockets).env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0");
-    run(&mut vacuumdb).map(drop)
+    program::stdout(&mut vacuumdb, TimeLimit::Unlimited)?;
+    Ok(())
 }
 
 /// Does something with the previous data as that of a primary that has stopped cleanly. Afterwards, a start by hand makes a standby again.
@@ -110,7 +113,11 @@ fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), Stri
     let mut recover = old.program("postgres")?;
     recover.args(["--single", "-D"]).arg(old.config_folder()).arg("postgres");
     // The host may have lost its power during an earlier attempt.
-    let recovered = if state == State::StoppedPrimary { Ok(()) } else { run(&mut recover).map(drop) };
+    let recovered = if state == State::StoppedPrimary {
+        Ok(())
+    } else {
+        program::stdout(&mut recover, TimeLimit::Unlimited).map(drop).map_err(String::from)
+    };
     recovered.and_then(|()| work()).and(fs::write(&signal, "").map_err(at(&signal)))
 }
 
@@ -164,14 +171,4 @@ fn failure(said: &str) -> String {
     let report = report.lines().filter(|line| !has_errors || is_error(line)).map(words).take(LINES_MAX);
     let first = lines.next();
     first.into_iter().chain(report).chain(lines).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
-}
-
-/// The output of a program that has to succeed. Its work grows with the data, and the operator can interrupt it.
-fn run(command: &mut Command) -> Result<String, String> {
-    let ended = program::output(command, TimeLimit::Unlimited)?;
-    if !ended.status.success() {
-        let name = Path::new(&ended.program).file_name().unwrap_or_default().display();
-        return Err(format!("{name} has failed: {}", ended.stderr.trim()));
-    }
-    Ok(ended.stdout)
 }

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use palisade_os::file::exists;
 use palisade_proto::HostId;
 use palisade_proto::copies::CopyState;
 
 use crate::copy_file::CopyFile;
 
 fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
-    CopyFile::read(data, host, data.join("PG_VERSION").exists())
+    CopyFile::read(data, host, exists(&data.join("PG_VERSION"))?)
 }
 
 /// Marks the empty data in `new` as a partial copy. With its sync set, the host counts as one that has kept its disk, so the upgraded copy

@@ -9,6 +9,7 @@ use nix::sys::statvfs::statvfs;
 use palisade_client::copies::COPY_FILE;
 use palisade_client::size;
 use palisade_os::destroy::Owner;
+use palisade_os::file::{self, ReadError};
 use palisade_postgres::{Cluster, bytes_in, is_used};
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +70,7 @@ impl Places {
             }
         }
         let mut needs: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
-        let spaces = tablespaces(&data, old);
+        let spaces = tablespaces(&data, old)?;
         for (before, after) in spaces.iter().map(|space| (space, space)).chain([(&data, &self.data)]) {
             needs.entry(device(after)).or_insert((existing(after), SPARE_BYTES)).1 += bytes_to_copy(before);
         }
@@ -102,15 +103,16 @@ impl Places {
 
     /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
     pub(super) fn claim<'a>(&'a self, old: &Cluster, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
-        let has = |name: &str| self.data.join(name).exists();
-        let is_marked = has(MARK) || has(COPY_FILE);
+        let has = |name: &str| file::exists(&self.data.join(name));
+        let is_marked = has(MARK)? || has(COPY_FILE)?;
         // The upgrade may have been interrupted before the mark, or have copied a setting that still names the previous data.
-        let has_content = || has("postmaster.opts") || has("backup_label") || is_used(&self.data);
+        let has_content =
+            !is_marked && (has("postmaster.opts")? || has("backup_label")? || is_used(&self.data)?);
         let is_elsewhere =
             |data: PathBuf| data != self.data && old.data().is_ok_and(|previous| previous != data);
-        if (!is_marked && has_content())
+        if has_content
             || new.setting("data_directory").is_ok_and(|data| is_elsewhere(data.into()))
-            || self.wal.iter().any(|wal| new.other_in(wal).is_some())
+            || self.wal.as_ref().map_or(Ok(None), |wal| new.other_in(wal))?.is_some()
         {
             return Err(format!(
                 "PostgreSQL {new} or its folder {} is not the one that this upgrade has made, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`, and remove that folder",
@@ -131,24 +133,26 @@ pub(super) struct NewCluster<'a> {
 
 impl NewCluster<'_> {
     /// The tablespaces come before the links that lead to them.
-    fn data_folders(&self) -> Vec<PathBuf> {
+    fn data_folders(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let mut folders = Vec::new();
         // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
-        let with_tablespaces = |data: PathBuf| tablespaces(&data, self.cluster).into_iter().chain([data]);
-        let data = [self.places.stage(), self.places.data.clone()];
-        data.into_iter().flat_map(with_tablespaces).chain(self.places.wal.clone()).collect()
+        for data in [self.places.stage(), self.places.data.clone()] {
+            folders.extend(tablespaces(&data, self.cluster)?);
+            folders.push(data);
+        }
+        folders.extend(self.places.wal.clone());
+        Ok(folders)
     }
 
     pub(super) fn remove_data(&self) -> Result<(), String> {
-        self.data_folders().iter().try_for_each(|folder| self.remove_all(folder).map_err(at(folder)))
+        self.data_folders()?.iter().try_for_each(|folder| self.remove_all(folder).map_err(at(folder)))
     }
 }
 
 impl Owner for NewCluster<'_> {
     fn owns(&self, path: &Path) -> bool {
-        self.data_folders()
-            .into_iter()
-            .chain([self.cluster.config_folder()])
-            .any(|folder| path.starts_with(folder))
+        path.starts_with(self.cluster.config_folder())
+            || self.data_folders().is_ok_and(|folders| folders.iter().any(|folder| path.starts_with(folder)))
     }
 }
 
@@ -175,9 +179,12 @@ fn own_wal(data: &Path) -> Option<PathBuf> {
 }
 
 /// The folders of this cluster's version in the tablespaces of a data directory.
-fn tablespaces(data: &Path, cluster: &Cluster) -> Vec<PathBuf> {
-    let locations = palisade_postgres::Places::of(data).tablespaces;
-    locations.values().flat_map(|location| cluster.tablespace_folders(location)).collect()
+fn tablespaces(data: &Path, cluster: &Cluster) -> Result<Vec<PathBuf>, ReadError> {
+    let mut folders = Vec::new();
+    for location in palisade_postgres::Places::of(data)?.tablespaces.values() {
+        folders.extend(cluster.tablespace_folders(location)?);
+    }
+    Ok(folders)
 }
 
 fn existing(path: &Path) -> &Path {

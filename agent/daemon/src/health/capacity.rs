@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::statvfs;
 use palisade_client::inventory::Used;
 use palisade_core::health::Capacity;
+use palisade_os::file;
 use sysinfo::{Components, MemoryRefreshKind, System};
 
 use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
@@ -80,10 +81,10 @@ fn temperatures() -> std::collections::BTreeMap<String, (i64, Option<i64>)> {
     components.iter().filter_map(sensor).take(SENSORS_MAX).collect()
 }
 
-/// Of all memory controllers (Documentation/admin-guide/RAS: `ce_count`); none: this machine counts none.
+/// Of all memory controllers (Documentation/admin-guide/RAS: `ce_count`); none: this machine counts none, or does not tell.
 fn corrected(controllers: &Path) -> Option<u64> {
-    let counts = fs::read_dir(controllers).ok()?.flatten().filter_map(|controller| {
-        let count = fs::read_to_string(controller.path().join("ce_count")).ok()?;
+    let counts = file::list(controllers).ok()?.into_iter().filter_map(|controller| {
+        let count = fs::read_to_string(controller.join("ce_count")).ok()?;
         count.trim().parse::<u64>().ok()
     });
     counts.reduce(u64::saturating_add)

@@ -77,7 +77,7 @@ mod tests {
         assert!(matches!(look(&file), Sample::Written { .. }));
         assert!(matches!(look(&file), Sample::Written { .. }), "a second time");
         assert_eq!(std::fs::read(dir.path().join(".palisade-probe-a")).unwrap().len(), BLOCK);
-        let left = std::fs::read_dir(dir.path()).unwrap().count();
+        let left = palisade_testing::read_dir(dir.path()).unwrap().count();
         assert_eq!(left, 1, "one file, however often it looks");
     }
 

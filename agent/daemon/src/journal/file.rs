@@ -161,7 +161,7 @@ fn copy_aside(dir: &Path, path: &Path, file: &File, len: u64, part: &Path) -> io
 
 fn keep_newest_torn(dir: &Path) -> io::Result<()> {
     let mut torn = Vec::new();
-    for entry in fs::read_dir(dir)? {
+    for entry in palisade_os::file::entries(dir) {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "torn")
             && Private.owns(&entry.path())

@@ -177,8 +177,12 @@ fn safe_12_a_torn_end_on_a_full_disk_leaves_no_litter_and_the_journal_goes_on() 
     tear();
     let mut filler = File::create(dir.path().join("filler")).unwrap();
     while filler.write(&[0; 4096]).is_ok() {}
-    let names =
-        || fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
+    let names = || {
+        palisade_testing::read_dir(dir.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect::<Vec<_>>()
+    };
     let before = names();
     write(options(), 1);
     assert_eq!(names().len(), before.len(), "{:?}", names());

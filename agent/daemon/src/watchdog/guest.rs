@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use palisade_os::file;
+
 /// How the firmware of virtual machines begins to name its maker or its product.
 const MAKERS: [&str; 17] = [
     "KVM",
@@ -69,7 +71,8 @@ pub(super) fn is_guest(root: &Path) -> bool {
 /// The sign of ARM, POWER and RISC-V.
 fn is_in_device_tree(root: &Path) -> bool {
     let tree = root.join("proc/device-tree");
-    let nodes = fs::read_dir(&tree).into_iter().flatten().flatten();
+    // Most machines have no such tree, and each sign counts only where it is found.
+    let nodes = file::entries(&tree).flatten();
     let compatible = fs::read(tree.join("compatible")).unwrap_or_default();
     tree.join("hypervisor/compatible").exists()
         || tree.join("ibm,partition-name").exists()

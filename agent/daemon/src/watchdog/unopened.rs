@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use palisade_os::file;
+
 use super::proof::{runs_while_frozen, stands_still};
 use super::{MAGIC_CLOSE, WatchdogError};
 
@@ -46,14 +48,12 @@ pub(super) fn identity_of(device: &Path) -> String {
 }
 
 fn devices() -> Vec<PathBuf> {
-    let mut all: Vec<_> = fs::read_dir(CLASS)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| Path::new("/dev").join(entry.file_name()))
-        .collect();
-    all.sort();
-    all
+    // A device that is not listed is not used, so no proof rests on it.
+    file::names(Path::new(CLASS))
+        .unwrap_or_default()
+        .iter()
+        .map(|name| Path::new("/dev").join(name))
+        .collect()
 }
 
 /// `/dev/watchdog` is the first one's second name.

@@ -10,6 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::{AccessFlags, Pid, access};
 use palisade_os::destroy::remove_empty_folder;
+use palisade_os::{file, host};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -148,9 +149,14 @@ impl Cgroup {
             // An error means that the process is already gone.
             let _ = kill(Pid::from_raw(pid), signal);
         }
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let mut below = entries.filter(|entry| entry.file_type().is_ok_and(|of| of.is_dir()));
-        below.try_for_each(|entry| Self(entry.path()).signal_each(signal))
+        match file::list(&self.0) {
+            Ok(paths) => paths
+                .into_iter()
+                .filter(|path| path.is_dir())
+                .try_for_each(|path| Self(path).signal_each(signal)),
+            Err(failed) if gone(&failed.error) => Ok(()),
+            Err(failed) => Err(failed.into()),
+        }
     }
 
     fn named(&self, error: io::Error) -> io::Error {
@@ -180,13 +186,9 @@ pub(super) async fn kill_marked(mark: &str, limit: Duration) -> io::Result<bool>
 
 fn signal_marked(mark: &str) -> io::Result<usize> {
     let mut met = 0;
-    for entry in fs::read_dir("/proc")? {
-        let entry = entry?;
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
-            continue;
-        };
+    for pid in host::processes()? {
         // A process that ends while it is looked at has no environment to read; nor has a zombie.
-        let Ok(environment) = fs::read(entry.path().join("environ")) else { continue };
+        let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         if environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {
             met += 1;
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

@@ -18,7 +18,7 @@ use link::{BEGIN_TIMEOUT, Keeper, Link};
 use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
 use palisade_core::action::CopyOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
-use palisade_os::secret;
+use palisade_os::{file, secret};
 use palisade_proto::HostId;
 use ring::hkdf;
 use tokio::sync::{Notify, mpsc};
@@ -131,7 +131,8 @@ fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
 /// The sockets of all programs that keep a copy on this host.
 fn sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let is_one = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
-    let entries = std::fs::read_dir(run_dir).into_iter().flatten().flatten();
+    // A keeper that is missed gets no orders, and is ended with the next configuration.
+    let entries = file::entries(run_dir).flatten();
     entries.filter(move |entry| entry.file_name().to_str().is_some_and(is_one)).map(|entry| entry.path())
 }
 

@@ -111,7 +111,8 @@ impl TestCgroup {
 impl Drop for TestCgroup {
     fn drop(&mut self) {
         drop(fs::write(self.0.join("cgroup.kill"), "1"));
-        let below = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+        let below =
+            palisade_testing::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in below.filter(|path| path.is_dir()).chain([self.0.clone()]) {
             for _ in 0..1_000_000 {
                 if palisade_os::destroy::remove_empty_folder(&path).is_ok() || !path.exists() {

@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 
 use palisade_libvirt::definition::Source;
 use palisade_os::destroy::{Made, Owner as _, free_name};
+use palisade_os::program::TimeLimit::Unlimited;
+use palisade_os::program::{command, stdout};
 
+use crate::at;
 use crate::libvirt::Domain;
 use crate::state::seal::Seal;
 use crate::state::{LocalGuestState, Reader, State};
-use crate::{at, tool};
 
 const RESTORED: &str = ".restored";
 /// The free space is read again after so many MiB. Only the copy itself shows how much of a device is empty.
@@ -157,9 +159,22 @@ fn copy(
         }
         let (skip, seek, count) =
             (format!("skip={done_mib}"), format!("seek={done_mib}"), format!("count={step_mib}"));
-        tool(
-            "dd",
-            &[&from, &to, &skip, &seek, &count, "bs=1M", "iflag=direct", "conv=sparse,fsync", "status=none"],
+        stdout(
+            &mut command(
+                "dd",
+                &[
+                    &from,
+                    &to,
+                    &skip,
+                    &seek,
+                    &count,
+                    "bs=1M",
+                    "iflag=direct",
+                    "conv=sparse,fsync",
+                    "status=none",
+                ],
+            ),
+            Unlimited,
         )?;
         done_mib += step_mib;
         if fs::metadata(file).map_err(at(file))?.len() != bytes.min(done_mib << 20) {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use palisade_client::guests::Guest;
 use palisade_libvirt::definition::{Definition, Disk};
 use palisade_libvirt::{DEFINITIONS, RUNNING};
+use palisade_os::file;
 
 use super::devices::{is_image_for, present};
 use crate::custody::{Custody, Saved};
@@ -61,10 +62,14 @@ pub fn check_other_guests(name: &str, paths: &[PathBuf]) -> Result<(), String> {
     // A state that cannot be read has an alarm, and must not prevent the restore of each other guest.
     let saved = |name: &str| present(&LocalGuestState::of(name)).ok()??.definition().ok();
     let own = saved(name);
-    let is_in_doubt =
-        |path: &&PathBuf| path.exists() && !path.is_dir() && !own.as_ref().is_some_and(|own| uses(own, path));
+    // A path that cannot be examined may be a disk.
+    let is_in_doubt = |path: &&PathBuf| {
+        path.try_exists().unwrap_or(true)
+            && !path.is_dir()
+            && !own.as_ref().is_some_and(|own| uses(own, path))
+    };
     let in_doubt: Vec<&PathBuf> = paths.iter().filter(is_in_doubt).collect();
-    for other in known_guests().iter().filter(|other| *other != name && !in_doubt.is_empty()) {
+    for other in known_guests()?.iter().filter(|other| *other != name && !in_doubt.is_empty()) {
         let in_libvirt = Domain::read(other)?.into_iter().flat_map(|domain| [domain.lasting, domain.running]);
         for guest in in_libvirt.chain([saved(other)]).flatten() {
             if let Some(path) = in_doubt.iter().find(|path| uses(&guest, path)) {
@@ -88,11 +93,16 @@ fn file_or_device(path: &Path) -> Option<(u64, Option<u64>)> {
     })
 }
 
-fn known_guests() -> BTreeSet<String> {
-    let names = |(folder, suffix)| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        entries.filter_map(move |entry| Some(entry.file_name().to_str()?.strip_suffix(suffix)?.to_owned()))
-    };
-    let all = [(DEFINITIONS, ".xml"), (RUNNING, ".xml"), (OWN, "")].into_iter().flat_map(names);
-    all.filter(|name| name != palisade_libvirt::trial::NAME).collect()
+fn known_guests() -> Result<BTreeSet<String>, String> {
+    let mut all = BTreeSet::new();
+    for (folder, suffix) in [(DEFINITIONS, ".xml"), (RUNNING, ".xml"), (OWN, "")] {
+        all.extend(
+            file::names(Path::new(folder))?
+                .iter()
+                .filter_map(|name| name.strip_suffix(suffix))
+                .map(str::to_owned),
+        );
+    }
+    all.remove(palisade_libvirt::trial::NAME);
+    Ok(all)
 }

@@ -1,8 +1,10 @@
 //! The blocks that may be overwritten, because no guest has ever had them. Nothing else zeroes a volume.
 
+use palisade_os::program::TimeLimit::Unlimited;
+use palisade_os::program::{command, stdout};
+
 use super::host::{Logical, adm};
 use super::{Layout, Volume};
-use crate::tool;
 
 /// A logical volume has this tag until DRBD's data is written on it. Before that, it may hold such data of an earlier volume.
 pub(super) const NEW: &str = "palisade-new";
@@ -35,10 +37,14 @@ impl<'a> NewVolume<'a> {
         let [data, meta] = &self.paths;
         // Each block of a disk is written later, through DRBD. Those of the state are not.
         if self.number == 0 && self.is_data_new {
-            tool("blkdiscard", &["--force", "--zeroout", &format!("/dev/{data}")])?;
+            stdout(
+                &mut command("blkdiscard", &["--force", "--zeroout", &format!("/dev/{data}")]),
+                Unlimited,
+            )?;
         }
         adm(self.layout, &["create-md", "--force"], Some(self.number))?;
-        tool("lvchange", &["--deltag", NEW, data, meta]).map(drop)
+        stdout(&mut command("lvchange", &["--deltag", NEW, data, meta]), Unlimited)?;
+        Ok(())
     }
 }
 
@@ -58,7 +64,11 @@ impl<'a> NewBlocks<'a> {
 
     pub(super) fn zero(self) -> Result<(), String> {
         let (offset, device) = (format!("--offset={}", self.first), self.volume.device());
-        tool("blkdiscard", &["--force", "--zeroout", &offset, &device.display().to_string()]).map(drop)
+        stdout(
+            &mut command("blkdiscard", &["--force", "--zeroout", &offset, &device.display().to_string()]),
+            Unlimited,
+        )?;
+        Ok(())
     }
 }
 

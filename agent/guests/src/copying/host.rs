@@ -9,14 +9,15 @@ use palisade_drbd::{Connection, Disk, Error, State, Volumes};
 use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{Content, Owned, Owner as _, Private};
 use palisade_os::file::{self, Access, Survives};
-use palisade_os::program;
+use palisade_os::program::TimeLimit::Unlimited;
+use palisade_os::program::{self, command, stdout};
 use serde::{Deserialize, Serialize};
 
 use super::blank::{NEW, NewVolume};
 use super::{Layout, Volume};
 use crate::needs::Host;
 use crate::state::is_blank_volume;
-use crate::{at, libvirt, scratch_file, tool};
+use crate::{at, libvirt, scratch_file};
 
 const RESOURCES: &str = "/etc/drbd.d";
 const COMMON: &str = "/etc/drbd.d/global_common.conf";
@@ -63,8 +64,13 @@ fn file_of(name: &str) -> PathBuf {
 
 /// The rows of `vgs` or `lvs`, with these columns.
 fn table<T>(program: &str, columns: &str, row: impl Fn(&[&str]) -> Option<T>) -> Result<Vec<T>, String> {
-    let text =
-        tool(program, &["--noheadings", "--nosuffix", "--units=b", "--separator=|", "--options", columns])?;
+    let text = stdout(
+        &mut command(
+            program,
+            &["--noheadings", "--nosuffix", "--units=b", "--separator=|", "--options", columns],
+        ),
+        Unlimited,
+    )?;
     Ok(text.lines().filter_map(|line| row(&line.trim().split('|').collect::<Vec<_>>())).collect())
 }
 
@@ -89,10 +95,12 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
     }
     if Volumes::read().is_err_and(|error| error == Error::NotLoaded) {
-        tool("modprobe", &["drbd"]).map_err(|why| format!("the running kernel has no module for DRBD ({why}). After an upgrade of the kernel, reboot first"))?;
+        stdout(&mut command("modprobe", &["drbd"]), Unlimited).map_err(|why| format!("the running kernel has no module for DRBD ({why}). After an upgrade of the kernel, reboot first"))?;
     }
     let running = Volumes::read()?;
-    if tool("systemctl", &["is-enabled", "drbd.service"]).is_ok_and(|state| state.trim() == "enabled") {
+    if stdout(&mut command("systemctl", &["is-enabled", "drbd.service"]), Unlimited)
+        .is_ok_and(|state| state.trim() == "enabled")
+    {
         return Err("drbd.service would bring the resource up at boot, which only Palisade may do. Run `systemctl disable drbd.service`".to_owned());
     }
     let layout = match fs::read_to_string(file_of(name)) {
@@ -100,8 +108,9 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         text => Layout::read(&text.map_err(at(&file_of(name)))?),
     };
     // This fails without any resource.
-    let configured = tool("drbdadm", &["dump"])
-        .or_else(|why| if why.contains("no resources defined") { Ok(String::new()) } else { Err(why) })?;
+    let configured = stdout(&mut command("drbdadm", &["dump"]), Unlimited).or_else(|why| {
+        if why.to_string().contains("no resources defined") { Ok(String::new()) } else { Err(why) }
+    })?;
     let words: Vec<&str> = configured.split([' ', '\t', '\n', ';']).filter(|word| !word.is_empty()).collect();
     let after = |key: &'static str| {
         words.iter().zip(words.iter().skip(1)).filter(move |(word, _)| **word == key).map(|(_, next)| *next)
@@ -112,7 +121,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         ));
     }
     let sockets =
-        ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
+        file::text_or_empty(Path::new("/proc/net/tcp"))? + &file::text_or_empty(Path::new("/proc/net/tcp6"))?;
     let bound = sockets
         .lines()
         .filter_map(|line| u16::from_str_radix(line.split_whitespace().nth(1)?.rsplit_once(':')?.1, 16).ok());
@@ -126,7 +135,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
             .is_some_and(|state| state.disk == Disk::Absent),
         layout,
         lacks,
-        node: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        node: file::text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
         groups: table("vgs", "vg_name,vg_free,vg_extent_size", |row| {
             let [name, free, extent] = *row else { return None };
             Some(Group { name: name.to_owned(), free: free.parse().ok()?, extent: extent.parse().ok()? })
@@ -151,11 +160,16 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
     let text = format!("global {{ usage-count no; }}\n{}", layout.text(false));
     file::replace(&path, text.as_bytes(), Access::Private, Survives::Crash).map_err(at(&path))?;
     let object = volume.map_or_else(|| layout.name.clone(), |number| format!("{}/{number}", layout.name));
-    let said =
-        tool("drbdadm", &[&["--config-file", &path.display().to_string()], words, &[&object]].concat());
+    let said = stdout(
+        &mut command(
+            "drbdadm",
+            &[&["--config-file", &path.display().to_string()], words, &[&object]].concat(),
+        ),
+        Unlimited,
+    );
     drop(Private.remove(&path));
     // SAFE-6: `drbdadm` repeats a command that has failed, with all its settings.
-    said.map_err(|why| why.replace(&layout.secret, "(secret)"))
+    said.map_err(|why| why.to_string().replace(&layout.secret, "(secret)"))
 }
 
 /// `None`: the volume is not configured.
@@ -198,7 +212,7 @@ pub fn are_unused(layout: &Layout, group: &str) -> Result<bool, String> {
 /// The volume group on this disk. If the disk is empty, one is made, with a name like `wanted`.
 pub fn group_on(disk: &str, wanted: &str) -> Result<String, String> {
     let find = || {
-        tool("pvs", &["--noheadings", "--options", "vg_name", "--", disk])
+        stdout(&mut command("pvs", &["--noheadings", "--options", "vg_name", "--", disk]), Unlimited)
             .ok()
             .map(|name| name.trim().to_owned())
             .filter(|name| !name.is_empty())
@@ -212,7 +226,7 @@ pub fn group_on(disk: &str, wanted: &str) -> Result<String, String> {
             .chain((2..100).map(|number| format!("{wanted}{number}")))
             .find(is_free);
         // SAFE-14: without `--yes`, LVM refuses a disk with a partition table, a file system or any other signature.
-        tool("vgcreate", &["--", &name.unwrap_or_default(), disk])
+        stdout(&mut command("vgcreate", &["--", &name.unwrap_or_default(), disk]), Unlimited)
             .map_err(|why| format!("{why}. Name an empty disk. `wipefs {disk}` shows what is on this one"))?;
     }
     find().ok_or_else(|| format!("LVM lists no volume group on {disk}"))
@@ -233,15 +247,20 @@ fn create_volumes(layout: &Layout, me: &str) -> Result<(), String> {
                 Some(one) if !one.tags.contains(&tag) => {
                     return Err(format!("the logical volume {path} does not belong to this guest"));
                 }
-                Some(one) if one.bytes < *bytes => drop(tool("lvextend", &[&size, &path])?),
+                Some(one) if one.bytes < *bytes => {
+                    drop(stdout(&mut command("lvextend", &[&size, &path]), Unlimited)?)
+                }
                 Some(_) => {}
                 None if !is_detached(volume)? => {
                     return Err(format!("/dev/drbd{} is in use for another disk", volume.minor));
                 }
                 None => {
-                    tool(
-                        "lvcreate",
-                        &["--yes", "--addtag", &tag, "--addtag", NEW, &size, "--name", name, group],
+                    stdout(
+                        &mut command(
+                            "lvcreate",
+                            &["--yes", "--addtag", &tag, "--addtag", NEW, &size, "--name", name, group],
+                        ),
+                        Unlimited,
                     )?;
                 }
             }
@@ -302,7 +321,8 @@ pub fn configure(layout: &Layout) -> Result<(), String> {
     let path = file_of(&layout.name);
     drop(own_file(layout)?);
     // `drbdadm dump` begins with the section `common`. It fails without a resource, so the usual file of that section is read too.
-    let dumped = tool("drbdadm", &["dump"]).or_else(|_| fs::read_to_string(COMMON)).unwrap_or_default();
+    let dumped = stdout(&mut command("drbdadm", &["dump"]), Unlimited)
+        .or_else(|_| file::text_or_empty(Path::new(COMMON)))?;
     let mut common = dumped.lines().take_while(|line| !line.starts_with("resource "));
     let has_rate = common.any(|line| line.split('#').next().is_some_and(|line| line.contains("c-min-rate")));
     file::replace(&path, layout.text(has_rate).as_bytes(), Access::Private, Survives::PowerFailure)

@@ -99,7 +99,7 @@ impl Custody {
     /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
     pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<Start, String> {
         let mut found = self.find()?;
-        let is_held = found.as_ref().is_some_and(|saved| self.own.holds(&saved.state));
+        let is_held = self.holds(found.as_ref())?;
         // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.
         let is_at_home = is_held && self.travels() && libvirt::is_defined(self.name());
         if let Some(saved) = found.as_mut().filter(|_| is_held) {
@@ -148,7 +148,7 @@ impl Custody {
     /// Defines a guest that runs nowhere on this host, whose libvirt is the truth from now on. That ends any doubt about its disks.
     pub(crate) fn define(&mut self) -> Result<Saved, String> {
         let mut saved = match self.find()? {
-            Some(saved) if self.own.holds(&saved.state) => saved,
+            Some(saved) if self.own.holds(&saved.state)? => saved,
             Some(saved) => {
                 self.drop_outdated(&saved.state)?;
                 saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
@@ -159,7 +159,7 @@ impl Custody {
                 None => return self.next_definition(None).and(Err("the guest has no definition".to_owned())),
             },
         };
-        if !self.own.holds(&saved.state) || saved.state.seal == Seal::Broken {
+        if !self.own.holds(&saved.state)? || saved.state.seal == Seal::Broken {
             self.claim(&mut saved)?;
         }
         if !libvirt::is_defined(self.name()) {

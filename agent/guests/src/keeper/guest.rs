@@ -11,6 +11,7 @@ use palisade_client::guests::{FromKeeper, Start, Step, waits_in_migration};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::definition::Definition;
 use palisade_libvirt::{DEFINITIONS, RUNNING};
+use palisade_os::file;
 
 use super::trial::TrialStart;
 use super::{Keeper, cluster, locked, tell};
@@ -154,7 +155,7 @@ impl GuestThread {
         }
         let mut saved = match self.custody.find()? {
             Some(saved) if is_standby(&saved.folder) => return Ok(None),
-            Some(saved) if self.custody.own.holds(&saved.state) => saved,
+            Some(saved) if self.custody.own.holds(&saved.state)? => saved,
             // The agent migrates only a guest that it runs.
             found if step == Step::Release => match self.custody.take_over(found) {
                 // A guest with `xml` needs no state for its migration.
@@ -179,7 +180,8 @@ impl GuestThread {
         [DEFINITIONS, RUNNING].into_iter().for_each(|folder| watch(Path::new(folder), &file));
         watch(Path::new(SNAPSHOTS), self.name());
         watch(&snapshots, "");
-        let snapshots = fs::read_dir(snapshots).into_iter().flatten().flatten().map(|entry| entry.path());
+        // A failure changes the signature, and the reading of the snapshots then reports it.
+        let snapshots = file::list(&snapshots).unwrap_or_default();
         signature(
             [DEFINITIONS, RUNNING].map(|folder| Path::new(folder).join(&file)).into_iter().chain(snapshots),
         )
@@ -201,7 +203,7 @@ impl GuestThread {
             self.keeper.watches.add(self.name(), folder, file);
         }
         libvirt::tpm_of(&guest).iter().for_each(|folder| self.keeper.watches.add(self.name(), folder, ""));
-        let files = signature(State::files_of(&guest));
+        let files = signature(State::files_of(&guest)?);
         if files != self.saved_files {
             self.custody.save_files(saved)?;
             self.saved_files = files;
@@ -223,9 +225,7 @@ impl GuestThread {
         self.learn_place();
         let mut found = self.custody.find();
         let (kept, is_held) = match &mut found {
-            Ok(found) => {
-                (self.keep(found), found.as_ref().is_some_and(|saved| self.custody.own.holds(&saved.state)))
-            }
+            Ok(found) => (self.keep(found), self.custody.holds(found.as_ref()) == Ok(true)),
             Err(why) => (Err(why.clone()), false),
         };
         let is_active = libvirt::is_active(self.name());
@@ -273,7 +273,7 @@ impl GuestThread {
     /// Saves what has changed if this host holds the claim, or has to take it.
     fn keep(&mut self, found: &mut Option<Saved>) -> Result<(), String> {
         let is_active = libvirt::is_active(self.name());
-        if found.as_ref().is_none_or(|saved| !self.custody.own.holds(&saved.state)) {
+        if !self.custody.holds(found.as_ref())? {
             (self.running, self.saved, self.prepared) = (None, None, None);
             self.is_released &= is_active;
             if !is_active || self.is_released || !cluster::runs_here(&self.custody.guest.workload) {

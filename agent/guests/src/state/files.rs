@@ -8,48 +8,55 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nix::sys::statfs::statfs;
 use palisade_libvirt::definition::Definition;
 use palisade_os::destroy::{CopiedTo, Owner as _};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Access, ReadError, Survives};
+use palisade_os::host;
 
 use super::seal::Seal;
 use super::{LocalGuestState, Reader, State};
 use crate::{at, libvirt};
 
-/// NFS, SMB 2, CIFS, Ceph, GFS2, OCFS2 and FUSE (as for Gluster), by their numbers in `man 2 statfs`.
-const SHARED: [u32; 7] =
-    [0x6969, 0xfe53_4d42, 0xff53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f, 0x6573_5546];
-
 /// The files of a TPM, without swtpm's lock and its unfinished files.
-fn files_in(folder: &Path) -> Vec<(String, PathBuf)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let files = entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())));
-    files.filter(|(name, _)| !name.starts_with('.') && !name.starts_with("TMP")).collect()
+fn files_in(folder: Option<&Path>) -> Result<Vec<(String, PathBuf)>, ReadError> {
+    // What root may not read lies on NFS, where the other hosts have it too.
+    let paths = folder.map_or(Ok(Vec::new()), file::list).or_else(ReadError::empty_if_denied)?;
+    let files = paths.into_iter().filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)));
+    Ok(files
+        .filter(|(name, path)| !name.starts_with('.') && !name.starts_with("TMP") && !path.is_dir())
+        .collect())
 }
 
 impl State {
     /// The files that libvirt has on this host for a guest.
-    pub(crate) fn files_of(guest: &Definition) -> Vec<PathBuf> {
-        let tpm = libvirt::tpm_of(guest).map(|folder| files_in(&folder)).unwrap_or_default();
-        libvirt::variables_of(guest).into_iter().chain(tpm.into_iter().map(|(_, path)| path)).collect()
+    pub(crate) fn files_of(guest: &Definition) -> Result<Vec<PathBuf>, ReadError> {
+        let tpm = files_in(libvirt::tpm_of(guest).as_deref())?;
+        Ok(libvirt::variables_of(guest).into_iter().chain(tpm.into_iter().map(|(_, path)| path)).collect())
     }
 
     /// Takes the files of this host that were written after `since`. A missing file changes nothing: libvirt deletes files by itself.
-    pub(crate) fn take_files(&mut self, guest: &Definition, since: SystemTime) {
-        let read = |path: &Path| {
-            fs::metadata(path).and_then(|file| file.modified()).ok().filter(|time| *time >= since)?;
-            fs::read(path).ok().filter(|bytes| !bytes.is_empty()).map(|bytes| STANDARD.encode(bytes))
+    pub(crate) fn take_files(&mut self, guest: &Definition, since: SystemTime) -> Result<(), ReadError> {
+        let read = |path: &Path| -> Result<Option<String>, ReadError> {
+            // What root may not read lies on NFS, where the other hosts have it too.
+            let bytes = file::read_if_exists(path).or_else(ReadError::empty_if_denied)?;
+            let is_new = fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|time| time >= since);
+            Ok(bytes.filter(|bytes| is_new && !bytes.is_empty()).map(|bytes| STANDARD.encode(bytes)))
         };
-        if let Some(variables) = libvirt::variables_of(guest).and_then(|path| read(&path)) {
+        if let Some(path) = libvirt::variables_of(guest)
+            && let Some(variables) = read(&path)?
+        {
             self.variables = Some(variables);
         }
-        let files = libvirt::tpm_of(guest).map(|folder| files_in(&folder)).unwrap_or_default();
-        let tpm: Option<BTreeMap<_, _>> =
-            files.into_iter().map(|(name, path)| Some((name, read(&path)?))).collect();
-        if let Some(tpm) = tpm.filter(|tpm| !tpm.is_empty()) {
+        let mut tpm = BTreeMap::new();
+        for (name, path) in files_in(libvirt::tpm_of(guest).as_deref())? {
+            // The files of a TPM are only valid together.
+            let Some(content) = read(&path)? else { return Ok(()) };
+            tpm.insert(name, content);
+        }
+        if !tpm.is_empty() {
             self.tpm = tpm;
         }
+        Ok(())
     }
 
     /// Each file with its content, for these places of the variables and the TPM.
@@ -131,8 +138,7 @@ impl State {
             }
             file::replace(path, content, Access::Private, Survives::Crash).map_err(at(path))?;
         }
-        let present =
-            tpm.filter(|_| !self.tpm.is_empty()).map(|folder| files_in(&folder)).unwrap_or_default();
+        let present = files_in(tpm.as_deref().filter(|_| !self.tpm.is_empty()))?;
         let mut outdated =
             present.into_iter().filter(|(name, path)| !self.tpm.contains_key(name) && !is_newest(path));
         outdated.try_for_each(|(name, path)| {
@@ -150,13 +156,12 @@ impl Reader {
         let own = LocalGuestState::of(domain);
         let Some(place) = own.place().filter(|_| libvirt::is_active(domain)) else { return Ok(()) };
         let (folder, _writing) = (Path::new(&place.folder), own.lock_writing()?);
-        let Some(mut state) =
-            self.read(folder, &own)?.filter(|state| state.seal != Seal::Broken && own.holds(state))
-        else {
+        let Some(mut state) = self.read(folder, &own)? else { return Ok(()) };
+        if state.seal == Seal::Broken || !own.holds(&state)? {
             return Ok(());
-        };
+        }
         let before = (state.variables.clone(), state.tpm.clone());
-        state.take_files(&state.definition()?, SystemTime::UNIX_EPOCH);
+        state.take_files(&state.definition()?, SystemTime::UNIX_EPOCH)?;
         if (&state.variables, &state.tpm) == (&before.0, &before.1) {
             return Ok(());
         }
@@ -168,7 +173,7 @@ impl Reader {
 /// Whether a file lies on a file system of several hosts, or on the one of the state.
 pub(crate) fn is_shared(path: &Path, state: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).ok().map(|file| file.dev());
-    #[allow(clippy::unnecessary_cast, reason = "its type differs between architectures")]
-    let is_of_cluster = statfs(path).is_ok_and(|found| SHARED.contains(&(found.filesystem_type().0 as u32)));
-    is_of_cluster || device(path).is_some_and(|own| Some(own) == device(state))
+    // A file of which this is not known counts as this host's own.
+    host::is_shared(path).is_ok_and(|is_shared| is_shared)
+        || device(path).is_some_and(|own| Some(own) == device(state))
 }

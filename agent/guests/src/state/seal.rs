@@ -3,7 +3,7 @@
 //! The seal is the last field of the JSON: an HMAC of the guest's name and of all bytes before the field. Version 0.3 reads such a state,
 //! and writes it without a seal.
 
-use std::fs::{self, Metadata};
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -145,7 +145,7 @@ impl LocalGuestState {
     /// Judges a state that was read from the file `found` in `folder`.
     pub(super) fn check_seal(&self, bytes: &[u8], found: &Metadata, folder: &Path) -> Result<Seal, String> {
         let (path, sum) = (self.folder.join("accepted"), hexadecimal(digest(&SHA256, bytes).as_ref()));
-        let accepted = fs::read_to_string(&path).unwrap_or_default();
+        let accepted = file::text_or_empty(&path)?;
         let (has_seen_seal, by) = (accepted.starts_with("sealed"), sealed_by(&keys()?, &self.name, bytes));
         let has_field = bytes
             .len()
@@ -174,6 +174,8 @@ impl LocalGuestState {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -216,5 +218,14 @@ mod tests {
             states.map(Unsealed::judge),
             [Seal::Missing, Seal::Broken, Seal::Broken, Seal::Missing, Seal::Earlier]
         );
+    }
+
+    #[test]
+    fn a_note_that_cannot_be_read_does_not_mean_that_no_seal_was_seen() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("accepted")).unwrap();
+        let own = LocalGuestState { name: "erp".to_owned(), folder: folder.path().to_owned() };
+        let why = own.check_seal(b"{}", &folder.path().metadata().unwrap(), folder.path()).unwrap_err();
+        assert!(why.contains("/accepted: "), "{why}");
     }
 }

@@ -10,10 +10,12 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use palisade_client::guests::is_volume;
+use palisade_os::program::TimeLimit::Unlimited;
+use palisade_os::program::{command, stdout};
 use ring::digest::{SHA256, digest};
 
 use super::{BYTES_MAX, State};
-use crate::{at, tool};
+use crate::at;
 
 const MAGIC: [u8; 16] = *b"palisade state 1";
 const HEADER_BYTES: u64 = 64;
@@ -136,11 +138,15 @@ impl Reader {
     fn open_below(&mut self, volume: &Path) -> Result<File, String> {
         let disk = match self.below.take() {
             Some((of, disk)) if of == volume => disk,
-            Some(_) | None => {
-                tool("drbdadm", &["sh-ll-dev", &volume.display().to_string().replace("/dev/drbd", "minor-")])?
-                    .trim()
-                    .into()
-            }
+            Some(_) | None => stdout(
+                &mut command(
+                    "drbdadm",
+                    &["sh-ll-dev", &volume.display().to_string().replace("/dev/drbd", "minor-")],
+                ),
+                Unlimited,
+            )?
+            .trim()
+            .into(),
         };
         let file = File::open(&disk).map_err(at(&disk))?;
         self.below = Some((volume.to_owned(), disk));

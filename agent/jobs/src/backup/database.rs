@@ -100,13 +100,14 @@ impl Database {
 
     /// The timelines of which the live data has the history.
     pub(super) fn timelines(&self) -> Vec<u32> {
-        self.data().map(|data| timelines(&data).collect()).unwrap_or_default()
+        // A restore beside the live data must work when that is damaged. One that replaces it checks again.
+        self.data().and_then(|data| timelines(&data)).unwrap_or_default()
     }
 
     /// The other clusters on this host that have the same version.
-    fn others_of_its_version(&self) -> impl Iterator<Item = Self> {
-        let others = Cluster::all().into_iter().map(|Cluster { version, name }| Self { version, name });
-        others.filter(|other| other.version == self.version && other.name != self.name)
+    fn others_of_its_version(&self) -> Result<impl Iterator<Item = Self>, String> {
+        let others = Cluster::all()?.into_iter().map(|Cluster { version, name }| Self { version, name });
+        Ok(others.filter(|other| other.version == self.version && other.name != self.name))
     }
 
     /// Stops the standby on this host. It does not start again until the file is closed.
@@ -146,13 +147,13 @@ impl Database {
     pub(super) fn take_over(&self, staged: &Path, run: &Run<'_>) -> Result<(), String> {
         let live = self.data()?;
         // A takeover during the restore has used the number that the restored data has for its timeline.
-        if let Some(newest) = used_timeline(staged, &live) {
+        if let Some(newest) = used_timeline(staged, &live)? {
             return Err(format!(
                 "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
         }
         // The time of the files in a repository changes when they are copied or sent late, so the history says it.
-        if let Some(newest) = timelines(staged).max() {
+        if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(at(&history))?;
             let now = crate::time::shown(SystemTime::now());
@@ -161,7 +162,7 @@ impl Database {
         // SAFE-13: the file says which hosts have taken over when, and that has not changed. The other copies cannot follow the restored data,
         // so they are left out before a write is acknowledged.
         let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
-        if from.exists() {
+        if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(at(&from))?)?;
         }
         // So the data starts as a standby, and its promotion begins a timeline that is archived.
@@ -173,15 +174,14 @@ impl Database {
 }
 
 /// The newest timeline of the restored data, if the live data has one with the same number.
-fn used_timeline(staged: &Path, live: &Path) -> Option<u32> {
-    timelines(staged).max().filter(|newest| timelines(live).any(|used| used == *newest))
+fn used_timeline(staged: &Path, live: &Path) -> Result<Option<u32>, String> {
+    let used = timelines(live)?;
+    Ok(timelines(staged)?.into_iter().max().filter(|newest| used.contains(newest)))
 }
 
 /// The timelines of which a data directory has the history.
-fn timelines(data: &Path) -> impl Iterator<Item = u32> {
-    let names =
-        fs::read_dir(data.join("pg_wal")).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| timeline_of(name.to_str()?))
+fn timelines(data: &Path) -> Result<Vec<u32>, String> {
+    Ok(file::names(&data.join("pg_wal"))?.iter().filter_map(|name| timeline_of(name)).collect())
 }
 
 /// Of a file such as `0000000A.history`.
@@ -252,7 +252,7 @@ mod tests {
             data
         };
         let staged = data(&["00000009.history", "0000000A.history", "0000000B0000000000000003"]);
-        let used = |live: &[&str]| used_timeline(staged.path(), data(live).path());
+        let used = |live: &[&str]| used_timeline(staged.path(), data(live).path()).unwrap();
         assert_eq!(used(&[]), None);
         assert_eq!(used(&["00000009.history"]), None);
         assert_eq!(used(&["00000009.history", "0000000A.history"]), Some(10));

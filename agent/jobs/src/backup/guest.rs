@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use palisade_client::jobs::Cause;
 use palisade_libvirt::{DomainRef, Pause, RUNNING, SYSTEM, State, connect, description};
+use palisade_os::file;
 use serde_json::Value;
 
 use super::BackupHere;
@@ -70,8 +71,7 @@ pub(super) fn socket(name: &str) -> Result<PathBuf, String> {
 
 /// The images to which running guests write, as far as they lie in these paths.
 pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
-    let mut files = fs::read_dir(RUNNING).into_iter().flatten().flatten();
-    if paths.is_empty() || !files.any(|file| file.path().extension().is_some_and(|ending| ending == "xml")) {
+    if paths.is_empty() || !file::names(RUNNING.as_ref())?.iter().any(|name| name.ends_with(".xml")) {
         return Ok(Vec::new());
     }
     let mut images = Vec::new();

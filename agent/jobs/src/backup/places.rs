@@ -1,6 +1,5 @@
 //! Which paths of a backup are restored, and where. It changes nothing, and rejects a place in which a restore would do harm.
 
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use nix::unistd::{AccessFlags, access};
 use palisade_client::guests::guests_of;
 use palisade_core::config::{BackupTool, Workload};
 use palisade_guests::backup::{devices, ownership};
+use palisade_os::file;
 
 use super::BackupHere;
 use super::guest::export::NETWORK;
@@ -132,7 +132,7 @@ impl RestoredPath {
         let is_needed = |point: &&PathBuf| {
             point.starts_with(&self.target) && is_there(&below(&self.stage, &self.saved_as(point)), true)
         };
-        if let Some(point) = layout.absent().iter().find(is_needed) {
+        if let Some(point) = layout.absent()?.iter().find(is_needed) {
             return Err(is_absent(point));
         }
         if self.kept.is_none() && is_there(&self.target, layout.begins_at(&self.target)) {
@@ -340,7 +340,7 @@ fn is_usable(backup: &BackupHere, target: &Path, layout: &Layout) -> Result<(), 
     }
     let mounted = layout.point_of(target);
     let is_needed = |point: &&PathBuf| target.starts_with(point) && point.starts_with(&mounted);
-    layout.absent().iter().find(is_needed).map_or(Ok(()), |point| Err(is_absent(point)))
+    layout.absent()?.iter().find(is_needed).map_or(Ok(()), |point| Err(is_absent(point)))
 }
 
 /// Files under a bare mount point would vanish from view when the file system is mounted.
@@ -378,10 +378,12 @@ fn with_data_below(target: &Path, layout: &Layout) -> Vec<PathBuf> {
 
 /// Whether a restore would replace something. An empty directory is where a file system was mounted, or a workload was prepared.
 fn is_there(target: &Path, is_mount: bool) -> bool {
-    let is_empty = |mut entries: fs::ReadDir| {
-        entries.all(|entry| is_mount && entry.is_ok_and(|entry| is_left_alone(&entry.file_name())))
+    // A directory that cannot be read is not empty, and so is kept.
+    let is_empty = || {
+        file::entries(target)
+            .all(|entry| is_mount && entry.is_ok_and(|entry| is_left_alone(&entry.file_name())))
     };
-    exists(target) && !(is_directory(target) && fs::read_dir(target).is_ok_and(is_empty))
+    exists(target) && !(is_directory(target) && is_empty())
 }
 
 pub(super) fn listed(paths: &[PathBuf]) -> String {

@@ -1,9 +1,10 @@
 //! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the same place.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use palisade_client::jobs::{Cause, JobFiles};
 use palisade_core::config::{BackupTask, Repository};
+use palisade_os::host;
 
 use super::ledger::{Ledger, Verdict};
 use super::tool::restic::ReadLock;
@@ -11,7 +12,6 @@ use super::tool::{self, Identity, Tool};
 use super::{BackupHere, Owner, Snapshot, sources};
 use crate::job::Stopped;
 use crate::layout::{Layout, resolved};
-use crate::mounts;
 use crate::run::Run;
 use crate::trouble::Trouble;
 
@@ -75,10 +75,28 @@ pub(super) fn is_known(
     ids.is_empty() || matches!(found, Identity::Id(id) if ids.contains(id))
 }
 
+/// A file system that /etc/fstab wants at or above this path, and that is not mounted.
+fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
+    let mounted = host::mounts()?;
+    let is_mounted = |point: &PathBuf| {
+        let point = point.canonicalize().unwrap_or_else(|_| point.clone());
+        point.parent().is_none() || mounted.iter().any(|mount| mount.point == point)
+    };
+    Ok(host::wanted_mounts()?.into_iter().find(|point| path.starts_with(point) && !is_mounted(point)))
+}
+
 /// Why a repository that is not at its place probably exists all the same.
 pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
     let (place, name) = (&repository.place, &backup.settings.name);
-    if let Some(point) = repository.directory().and_then(mounts::unmounted_above) {
+    let unmounted = match repository.directory().map_or(Ok(None), unmounted_above) {
+        Ok(point) => point,
+        Err(why) => {
+            return Some(format!(
+                "the repository {place} may be on a file system that is not mounted: {why}"
+            ));
+        }
+    };
+    if let Some(point) = unmounted {
         return Some(format!(
             "the repository {place} is on {}, which is not mounted. Run `mount {}`",
             point.display(),

@@ -1,15 +1,15 @@
 //! The live files that a backup saves, as they are at its time.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 use palisade_core::config::Repository;
+use palisade_os::{file, host};
 
 use super::shrink::Sizes;
-use crate::{disks, mounts};
+use crate::disks;
 
 /// The most directories whose content is watched (SAFE-12).
 const WATCHED_MAX: usize = 128;
@@ -48,8 +48,11 @@ pub(super) fn are_there(paths: &[PathBuf]) -> Result<(), String> {
 
 /// The directories and the mount points in them, as far as they have content.
 pub(super) fn filled(paths: &[PathBuf]) -> Vec<PathBuf> {
-    let mounts =
-        mounts::all().unwrap_or_default().into_iter().filter(|mount| !PASSING.contains(&mount.kind.as_str()));
+    // Without the mounts, the directories themselves are still watched.
+    let mounts = host::mounts()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|mount| !PASSING.contains(&mount.kind.as_str()));
     let within =
         mounts.map(|mount| mount.point).filter(|point| !paths.contains(point) && is_saved(point, paths));
     paths
@@ -82,9 +85,11 @@ fn is_saved(path: &Path, paths: &[PathBuf]) -> bool {
     paths.iter().any(|saved| path.starts_with(saved))
 }
 
-/// `None`: it is not a directory.
+/// `None`: it is not a directory, or cannot be read, which the tool of the backup reports.
 pub(super) fn has_content(path: &Path) -> Option<bool> {
-    Some(fs::read_dir(path).ok()?.flatten().any(|entry| entry.file_name() != "lost+found"))
+    let first = file::entries(path)
+        .find(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found"));
+    Some(first.transpose().ok()?.is_some())
 }
 
 /// The users that own the paths, with their numbers.
@@ -100,7 +105,8 @@ pub(super) fn has_file(path: &Path) -> bool {
         if path.symlink_metadata().is_ok_and(|file| !file.is_dir()) {
             return true;
         }
-        unseen.extend(fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()));
+        // A file that cannot be found does not pass the restore test.
+        unseen.extend(file::entries(&path).flatten().map(|entry| entry.path()));
     }
     false
 }

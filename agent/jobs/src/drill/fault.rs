@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillKind, Stage};
 use palisade_core::config::Cluster;
+use palisade_os::file;
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::wait;
 
@@ -182,8 +183,8 @@ impl Fault {
     /// This host is powered off long before this returns. Returns why the drill has failed.
     fn silence(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
         // Virtual machines on a bridge must fall silent with their host.
-        let interfaces = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-        let has_bridge = interfaces.into_iter().any(|interface| interface.path().join("bridge").exists());
+        let interfaces = file::list("/sys/class/net".as_ref()).map_err(String::from)?;
+        let has_bridge = interfaces.into_iter().any(|interface| interface.join("bridge").exists());
         let length = silence_length(&self.cluster);
         nft(&silence_rules(has_bridge, length), run)?;
         let begun = Instant::now();

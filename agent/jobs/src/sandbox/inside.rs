@@ -18,10 +18,11 @@ use nix::sys::prctl::{set_no_new_privs, set_pdeathsig};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use nix::{NixPath, libc};
+use palisade_os::file;
+use palisade_os::host::{self, MOUNTINFO, Mount};
 
 use super::Sandbox;
 use crate::at;
-use crate::mounts::{self, MOUNTINFO, Mount};
 
 /// A folder in memory that ends with the sandbox.
 pub(super) const TEMPORARY: &str = "/dev/shm";
@@ -44,7 +45,7 @@ const NO_DEVICES: u64 = 0x4;
 pub(super) fn run(sandbox: &Sandbox, words: &[OsString]) -> Result<u8, String> {
     // An open file goes on showing the mounts of the host.
     let mut of_host = File::open(MOUNTINFO).map_err(at(Path::new(MOUNTINFO)))?;
-    let (mut known, channels) = (read_mounts(&mut of_host)?, channels());
+    let (mut known, channels) = (read_mounts(&mut of_host)?, channels()?);
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC)
         .map_err(failed("unshare"))?;
     // Not private: a file system that the host unmounts must not stay mounted here, while another host takes it over.
@@ -76,7 +77,7 @@ pub(super) fn run(sandbox: &Sandbox, words: &[OsString]) -> Result<u8, String> {
 fn read_mounts(file: &mut File) -> Result<Vec<Mount>, String> {
     let mut text = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut text)).map_err(at(Path::new(MOUNTINFO)))?;
-    Ok(mounts::parse(&text))
+    Ok(host::parse_mounts(&text))
 }
 
 /// A new mount of the host arrives writable. One that the host has removed stays if the sandbox has a mount on it.
@@ -91,14 +92,15 @@ fn follow(before: &[Mount], now: &[Mount]) {
 }
 
 /// The sockets and named pipes of the host. A read-only mount does not keep a program from writing to them.
-fn channels() -> BTreeSet<PathBuf> {
-    let listed = fs::read("/proc/net/unix").unwrap_or_default();
+fn channels() -> Result<BTreeSet<PathBuf>, String> {
+    let listed = file::text_or_empty(Path::new("/proc/net/unix"))?;
     let path = |line: &str| Some(PathBuf::from(line.get(line.find(" /")? + 1..)?));
-    let mut found: BTreeSet<PathBuf> = String::from_utf8_lossy(&listed).lines().filter_map(path).collect();
+    let mut found: BTreeSet<PathBuf> = listed.lines().filter_map(path).collect();
     // That list lacks pipes, and the sockets of containers.
     let mut folders = vec![(PathBuf::from("/run"), 0)];
     while let Some((folder, depth)) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        // Folders come and go here. What root cannot list, such as the FUSE mount of a user, the sandbox cannot list either.
+        for entry in file::entries(&folder).flatten() {
             match entry.file_type() {
                 Ok(kind) if kind.is_dir() && depth < DEPTH_MAX => folders.push((entry.path(), depth + 1)),
                 Ok(kind) if kind.is_socket() || kind.is_fifo() => drop(found.insert(entry.path())),
@@ -106,7 +108,7 @@ fn channels() -> BTreeSet<PathBuf> {
             }
         }
     }
-    found
+    Ok(found)
 }
 
 fn arrange(sandbox: &Sandbox, channels: &BTreeSet<PathBuf>) -> Result<(), String> {
@@ -148,7 +150,8 @@ fn make_mount_point(path: &Path) -> Result<(), String> {
     }
     let real = File::open(last).map_err(at(last))?;
     in_memory(last, "mode=755")?;
-    for entry in fs::read_dir(by_descriptor(&real)).map_err(at(last))?.flatten() {
+    for entry in file::entries(by_descriptor(&real).as_ref()) {
+        let entry = entry.map_err(|failed| at(last)(failed.error))?;
         let (shown, kind) = (last.join(entry.file_name()), entry.file_type().map_err(at(last))?);
         if kind.is_symlink() {
             fs::read_link(entry.path()).and_then(|target| symlink(target, &shown)).map_err(at(&shown))?;

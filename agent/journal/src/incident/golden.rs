@@ -9,7 +9,7 @@ use super::*;
 /// The first line about each host, as all journals of the incident together tell it.
 fn told(incident: &Path) -> String {
     let mut journals: Vec<PathBuf> =
-        std::fs::read_dir(incident).unwrap().map(|entry| entry.unwrap().path()).collect();
+        palisade_testing::read_dir(incident).unwrap().map(|entry| entry.unwrap().path()).collect();
     journals.retain(|path| path.is_dir());
     journals.sort();
     let entries = |dir: &PathBuf| {
@@ -30,7 +30,7 @@ fn told(incident: &Path) -> String {
 #[test]
 fn journals_of_the_first_release_are_told_as_ever() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/incident/golden");
-    for incident in std::fs::read_dir(golden).unwrap().map(|entry| entry.unwrap().path()) {
+    for incident in palisade_testing::read_dir(golden).unwrap().map(|entry| entry.unwrap().path()) {
         let (now, why) = (told(&incident), incident.join("why"));
         if std::env::var_os("PALISADE_WRITE_EXAMPLES").is_some() {
             std::fs::write(&why, &now).unwrap();

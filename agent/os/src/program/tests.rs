@@ -41,14 +41,11 @@ fn await_end(pid: &str) {
 }
 
 #[test]
-fn both_streams_are_read_whole_and_a_failure_has_the_last_error() {
+fn both_streams_are_read_whole() {
     let script = "head -c 300000 /dev/zero >&2; head -c 300000 /dev/zero; printf '\\nwhy\\n\\n' >&2; exit 3";
     let ended = output(&mut shell(script), TimeLimit::QUESTION).unwrap();
     assert_eq!((ended.stdout.len(), ended.stderr.len()), (300_000, 300_006));
-    assert_eq!(
-        succeeds(&mut shell(script), TimeLimit::QUESTION).unwrap_err(),
-        "/bin/sh: why (exit status: 3)"
-    );
+
     let missing = output(&mut Command::new("/nonexistent"), TimeLimit::QUESTION).unwrap_err();
     assert_eq!(missing.to_string(), "/nonexistent: No such file or directory (os error 2)");
     let large = output(&mut shell(&format!("head -c {} /dev/zero", OUTPUT_MAX + 1)), TimeLimit::QUESTION);
@@ -99,4 +96,32 @@ fn a_program_that_must_end_may_clean_up_and_ends_with_its_children() {
     assert_eq!(ended.unwrap_err(), "late");
     assert!(cleaned.exists());
     await_end(&child.borrow());
+}
+
+#[test]
+fn a_failure_has_the_command_its_status_and_its_outputs() {
+    let fails = |script: &str| stdout(&mut shell(script), TimeLimit::QUESTION).unwrap_err();
+    let error = fails("echo half; printf 'sh: why\\n\\n  and how\\n' >&2; exit 3");
+    assert_eq!(error.to_string(), "/bin/sh: why and how (exit status: 3)");
+    let ErrorKind::Failed { command, output } = error.kind else { panic!("{error}") };
+    assert!(command.starts_with("/bin/sh -c echo half"), "{command}");
+    assert_eq!((output.stdout.as_str(), output.status.code()), ("half\n", Some(3)));
+    assert_eq!(fails("exit 1").to_string(), "/bin/sh: no message (exit status: 1)");
+    assert_eq!(fails("seq 99 >&2; exit 1").to_string(), "/bin/sh: 1 2 3 4 ... 96 97 98 99 (exit status: 1)");
+}
+
+#[test]
+fn safe_6_a_failure_shows_no_secret() {
+    let error =
+        stdout(&mut shell("echo up --shared-secret=two words >&2; exit 1"), TimeLimit::QUESTION).unwrap_err();
+    assert_eq!(error.to_string(), "/bin/sh: up --shared-secret=(secret) (exit status: 1)");
+    let ErrorKind::Failed { command, .. } = error.kind else { panic!("{error}") };
+    assert_eq!(command, "/bin/sh -c echo up --shared-secret=(secret)");
+}
+
+#[test]
+fn a_program_speaks_english_unless_its_command_chooses_a_locale() {
+    let locale = |command: &mut Command| stdout(command, TimeLimit::QUESTION).unwrap();
+    assert_eq!(locale(&mut shell("echo $LC_ALL")), "C\n");
+    assert_eq!(locale(shell("echo $LC_ALL").env_remove("LC_ALL")), "\n");
 }

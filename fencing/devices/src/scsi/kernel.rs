@@ -33,6 +33,10 @@ enum Kind {
 }
 
 impl Fabric for Kernel {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this crate does not use palisade_os, and returns each failure"
+    )]
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, Failure> {
         let unreadable =
             |error: io::Error| Failure::Unreachable { error: format!("{}: {error}", self.sysfs.display()) };

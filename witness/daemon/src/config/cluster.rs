@@ -99,6 +99,10 @@ impl Clusters {
 }
 
 /// Like systemd's drop-ins: by name, and neither hidden ones nor what an editor or a package left behind.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this crate does not use palisade_os, and returns each failure"
+)]
 fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -32,6 +32,7 @@ fn on_a_board(config: &Path) -> Process {
 }
 
 /// What it holds open for writing, other than sockets, pipes and the kernel's own objects.
+#[expect(clippy::disallowed_methods, reason = "a failure fails the test")]
 fn open_for_writing(witness: &Process) -> Vec<String> {
     let of = |what: &str| format!("/proc/{}/{what}", witness.pid());
     let mut open = Vec::new();

@@ -103,7 +103,7 @@ fn nothing_vanishes() {
     let mut cibs = vec![("pcs".to_owned(), PCS.to_owned()), ("crmsh".to_owned(), CRMSH.to_owned())];
     cibs.extend((0..cases / 4).map(|seed| (format!("seed {seed}"), generated::cib(seed))));
     if let Some(folder) = std::env::var_os("PALISADE_CIBS") {
-        let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+        let files = palisade_testing::read_dir(folder).unwrap().map(|file| file.unwrap().path());
         let files = files.filter(|path| path.extension().is_some_and(|end| end == "xml"));
         cibs =
             files.map(|path| (path.display().to_string(), std::fs::read_to_string(&path).unwrap())).collect();

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{getegid, geteuid};
+use palisade_os::file::{self, ReadError};
 use serde::Deserialize;
 
 use palisade_postgres::files::{AUTO_FILE, HOST_FILE, SETTINGS_FILE};
@@ -116,8 +117,8 @@ pub(super) fn settings(site: &Instance, lines: &[Line], access: &[(PathBuf, Kind
     }
 
     let revoked = value("ssl_crl_dir").filter(|folder| !folder.is_empty());
-    let revoked =
-        revoked.into_iter().flat_map(|folder| entries(&site.data.join(folder))).map(|path| ("", path));
+    let revoked = revoked.map(|folder| entries(&site.data.join(folder))).transpose()?;
+    let revoked = revoked.into_iter().flatten().map(|path| ("", path));
     let tls = TLS_FILES.map(|(name, default)| (name, site.data.join(value(name).unwrap_or(default))));
     // The trial tells of a missing file that PostgreSQL needs.
     for (name, path) in tls.into_iter().chain(revoked).filter(|(_, path)| path.is_file()) {
@@ -129,7 +130,7 @@ pub(super) fn settings(site: &Instance, lines: &[Line], access: &[(PathBuf, Kind
 
     let (mut open, mut left) = (vec![folder], ENTRIES_MAX);
     while let Some(folder) = open.pop() {
-        for path in entries(&folder).take(left).filter(|path| is_wanted(site, path)) {
+        for path in entries(&folder)?.into_iter().take(left).filter(|path| is_wanted(site, path)) {
             left = left.saturating_sub(1);
             let Ok(found) = fs::metadata(&path) else { continue };
             if found.is_dir() {
@@ -151,10 +152,12 @@ pub(super) fn reads_own_file(site: &Instance, lines: &[Line]) -> bool {
     lines.iter().any(|line| line.sourcefile == own_file)
 }
 
-/// The first entries of a folder, in the order of their names.
-pub(super) fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().take(ENTRIES_MAX);
-    entries.map(|entry| entry.path()).collect::<BTreeSet<_>>().into_iter()
+/// The first entries of a folder, in the order of their names. PostgreSQL cannot need a folder that its user may not read.
+pub(super) fn entries(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
+    let mut paths =
+        file::list(folder).or_else(ReadError::empty_if_denied).or_else(ReadError::empty_if_file)?;
+    paths.truncate(ENTRIES_MAX);
+    Ok(paths)
 }
 
 /// Leaves out what editors make, and links such as Debian's `log` and `pgdata`.

@@ -139,8 +139,10 @@ fn state(site: &Instance, offer: &Offer, answers: bool) -> State {
     let folder = site.cluster.config_folder();
     let files = offer.groups().flat_map(|group| group.files.keys()).map(|path| site.data.join(path));
     let folders = offer.groups().flat_map(|group| &group.folders).chain([&folder]);
-    let others =
-        folders.flat_map(|folder| collect::entries(folder)).filter(|path| !stays_on_host(site, path));
+    // A folder that can no longer be read is a change too.
+    let others = folders
+        .flat_map(|folder| collect::entries(folder).unwrap_or_default())
+        .filter(|path| !stays_on_host(site, path));
     let stamp = |path: PathBuf| {
         // Palisade's own files change the time of a folder.
         let found = fs::metadata(&path).ok().filter(fs::Metadata::is_file);
@@ -158,7 +160,8 @@ fn state(site: &Instance, offer: &Offer, answers: bool) -> State {
 /// The files of this host that the primary lacks, and that came from a primary, or that PostgreSQL would `read`.
 fn surplus(site: &Instance, offer: &Offer, ledger: &Ledger, read: &[&Path]) -> BTreeSet<PathBuf> {
     let folder = site.cluster.config_folder();
-    let included = collect::entries(&folder.join("conf.d"));
+    // A file that is not listed is not removed.
+    let included = collect::entries(&folder.join("conf.d")).unwrap_or_default().into_iter();
     let included = included.filter(|path| path.extension().is_some_and(|end| end == "conf"));
     // Without the primary's rules for logins, it is not known which files are theirs.
     let shared = ledger.files.keys().filter(|_| offer.access.is_some()).cloned();

@@ -129,6 +129,7 @@ impl Pass<'_> {
     /// An error says why the file still differs.
     fn write_file(&self, name: &Path, file: &File, changes: &mut Changes) -> Result<(), String> {
         let path = self.site.data.join(name);
+        // A file that cannot be read, such as a key of root, counts as different, and is kept aside.
         let own = fs::read(&path).ok().map(|content| own_lines::split(file.kind, &content));
         let is_same = own.as_ref().is_some_and(|(travels, _)| *travels == file.content);
         if matches!(file.kind, Kind::ForeignCertificate | Kind::ForeignKey) {

@@ -109,7 +109,8 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let free =
         (now..).take(ASIDE_MAX).map(|time| folder.join(format!("{name}.{time}"))).find(|kept| !kept.exists());
-    let kept = free.filter(|_| entries(&folder).count() < ASIDE_MAX);
+    let has_room = entries(&folder)?.len() < ASIDE_MAX;
+    let kept = free.filter(|_| has_room);
     let kept = kept.unwrap_or_else(|| folder.join(format!("{name}.last")));
     // The data directory may be on another disk.
     Generated(&site.cluster.config_folder())
@@ -128,7 +129,12 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
 /// Tells of the files that are kept aside, until an operator removes them.
 pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
     let folder = site.cluster.config_folder();
-    let names: Vec<String> = entries(&folder.join(REPLACED_FOLDER))
+    let paths = match entries(&folder.join(REPLACED_FOLDER)) {
+        Ok(paths) => paths,
+        Err(error) => return Some(error.into()),
+    };
+    let names: Vec<String> = paths
+        .iter()
         .filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
         .take(NAMED_MAX)
         .collect();

@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::as_owner;
 
@@ -103,7 +104,7 @@ fn lay_out(data: &Path, scratch: &Path) -> io::Result<()> {
         }
     }
     fs::write(scratch.join("global/pg_control"), control)?;
-    for entry in fs::read_dir(data)? {
+    for entry in file::entries(data) {
         let name = entry?.file_name();
         let is_file = data.join(&name).is_file() && !name.to_string_lossy().starts_with("postmaster.");
         if is_file || !OF_SERVER.iter().any(|own| name.to_string_lossy().starts_with(own)) {

@@ -89,7 +89,7 @@ pub(super) fn judge(
         return Ok(last);
     }
     let (rejected, candidates) = &basis;
-    let fault = if rejected.is_empty() { None } else { cluster.setting("port").err() };
+    let fault = if rejected.is_empty() { None } else { cluster.setting("port").err().map(String::from) };
     let (mut errors, mut differences) = (Vec::from_iter(fault), Vec::new());
     for Candidate { name, setting, is_from_command_line, .. } in
         candidates.iter().filter(|_| errors.is_empty())

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use palisade_os::program::TimeLimit;
+use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::OTHER_COLLATIONS_FILE;
 use palisade_postgres::{Cluster, OWNER};
 
 use crate::postgres::relied::{self, OTHER_COLLATION, WEAK_COMMITS};
-use crate::setup::{Findings, run};
+use crate::setup::Findings;
 
 /// So many names stand in one warning.
 const NAMES_MAX: usize = 5;
@@ -144,5 +144,5 @@ fn ask(cluster: &Cluster, database: &str, query: &str) -> Result<Vec<String>, St
         "--dbname",
         &format!("dbname='{database}' user={OWNER} connect_timeout=10"),
     ]);
-    Ok(run(&mut psql, TimeLimit::Unlimited)?.split_terminator('\0').map(str::to_owned).collect())
+    Ok(program::stdout(&mut psql, TimeLimit::Unlimited)?.split_terminator('\0').map(str::to_owned).collect())
 }

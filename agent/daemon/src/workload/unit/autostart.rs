@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use palisade_os::file;
+
 use super::super::Autostart;
 use crate::bus::UnitFileState;
 
@@ -41,7 +43,8 @@ const GENERATED: [&str; 3] =
 
 /// Whether a generator has it started at each boot. `systemctl disable` changes nothing about that.
 pub(super) fn is_wanted_by_generator(unit: &str) -> bool {
-    let folders = GENERATED.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
+    // Not each folder exists, and all are in memory.
+    let folders = GENERATED.iter().flat_map(|folder| file::entries(Path::new(folder))).flatten();
     let wanting = |path: &Path| path.extension().is_some_and(|end| end == "wants" || end == "requires");
     folders.map(|folder| folder.path()).any(|folder| wanting(&folder) && folder.join(unit).is_symlink())
 }

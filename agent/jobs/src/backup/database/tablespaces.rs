@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_os::destroy::{NoData, Owner as _, rename};
+use palisade_os::file;
 
 use super::scratch::Scratch;
 use super::{Database, give};
@@ -85,7 +86,7 @@ impl Tablespaces {
         if !data.join(LINKS).symlink_metadata().is_ok_and(|found| found.is_dir()) {
             return Err(format!("the restored data lacks the directory {LINKS}"));
         }
-        links(data).into_iter().map(find).collect()
+        links(data)?.into_iter().map(find).collect()
     }
 }
 
@@ -123,7 +124,7 @@ impl Scratch<'_> {
             relink(link, location)?;
         }
         let live = self.database.data()?;
-        Ok((!linked.is_empty() || !links(&live).is_empty()).then(|| {
+        Ok((!linked.is_empty() || !links(&live)?.is_empty()).then(|| {
             format!("The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS} of the previous data lead to them.")
         }))
     }
@@ -147,12 +148,12 @@ impl Database {
             ));
         }
         let uses_it = |other: &Self| {
-            let data = other.data();
-            data.is_ok_and(|data| {
-                links(&data).iter().any(|(link, _)| link.canonicalize().is_ok_and(|there| there == real))
+            // Another cluster that is broken must not block the restore of this one.
+            other.data().and_then(|data| links(&data)).is_ok_and(|links| {
+                links.iter().any(|(link, _)| link.canonicalize().is_ok_and(|there| there == real))
             })
         };
-        match self.others_of_its_version().find(uses_it) {
+        match self.others_of_its_version()?.find(uses_it) {
             Some(other) => Err(format!(
                 "the database has a tablespace in {shown}, which PostgreSQL cluster {} uses on this host. Restore it with --as DIR",
                 other.title()
@@ -171,9 +172,9 @@ impl Database {
     ) -> Result<Vec<Exchange>, String> {
         let (layout, mut exchanges) = (Layout::read()?, Vec::new());
         let real = |(link, _): (PathBuf, PathBuf)| Some((link.canonicalize().ok()?, link));
-        let live: BTreeMap<PathBuf, PathBuf> = links(&data.target).into_iter().filter_map(real).collect();
+        let live: BTreeMap<PathBuf, PathBuf> = links(&data.target)?.into_iter().filter_map(real).collect();
         let restored: BTreeSet<PathBuf> =
-            links(&data.staged()).iter().map(|(_, location)| resolved(location)).collect();
+            links(&data.staged())?.iter().map(|(_, location)| resolved(location)).collect();
         let new_links = data.stage.join(format!("{STAGE}links"));
         let mut relinked = data
             .kept
@@ -187,9 +188,9 @@ impl Database {
             if !restored.contains(location) {
                 make_stage(&stage, run)?;
             }
-            let (present, staged) = (self.own_folders(location), stage.join(RESTORED));
+            let (present, staged) = (self.own_folders(location)?, stage.join(RESTORED));
             let mut exchange = Exchange::empty(location, &stage, &kept, &layout);
-            for name in &present | &self.own_folders(&staged) {
+            for name in &present | &self.own_folders(&staged)? {
                 exchange.replace(&name, location, &staged);
             }
             exchanges.push(exchange);
@@ -212,14 +213,19 @@ impl Database {
     /// After a restore was taken back: the links of the restored data that is `kept` must not lead to the live tablespaces. They lead to the
     /// kept files of a tablespace, or are removed if the workload has not changed it.
     pub(in crate::backup) fn detach_tablespaces(&self, kept: &[PathBuf]) -> Result<(), String> {
-        for (link, location) in kept.iter().flat_map(|data| links(data)) {
+        let folders: Vec<&PathBuf> = kept.iter().filter(|folder| folder.is_dir()).collect();
+        let all = folders.iter().map(|data| links(data)).collect::<Result<Vec<_>, _>>()?;
+        for (link, location) in all.concat() {
             let location = resolved(&location);
-            let is_its = |folder: &&PathBuf| {
+            let mut its = None;
+            for folder in &folders {
                 let is_named_after =
                     folder.parent() == Some(&location) || folder.with_extension("") == location;
-                is_named_after && !self.own_folders(folder).is_empty()
-            };
-            match kept.iter().find(is_its) {
+                if is_named_after && !self.own_folders(folder)?.is_empty() {
+                    its = its.or(Some(folder));
+                }
+            }
+            match its {
                 Some(folder) => relink(&link, folder)?,
                 None => NoData.remove(&link).map_err(at(&link))?,
             }
@@ -227,25 +233,20 @@ impl Database {
         Ok(())
     }
 
-    /// A location has a folder such as `PG_15_202209061` for each version of PostgreSQL that uses it.
-    fn own_folders(&self, location: &Path) -> BTreeSet<PathBuf> {
-        let names = fs::read_dir(location)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|entry| entry.file_name().into_string().ok());
-        let prefix = format!("PG_{}_", self.version);
-        names
-            .filter(|name| name.strip_prefix(&prefix).is_some_and(|rest| rest.parse::<u64>().is_ok()))
-            .map(PathBuf::from)
-            .collect()
+    /// The names of this version's folders in a location.
+    fn own_folders(&self, location: &Path) -> Result<BTreeSet<PathBuf>, String> {
+        let folders = self.cluster().tablespace_folders(location)?;
+        Ok(folders.iter().filter_map(|folder| folder.file_name()).map(PathBuf::from).collect())
     }
 }
 
 /// The links in `pg_tblspc`, each with its target.
-fn links(data: &Path) -> Vec<(PathBuf, PathBuf)> {
-    let entries = fs::read_dir(data.join(LINKS)).into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.path(), fs::read_link(entry.path()).ok()?))).collect()
+fn links(data: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    let mut links = Vec::new();
+    for link in file::list(&data.join(LINKS))? {
+        links.extend(file::link_target(&link)?.map(|target| (link, target)));
+    }
+    Ok(links)
 }
 
 fn relink(link: &Path, target: &Path) -> Result<(), String> {

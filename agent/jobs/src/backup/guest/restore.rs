@@ -96,7 +96,7 @@ pub(crate) fn check_is_used(domain: &str, disk: &WrittenDisk, gets_state: bool) 
         return Ok(());
     };
     let (xml, whose) = match &guest.xml {
-        Some(file) => (fs::read_to_string(file).ok(), file.display().to_string()),
+        Some(file) => (Some(palisade_os::file::text_or_empty(file)?), file.display().to_string()),
         None if gets_state => return Ok(()),
         None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
     };

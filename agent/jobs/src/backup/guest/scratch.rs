@@ -12,6 +12,7 @@ use palisade_client::jobs::ms;
 use palisade_client::span;
 use palisade_libvirt::description::{self, WrittenDisk};
 use palisade_libvirt::{DomainRef, SYSTEM, State};
+use palisade_os::file;
 use palisade_os::program::Running;
 use palisade_os::wait;
 
@@ -133,7 +134,7 @@ fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
     }
     // The drivers for networks, storage and devices of the host would fail in a sandbox.
     let driver = Path::new("libvirt/connection-driver/libvirt_driver_qemu.so");
-    let of_machines = fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
+    let of_machines = file::list(Path::new("/usr/lib"))?.into_iter();
     let libraries = of_machines.chain(["/usr/lib64", "/usr/lib", "/usr/local/lib"].map(PathBuf::from));
     let found = libraries.map(|folder| folder.join(driver)).find(|file| file.exists());
     let found = found

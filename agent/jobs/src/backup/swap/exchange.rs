@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use palisade_os::destroy;
+use palisade_os::{destroy, file};
 use serde::{Deserialize, Serialize};
 
 use super::{FAILED, checksum, free_name, is_left_alone};
@@ -182,7 +182,7 @@ impl Exchange {
             .partition(|entry| entry.is_live() && entry.state == state(&entry.live));
         let anew = self.previous.iter().filter(|entry| !entry.is_live()).map(|entry| entry.live.clone());
         let mut written: BTreeSet<PathBuf> =
-            anew.chain(changed.into_iter().map(|entry| entry.live)).chain(self.strangers()).collect();
+            anew.chain(changed.into_iter().map(|entry| entry.live)).chain(self.strangers()?).collect();
         for entry in &unchanged {
             written.remove(&entry.live);
         }
@@ -219,7 +219,8 @@ impl Exchange {
         self.restored.iter().all(Entry::is_live) && !self.previous.iter().any(Entry::is_live)
     }
 
-    /// Whether anything but the renamings has happened to the files that an undo would move, or beside them.
+    /// Whether anything but the renamings has happened to the files that an undo would move, or beside them. A failed reading counts
+    /// as a change.
     pub(super) fn is_changed(&self) -> bool {
         let mut known: BTreeMap<&Path, bool> = BTreeMap::new();
         for entry in &self.previous {
@@ -231,18 +232,23 @@ impl Exchange {
         for entry in &self.restored {
             *known.entry(&entry.live).or_default() |= entry.is_live() && entry.state == state(&entry.live);
         }
-        known.iter().any(|(live, is_known)| !is_known && exists(live)) || !self.strangers().is_empty()
+        known.iter().any(|(live, is_known)| !is_known && exists(live))
+            || !self.strangers().is_ok_and(|strangers| strangers.is_empty())
     }
 
     /// New entries of the directories that stay.
-    fn strangers(&self) -> Vec<PathBuf> {
+    fn strangers(&self) -> Result<Vec<PathBuf>, String> {
         let entries = self.previous.iter().chain(&self.restored).map(|entry| &entry.live);
         let known: BTreeSet<&PathBuf> =
             entries.chain(self.staying.iter().map(|folder| &folder.path)).collect();
         let folders = self.staying.iter().filter(|folder| folder.before.is_some()).map(|folder| &folder.path);
-        let found =
-            folders.flat_map(|path| names(path).unwrap_or_default().into_iter().map(|name| path.join(name)));
-        found.filter(|path| !known.contains(path)).collect()
+        let mut found = Vec::new();
+        for folder in folders {
+            found.extend(
+                names(folder)?.iter().map(|name| folder.join(name)).filter(|path| !known.contains(path)),
+            );
+        }
+        Ok(found)
     }
 
     /// Where previous files are.
@@ -293,7 +299,8 @@ fn state(path: &Path) -> u64 {
         let name = next.strip_prefix(path).unwrap_or(&next).as_os_str().as_bytes();
         sum = sum.wrapping_add(checksum(&[about.as_bytes(), name].concat()));
         if found.is_dir() {
-            open.extend(fs::read_dir(&next).into_iter().flatten().flatten().map(|entry| entry.path()));
+            // Entries that can no longer be read change the sum.
+            open.extend(file::entries(&next).flatten().map(|entry| entry.path()));
         }
     }
     sum
@@ -301,14 +308,13 @@ fn state(path: &Path) -> u64 {
 
 /// The entries of a directory that are a part of the data.
 fn names(folder: &Path) -> Result<BTreeSet<OsString>, String> {
-    if !exists(folder) {
-        return Ok(BTreeSet::new());
-    }
-    let names = fs::read_dir(folder).map_err(at(folder))?.map(|entry| entry.map(|entry| entry.file_name()));
-    names
-        .filter(|name| !name.as_ref().is_ok_and(|name| is_left_alone(name)))
-        .collect::<Result<_, _>>()
-        .map_err(at(folder))
+    let paths = file::list(folder)?;
+    Ok(paths
+        .iter()
+        .filter_map(|path| path.file_name())
+        .filter(|name| !is_left_alone(name))
+        .map(OsString::from)
+        .collect())
 }
 
 /// Renames to a free name. It never replaces a file.

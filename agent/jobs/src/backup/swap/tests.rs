@@ -38,7 +38,9 @@ impl Site {
     fn all(&self) -> BTreeMap<PathBuf, String> {
         let (mut all, mut open) = (BTreeMap::new(), vec![self.path("")]);
         while let Some(path) = open.pop() {
-            open.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));
+            open.extend(
+                palisade_testing::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()),
+            );
             all.insert(
                 path.strip_prefix(self.path("")).unwrap().to_owned(),
                 fs::read_to_string(&path).unwrap_or_default(),
@@ -81,7 +83,7 @@ fn a_swap_is_taken_back_from_every_step_and_twice_and_without_its_stages() {
     for (done, has_stages) in (0..=5).flat_map(|done| [(done, true), (done, false)]) {
         let (site, swap) = Site::new();
         interrupt(&swap, done);
-        for stage in fs::read_dir(site.path("")).unwrap().map(Result::unwrap) {
+        for stage in palisade_testing::read_dir(site.path("")).unwrap().map(Result::unwrap) {
             if !has_stages && stage.file_name().as_bytes().starts_with(STAGE.as_bytes()) {
                 palisade_testing::remove_dir_all(stage.path()).unwrap();
             }

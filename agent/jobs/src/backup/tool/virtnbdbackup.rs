@@ -164,7 +164,7 @@ impl Tool for VirtNbdBackup<'_> {
             if maker.is_none() {
                 chains.check_formats(&chain)?;
             }
-            for number in chains.numbers(&chain) {
+            for number in chains.numbers(&chain)? {
                 let new = |time, paths| Snapshot {
                     chain: Some(chain.clone()),
                     maker: maker.clone(),

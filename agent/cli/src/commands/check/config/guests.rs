@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use palisade_agent::identity;
 use palisade_core::config::{Cluster, Workload};
-
-use crate::this_host::answer_of;
+use palisade_os::program::{self, TimeLimit};
 
 /// The settings of libvirt's QEMU driver.
 const SETTINGS: &str = "/etc/libvirt/qemu.conf";
@@ -54,7 +53,9 @@ fn unreachable(host: &str) -> Option<String> {
     // Without a terminal, ssh asks for no password.
     let place = format!("qemu+ssh://{host}/system?no_tty=1");
     // libvirt sends the memory of a guest to the name that the other host has given itself.
-    let Ok(name) = answer_of("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]) else {
+    let mut hostname = program::command("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
+    let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUESTION).map(|name| name.trim().to_owned())
+    else {
         return Some(format!("{instead}: `virsh -c qemu+ssh://{host}/system hostname` fails on this host"));
     };
     let Ok(mut addresses) = (name.as_str(), PORT).to_socket_addrs() else {

@@ -49,7 +49,7 @@ pub(super) fn plan(
         (_, None) => only_database()?,
     };
     if let Some(Part::Unit { unit, database: started }) = &part {
-        let started = started.clone().map_or_else(Database::all, |one| vec![one]);
+        let started = started.clone().map_or_else(all_databases, |one| Ok(vec![one]))?;
         if let Some(other) = started.iter().find(|other| **other != database) {
             return Err(Failure::usage(format!(
                 "{unit} of workload {name} starts PostgreSQL cluster {other}, which would stop for good. Give each cluster a workload of its own, with a unit such as postgresql@{}-{}.service",
@@ -165,8 +165,12 @@ pub(crate) fn is_database(unit: &str) -> bool {
     of_unit(unit).is_some()
 }
 
+fn all_databases() -> Result<Vec<Database>, Failure> {
+    Database::all().map_err(|error| Failure::failed(error.to_string()))
+}
+
 fn only_database() -> Result<Database, Failure> {
-    let all = Database::all();
+    let all = all_databases()?;
     match all.as_slice() {
         [] => Err(Failure::failed(
             "this host has no PostgreSQL cluster of Debian (`pg_lsclusters` lists none). Run this command on the host that has the data",

@@ -5,7 +5,7 @@ use crate::telemetry::store::Disk;
 use crate::testing::TempDir;
 
 fn segments(dir: &TempDir) -> Vec<std::path::PathBuf> {
-    let mut found: Vec<_> = std::fs::read_dir(dir.path())
+    let mut found: Vec<_> = palisade_testing::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "spool"))

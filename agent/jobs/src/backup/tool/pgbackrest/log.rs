@@ -1,10 +1,10 @@
 //! The log of the live server, and what a repository lacks of it.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::time::{Duration, Instant};
 
 use palisade_os::destroy::{NoData, Owner as _};
+use palisade_os::file;
 
 use super::PgBackRest;
 use super::info::Backup;
@@ -100,12 +100,10 @@ impl PgBackRest<'_> {
         NoData.remove(&self.away_file()).map_err(crate::at(&self.away_file()))?;
         let (info, live) = (self.info(run)?, self.live(run)?);
         let log = self.database.data()?.join("pg_wal");
-        let names = |folder: &std::path::Path| -> BTreeSet<String> {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
-        };
+        let names =
+            |folder: &std::path::Path| file::names(folder).map(BTreeSet::from_iter).map_err(String::from);
         // PostgreSQL marks a file as done when it has sent it, or has received all of it. Read before the archive is listed.
-        let (files, marks) = (names(&log), names(&log.join("archive_status")));
+        let (files, marks) = (names(&log)?, names(&log.join("archive_status"))?);
         let is_marked = |name: &str, mark: &str| marks.contains(&format!("{name}.{mark}"));
         let segments =
             files.iter().filter(|name| is_marked(name, "done")).filter_map(|name| live.size.read(name));

@@ -1,13 +1,14 @@
 //! Where restic keeps what it knows of each repository. Without it, every command would read the whole index. restic 0.14 reports a damaged
 //! file of its cache as one of the repository, and never fetches it again.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use palisade_os::destroy::{Owner as _, Private};
+use palisade_os::file;
 use sha2::{Digest as _, Sha256};
 
 pub(super) fn folder() -> PathBuf {
@@ -20,8 +21,8 @@ pub(super) fn remove_damaged_files(begun: Instant) -> bool {
     // Two commands that run at a time fail at the same file, and only the first one finds it.
     static REPAIRED: Mutex<Option<Instant>> = Mutex::new(None);
     let mut repaired = REPAIRED.lock().unwrap_or_else(PoisonError::into_inner);
-    let inside =
-        |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    // Files lie among the folders. If a damaged one is missed, the error of restic is reported.
+    let inside = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
     let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
     if files.filter(|file| is_damaged(file) && Private.remove(file).is_ok()).count() > 0 {
         *repaired = Some(Instant::now());

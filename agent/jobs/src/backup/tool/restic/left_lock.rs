@@ -93,7 +93,6 @@ impl Restic<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
@@ -130,7 +129,7 @@ mod tests {
     }
 
     fn locks() -> Vec<String> {
-        let files = fs::read_dir("/run/first/locks").unwrap();
+        let files = palisade_testing::read_dir("/run/first/locks").unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| !name.contains("tmp")).collect()
     }

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use palisade_client::format::GUEST_REPOSITORY;
 use palisade_libvirt::description;
 use palisade_os::destroy::{self, Owner as _, remove_empty_folder};
-use palisade_os::file::{self, Access, Survives};
+use palisade_os::file::{self, Access, ReadError, Survives};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Point, is_plain};
@@ -65,9 +65,12 @@ impl Chains<'_> {
             return Ok(Identity::Id(id));
         }
         // An empty directory may be a mount point.
-        let has_backup =
-            listed(&self.root).unwrap_or_default().iter().any(|chain| !self.numbers(chain).is_empty());
-        Ok(if has_backup { Identity::Unnamed } else { Identity::Missing })
+        for chain in file::names(&self.root)? {
+            if !self.numbers(&chain)?.is_empty() {
+                return Ok(Identity::Unnamed);
+            }
+        }
+        Ok(Identity::Missing)
     }
 
     /// Creates the repository, or gives an id to one that has none.
@@ -92,7 +95,7 @@ impl Chains<'_> {
                 self.backup
             ));
         }
-        listed(&self.root).map_err(at(&self.root))
+        listed(&self.root)
     }
 
     pub(super) fn maker(&self, chain: &str) -> Option<Maker> {
@@ -103,7 +106,7 @@ impl Chains<'_> {
     /// Fails if a later release has written to the chain.
     pub(super) fn check_formats(&self, chain: &str) -> Result<(), String> {
         let names =
-            self.numbers(chain).into_iter().map(note).chain([MAKER, super::blocks::FILE].map(str::to_owned));
+            self.numbers(chain)?.into_iter().map(note).chain([MAKER, super::blocks::FILE].map(str::to_owned));
         names.map(|name| self.folder(chain).join(name)).try_for_each(|path| check_format(&path))
     }
 
@@ -137,8 +140,12 @@ impl Chains<'_> {
     }
 
     /// The numbers of the notes in a chain, in their order.
-    pub(super) fn numbers(&self, chain: &str) -> Vec<u32> {
-        numbers_in(&listed(&self.folder(chain)).unwrap_or_default())
+    pub(super) fn numbers(&self, chain: &str) -> Result<Vec<u32>, String> {
+        // Files and the folders of other users, such as `lost+found`, may lie beside the chains.
+        let names = file::names(&self.folder(chain))
+            .or_else(ReadError::empty_if_file)
+            .or_else(ReadError::empty_if_denied)?;
+        Ok(numbers_in(&names))
     }
 
     pub(super) fn point(&self, chain: &str, number: u32) -> Result<Point, Trouble> {
@@ -186,8 +193,9 @@ impl Chains<'_> {
         let folder = self.folder(chain);
         self.check_formats(chain)?;
         let own = self.own_chain(chain)?;
-        let names = listed(&folder).map_err(at(&folder))?;
+        let names = listed(&folder)?;
         let descriptions: Vec<_> = names.iter().filter(|name| names::is_description(name)).cloned().collect();
+        // Without its description, the boot files of a damaged backup stay.
         let of_guest =
             |name| description::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
         let mut boot_files: Vec<String> = descriptions.iter().flat_map(of_guest).collect();
@@ -196,7 +204,7 @@ impl Chains<'_> {
         let data = names.iter().filter(|name| {
             names::is_of_backup(name, self.domain, &boot_files) && !names::is_description(name)
         });
-        let checkpoints = listed(&folder.join(CHECKPOINTS)).unwrap_or_default().into_iter();
+        let checkpoints = file::names(&folder.join(CHECKPOINTS))?.into_iter();
         let checkpoints =
             checkpoints.filter(|name| name.strip_suffix(".xml").and_then(names::number).is_some());
         let temporary = names.iter().filter(|name| file::is_temporary(name)).cloned();
@@ -213,7 +221,7 @@ impl Chains<'_> {
         for chain in self.all()?.iter().filter(|chain| self.is_own(chain)) {
             let folder = self.folder(chain);
             // A folder that cannot be read is not an empty one.
-            let names = listed(&folder).map_err(at(&folder))?;
+            let names = listed(&folder)?;
             if numbers_in(&names).is_empty() {
                 self.remove(chain)?;
                 continue;
@@ -245,9 +253,9 @@ fn numbers_in(names: &[String]) -> Vec<u32> {
     numbers
 }
 
-fn listed(folder: &Path) -> std::io::Result<Vec<String>> {
-    let entries = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
-    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+/// A missing folder is an error too, because its file system may be away.
+fn listed(folder: &Path) -> Result<Vec<String>, String> {
+    file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Owns the files in the folder of a chain that this cluster has made.

@@ -66,7 +66,7 @@ impl VirtNbdBackup<'_> {
             }
         }
         for number in from
-            .numbers(chain)
+            .numbers(chain)?
             .into_iter()
             .filter(|number| *number < last && to.point(chain, *number).is_err())
         {

@@ -30,6 +30,7 @@ pub(super) struct Intact {
 
 impl Intact {
     pub(super) fn load(file: PathBuf) -> Self {
+        // Without these notes, each file is read again.
         let before = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { file, before: before.unwrap_or_default(), now: BTreeSet::new() }
     }
@@ -110,7 +111,7 @@ pub(super) fn verify(chains: &Chains<'_>, part: Option<u64>, run: &Run<'_>) -> R
         .filter(|chain| chains.maker(chain).is_none_or(|maker| maker.cluster == chains.own.cluster))
     {
         let (folder, mut seen) = (chains.folder(chain), BTreeSet::new());
-        for number in chains.numbers(chain) {
+        for number in chains.numbers(chain)? {
             let point = chains.point(chain, number)?;
             let mut files: BTreeMap<String, Option<Layer>> =
                 point.sums.keys().map(|name| (name.clone(), None)).collect();

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
 use palisade_client::jobs::Cause;
+use palisade_os::file;
 
 use super::VirtNbdBackup;
 use super::blocks::Blocks;
@@ -115,7 +116,7 @@ impl VirtNbdBackup<'_> {
         let id = guest.marked().ok_or("no backup has succeeded since the guest has opened its disks")?;
         let chains = self.chains();
         let is_last = |(chain, number): &(&str, u32)| {
-            chains.is_own(chain) && chains.numbers(chain).last() == Some(number)
+            chains.is_own(chain) && chains.numbers(chain).is_ok_and(|numbers| numbers.last() == Some(number))
         };
         let (chain, number) = chains::split(id)
             .filter(is_last)
@@ -196,7 +197,8 @@ fn reason(folder: &Path) -> Option<Trouble> {
         let text = format!("no room in {}. Free some space, or keep fewer backups", folder.display());
         return Some(Trouble::new(Cause::Full, text));
     }
-    let files = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+    // Without its log, the failure of the tool is reported as it is.
+    let files = file::list(folder).ok()?.into_iter();
     let logs = files.filter(|file| file.extension().is_some_and(|end| end == "log"));
     let log =
         File::open(logs.max_by_key(|log| fs::metadata(log).and_then(|log| log.modified()).ok())?).ok()?;

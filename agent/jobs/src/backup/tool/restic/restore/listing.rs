@@ -3,13 +3,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
-use std::fs::{self, Metadata};
+use std::fs::Metadata;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use palisade_os::file;
 use serde::Deserialize;
 
 use super::{Fetch, Restic, nanoseconds, permissions, sparse};
@@ -240,7 +241,8 @@ impl Names {
         }
         let entries = self.0.entry(folder).or_insert_with_key(|folder| {
             let mut entries: HashMap<String, Vec<PathBuf>> = HashMap::new();
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            // A file that cannot be listed counts as not restored.
+            for entry in file::entries(folder).flatten() {
                 entries.entry(as_listed(&entry.file_name())).or_default().push(entry.path());
             }
             entries.retain(|name, _| name.contains('\u{fffd}'));

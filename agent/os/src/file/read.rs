@@ -1,0 +1,166 @@
+//! Reads files and folders. Only "not found" is empty: a disk that fails, or a folder that may not be read, is an error (STYLE 6).
+
+use std::fmt;
+use std::fs::{self, DirEntry};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// A reading that has failed.
+#[derive(Debug)]
+pub struct ReadError {
+    /// The file or the folder.
+    pub path: PathBuf,
+    /// The error of the system.
+    pub error: io::Error,
+}
+
+impl ReadError {
+    pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |error| Self { path: path.to_owned(), error }
+    }
+
+    /// For `or_else`, where what this user may not read does not matter. The caller says why.
+    ///
+    /// # Errors
+    /// Any other failure.
+    pub fn empty_if_denied<T: Default>(self) -> Result<T, Self> {
+        self.empty_if(ErrorKind::PermissionDenied)
+    }
+
+    /// For `or_else`, where a file may lie among the folders.
+    ///
+    /// # Errors
+    /// Any other failure.
+    pub fn empty_if_file<T: Default>(self) -> Result<T, Self> {
+        self.empty_if(ErrorKind::NotADirectory)
+    }
+
+    fn empty_if_missing<T: Default>(self) -> Result<T, Self> {
+        self.empty_if(ErrorKind::NotFound)
+    }
+
+    fn empty_if<T: Default>(self, kind: ErrorKind) -> Result<T, Self> {
+        if self.error.kind() == kind { Ok(T::default()) } else { Err(self) }
+    }
+}
+
+impl fmt::Display for ReadError {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{}: {}", self.path.display(), self.error)
+    }
+}
+
+impl std::error::Error for ReadError {}
+
+impl From<ReadError> for String {
+    fn from(error: ReadError) -> Self {
+        error.to_string()
+    }
+}
+
+impl From<ReadError> for io::Error {
+    fn from(error: ReadError) -> Self {
+        Self::new(error.error.kind(), error)
+    }
+}
+
+/// The paths in a folder, in the order of their names. A missing folder has none.
+///
+/// # Errors
+/// The folder cannot be read to its end, or is a file.
+pub fn list(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
+    let paths: Result<Vec<PathBuf>, ReadError> = entries(folder).map(|entry| Ok(entry?.path())).collect();
+    let mut paths = paths.or_else(ReadError::empty_if_missing)?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// The names of what [`list`] finds. Bytes that are not UTF-8 are replaced.
+///
+/// # Errors
+/// As for [`list`].
+pub fn names(folder: &Path) -> Result<Vec<String>, ReadError> {
+    let name = |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    Ok(list(folder)?.iter().map(name).collect())
+}
+
+/// The entries of a folder one by one, for a folder that must exist, or that may be very large. If it cannot be opened, the only item is
+/// that error.
+#[expect(clippy::disallowed_methods, reason = "this is the one place")]
+pub fn entries(folder: &Path) -> impl Iterator<Item = Result<DirEntry, ReadError>> + use<> {
+    let (found, failure) = match fs::read_dir(folder) {
+        Ok(found) => (Some(found), None),
+        Err(error) => (None, Some(Err(error))),
+    };
+    let folder = folder.to_owned();
+    failure
+        .into_iter()
+        .chain(found.into_iter().flatten())
+        .map(move |entry| entry.map_err(ReadError::at(&folder)))
+}
+
+/// The content of a file. `None`: it is missing.
+///
+/// # Errors
+/// Any other failure.
+pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, ReadError> {
+    fs::read(path).map(Some).map_err(ReadError::at(path)).or_else(ReadError::empty_if_missing)
+}
+
+/// The text of a file, which is empty if the file is missing. Bytes that are not UTF-8 are replaced.
+///
+/// # Errors
+/// Any other failure.
+pub fn text_or_empty(path: &Path) -> Result<String, ReadError> {
+    Ok(String::from_utf8_lossy(&read_if_exists(path)?.unwrap_or_default()).into_owned())
+}
+
+/// Where a link leads. `None`: it is missing, or is not a link.
+///
+/// # Errors
+/// Any other failure.
+pub fn link_target(path: &Path) -> Result<Option<PathBuf>, ReadError> {
+    let target = fs::read_link(path).map(Some).map_err(ReadError::at(path));
+    target.or_else(ReadError::empty_if_missing).or_else(|error| error.empty_if(ErrorKind::InvalidInput))
+}
+
+/// Whether there is something at a path. Links are followed.
+///
+/// # Errors
+/// The system cannot tell.
+pub fn exists(path: &Path) -> Result<bool, ReadError> {
+    path.try_exists().map_err(ReadError::at(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_what_is_missing_is_empty() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, link, missing] = ["file", "loop", "missing"].map(|name| folder.path().join(name));
+        // Not even root can read through it.
+        symlink(&link, &link).unwrap();
+        fs::write(&file, b"caf\xe9").unwrap();
+        assert_eq!(list(folder.path()).unwrap(), [file.clone(), link.clone()]);
+        assert_eq!(names(folder.path()).unwrap(), ["file", "loop"]);
+        assert_eq!(text_or_empty(&file).unwrap(), "caf\u{fffd}");
+        assert_eq!(link_target(&link).unwrap(), Some(link.clone()));
+        assert_eq!(link_target(&file).unwrap(), None);
+
+        assert!(list(&missing).unwrap().is_empty());
+        assert_eq!(read_if_exists(&missing).unwrap(), None);
+        assert_eq!(link_target(&missing).unwrap(), None);
+        assert!(!exists(&missing).unwrap());
+        assert!(entries(&missing).next().unwrap().is_err());
+
+        assert!(list(&link).unwrap_err().to_string().starts_with(&format!("{}: ", link.display())));
+        assert!(read_if_exists(&link).is_err() && exists(&link).is_err());
+        assert!(link_target(&link.join("below")).is_err());
+        assert!(list(&link).or_else(ReadError::empty_if_denied).is_err());
+        assert!(list(&file).is_err() && list(&file).or_else(ReadError::empty_if_file).unwrap().is_empty());
+    }
+}

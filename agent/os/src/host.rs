@@ -1,0 +1,185 @@
+//! What the kernel tells about this host: its boot, its processes and its file systems.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::libc::{EACCES, ENOENT, EPERM, ESRCH};
+use nix::sys::statfs::statfs;
+
+use crate::file::{self, ReadError};
+
+/// The kernel's name for this boot.
+pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// The mounts that this process sees.
+pub const MOUNTINFO: &str = "/proc/self/mountinfo";
+/// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and the kernel's sources): 9p, AFS,
+/// Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
+const SHARED: [u32; 10] = [
+    0x0102_1997,
+    0x5346_414f,
+    0x00c3_6400,
+    0xff53_4d42,
+    0xfe53_4d42,
+    0x6573_5546,
+    0x0116_1970,
+    0x0bd0_0bd3,
+    0x6969,
+    0x7461_636f,
+];
+
+/// A mounted file system, or a part of one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    /// The kernel's number for it.
+    pub id: u64,
+    /// Such as `8:1`. It is the same for all mounts of a file system.
+    pub device: String,
+    /// The part of the file system that it shows.
+    pub root: PathBuf,
+    /// Where it is mounted.
+    pub point: PathBuf,
+    /// Such as `ext4` or `autofs`.
+    pub kind: String,
+}
+
+/// A text that is different after each reboot.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn boot_id() -> Result<String, ReadError> {
+    let path = Path::new(BOOT_ID);
+    Ok(fs::read_to_string(path).map_err(ReadError::at(path))?.trim().to_owned())
+}
+
+/// The ids of all processes. Each may have ended by the time that the caller looks at it.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn processes() -> Result<Vec<i32>, ReadError> {
+    let mut all = Vec::new();
+    for entry in file::entries(Path::new("/proc")) {
+        all.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+    }
+    Ok(all)
+}
+
+/// A file in /proc/PID, such as `cmdline`. It is empty if the process has ended, or is hidden from this user.
+///
+/// # Errors
+/// Any other failure, such as a lack of memory or of file descriptors.
+pub fn process_file(pid: i32, name: &str) -> Result<String, ReadError> {
+    let path = PathBuf::from(format!("/proc/{pid}/{name}"));
+    match fs::read(&path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if matches!(error.raw_os_error(), Some(ENOENT | ESRCH | EACCES | EPERM)) => {
+            Ok(String::new())
+        }
+        Err(error) => Err(ReadError { path, error }),
+    }
+}
+
+/// Whether a path lies on a kind of file system that several hosts can mount at the same time.
+///
+/// # Errors
+/// The path is missing, or its file system does not tell.
+pub fn is_shared(path: &Path) -> Result<bool, ReadError> {
+    let found = statfs(path).map_err(|errno| ReadError::at(path)(errno.into()))?;
+    #[allow(clippy::unnecessary_cast, reason = "it is 32 bits wide, whatever type the C library gives it")]
+    Ok(SHARED.contains(&(found.filesystem_type().0 as u32)))
+}
+
+/// All mounts that this process sees, a later one above an earlier one.
+///
+/// # Errors
+/// /proc cannot be read.
+pub fn mounts() -> Result<Vec<Mount>, ReadError> {
+    let path = Path::new(MOUNTINFO);
+    Ok(parse_mounts(&fs::read(path).map_err(ReadError::at(path))?))
+}
+
+/// The mount points of /etc/fstab (fstab(5)).
+///
+/// # Errors
+/// The file exists, and cannot be read.
+pub fn wanted_mounts() -> Result<Vec<PathBuf>, ReadError> {
+    let point = |line: &[u8]| {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        fields.next().filter(|source| !source.starts_with(b"#"))?;
+        fields.next().filter(|point| point.starts_with(b"/")).map(unescaped)
+    };
+    let text = file::read_if_exists(Path::new("/etc/fstab"))?.unwrap_or_default();
+    Ok(text.split(|byte| *byte == b'\n').filter_map(point).collect())
+}
+
+/// Reads the text of [`MOUNTINFO`] (proc_pid_mountinfo(5)), with lines such as
+/// `36 35 98:0 /part /mnt/a\040b rw,noatime master:1 - ext4 /dev/root rw`
+#[must_use]
+pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
+    let mount = |line: &[u8]| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+        let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
+        let (root, point) = (unescaped(fields.next()?), unescaped(fields.next()?));
+        let kind = String::from_utf8_lossy(fields.skip_while(|field| *field != b"-").nth(1)?).into_owned();
+        Some(Mount { id, device, root, point, kind })
+    };
+    text.split(|byte| *byte == b'\n').filter_map(mount).collect()
+}
+
+/// A space, a tab, a newline and a backslash are written as three octal digits.
+fn unescaped(field: &[u8]) -> PathBuf {
+    let mut pieces = field.split(|byte| *byte == b'\\');
+    let mut path = pieces.next().unwrap_or_default().to_vec();
+    for piece in pieces {
+        let byte =
+            piece.get(..3).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        path.push(byte.unwrap_or(b'\\'));
+        path.extend(piece.iter().skip(if byte.is_some() { 3 } else { 0 }));
+    }
+    OsString::from_vec(path).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_point_may_have_any_name() {
+        let mounts = parse_mounts(
+            b"36 35 98:0 /part /mnt/a\\040b\\134c rw master:1 shared:2 - ext4 /dev/root rw\nnonsense\n",
+        );
+        assert_eq!(
+            mounts,
+            [Mount {
+                id: 36,
+                device: "98:0".to_owned(),
+                root: "/part".into(),
+                point: "/mnt/a b\\c".into(),
+                kind: "ext4".to_owned()
+            }]
+        );
+    }
+
+    #[test]
+    fn a_process_that_has_ended_is_not_an_error() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        assert!(processes().unwrap().contains(&pid));
+        assert!(process_file(pid, "status").unwrap().contains("State:"));
+        child.wait().unwrap();
+        assert_eq!(process_file(pid, "status").unwrap(), "");
+        // A folder cannot be read as a file.
+        assert!(process_file(std::process::id().cast_signed(), "task").is_err());
+    }
+
+    #[test]
+    fn this_host_has_a_boot_and_a_proc_of_its_own() {
+        assert_eq!(boot_id().unwrap().len(), 36);
+        assert!(mounts().unwrap().iter().any(|mount| mount.kind == "proc"));
+        assert!(!is_shared(Path::new("/proc")).unwrap());
+        assert!(is_shared(Path::new("/proc/missing")).is_err());
+    }
+}
