@@ -8,7 +8,7 @@ use palisade_ladder::Effect;
 use palisade_proto::message::Presence;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::OWED_VERSION;
-use palisade_proto::{Heartbeat, HostId, Incarnation, Time};
+use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::Authority;
 use super::power_failure::WITH_THE_MAINS;
@@ -18,6 +18,9 @@ use crate::config::AfterOff;
 use crate::engine::Engine;
 use crate::persisted::HeardOffs;
 use crate::record::{Hindrance, WithheldStep};
+
+/// Within this time, no server gets its power back, boots, and is switched off again by a person.
+const RECENT_DEBT: Duration = Duration::secs(60);
 
 impl Engine {
     /// For the state file: all hosts that are owed their power, also by a fence or a cold start under way.
@@ -36,11 +39,17 @@ impl Engine {
         owed.fold(0, |hosts, (host, _)| hosts | bit(host))
     }
 
-    /// This life is admitted. A cluster that has run meanwhile has taken over what earlier lives owed.
+    /// This life is admitted. A cluster that has run meanwhile has taken over what earlier lives owed, unless it has never heard
+    /// of that. So a recent debt stays.
     pub(in crate::engine) fn owe_power_as_member(&mut self) {
         if self.cold.lock() != self.membership.found() {
             let own = self.own_offs();
-            self.lost.power_owed.retain(|host, at| *at == WITH_THE_MAINS || own.names(*host));
+            // The first life of a boot has its debts from the journal, without their age.
+            let (knows_age, now) = (self.life > 0, self.now);
+            let is_recent = |at: Time| knows_age && now < at.after(RECENT_DEBT);
+            self.lost
+                .power_owed
+                .retain(|host, at| *at == WITH_THE_MAINS || own.names(*host) || is_recent(*at));
             self.fences.offs.heard.iter_mut().for_each(|heard| heard.offs.owed = 0);
         }
         self.cold.forced().into_iter().for_each(|host| self.lost.owe_power(host, self.now));
@@ -78,11 +87,14 @@ impl Engine {
             let is_ours = is_wanted
                 && self.cluster.host(host).is_some()
                 && self.cluster.reaches_power(self.me.host, host);
-            // A host that has spoken well after the last order has its power.
-            let spoke = self
-                .accepted(host)
-                .filter(|last| self.hears(last.heartbeat.from).is_some())
-                .map(|last| last.at);
+            // A host that has spoken well after the last order has its power. A heartbeat of a fenced life has only been delayed.
+            let spoke = self.accepted(host).filter(|last| self.hears(last.heartbeat.from).is_some());
+            let is_fenced =
+                |who| self.electorate.deaths().iter().any(|death| death.who == who && death.fenced);
+            let has_power = spoke.is_some_and(|last| {
+                last.at >= from.after(self.timing().suspect) && !is_fenced(last.heartbeat.from)
+            });
+            let is_silent = spoke.is_none();
             let has_failed =
                 self.fences.restores.get(&(host, Effect::Power)).is_some_and(|it| it.failed.is_some());
             if self.keeps_out(host) {
@@ -94,12 +106,12 @@ impl Engine {
                     self.name(host)
                 );
                 self.alarms.raise_for(&mut self.actions, power_alarm(host), what);
-            } else if !is_ours || spoke.is_some_and(|at| at >= from.after(self.timing().suspect)) {
+            } else if !is_ours || has_power {
                 self.owe_nothing(host);
             } else if self.now < from {
                 // An order that was never answered may lie in the device's queue.
                 self.wake_at(from);
-            } else if spoke.is_none() && !self.is_quarantined(host) && self.may_restore(host, Effect::Power) {
+            } else if is_silent && !self.is_quarantined(host) && self.may_restore(host, Effect::Power) {
                 self.begin_restore(host, Effect::Power, Incarnation::new(host, [0; 8]));
             }
         }
