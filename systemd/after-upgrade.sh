@@ -8,7 +8,8 @@ restart=$(command -v deb-systemd-invoke || echo systemctl)
 # The page may also run on a machine without an agent.
 ! systemctl --quiet is-active palisade-web.service || "$restart" try-restart palisade-web.service >/dev/null
 systemctl --quiet is-active palisade.service || exit 0
-if /usr/bin/palisade check config >/dev/null 2>&1; then
+# Exit status 3: the configuration is valid, and this host lacks something for a workload.
+if /usr/bin/palisade check config >/dev/null 2>&1 || [ $? = 3 ]; then
     "$restart" try-restart palisade.service >/dev/null
     # A job that is under way goes on.
     "$restart" try-restart palisade-jobs.service >/dev/null

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus; palisade.test.yml tests them (promtool test rules palisade.test.yml).
-# An agent that cannot be scraped says nothing about its host: no rule takes it for dead.
+# One agent that cannot be scraped says nothing about its host. A cluster of which no host reports a quorum counts as down.
 # One job a cluster, each called `palisade` and whatever follows: hosts of two clusters may have one name.
 groups:
   - name: palisade
@@ -11,6 +11,12 @@ groups:
         annotations:
           summary: "The agent of {{ $labels.instance }} cannot be scraped."
           description: "The host may still run. Run `palisade status` on another host."
+      - alert: PalisadeClusterDown
+        expr: max by (job) (up{job=~"palisade.*"}) unless on (job) palisade_quorate == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No host of {{ $labels.job }} reports a quorum. The whole cluster is down, or Prometheus does not reach it."
       - alert: PalisadeNotQuorate
         expr: palisade_quorate == 0 and palisade_admitted == 1
         for: 10s

@@ -291,3 +291,21 @@ tests:
           - exp_labels: { severity: warning, job: p, instance: a, kind: alarm }
             exp_annotations: { summary: "a has an alarm. Run `palisade status` there to see which." }
       - { eval_time: 15m, alertname: PalisadeQuorumMarginGone }
+
+  # Both hosts of one cluster lose their power. In another cluster, one host does.
+  - interval: 10s
+    input_series:
+      - { series: 'up{job="palisade",instance="a"}', values: '1x6 0x114' }
+      - { series: 'up{job="palisade",instance="b"}', values: '1x6 0x114' }
+      - { series: 'palisade_quorate{job="palisade",instance="a"}', values: '1x6 stale' }
+      - { series: 'up{job="palisade-kiel",instance="a"}', values: '0x120' }
+      - { series: 'up{job="palisade-kiel",instance="b"}', values: '1x120' }
+      - { series: 'palisade_quorate{job="palisade-kiel",instance="b"}', values: '1x120' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PalisadeClusterDown }
+      - eval_time: 3m30s
+        alertname: PalisadeClusterDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: palisade }
+            exp_annotations:
+              summary: "No host of palisade reports a quorum. The whole cluster is down, or Prometheus does not reach it."

@@ -56,7 +56,7 @@ const acts = {
     await inspect(page);
     await enter(page, "#token", read("/srv/anna").toUpperCase());
     // The hosts of the lab may have alarms, such as about their clock.
-    await shows(page, ".verdict", /^(All is well|\d+ alarm|Alarms in 1 of 1)/);
+    await shows(page, ".verdict", /^(All is well|Alarm: |Alarms in 1 of 1)/);
   },
 
   async "watches"() {

@@ -27,9 +27,15 @@ pub(crate) struct Waiting {
     /// Return as soon as the command is accepted. By default, it waits for the result.
     #[arg(long)]
     no_wait: bool,
+    /// The caller itself waits until the workload answers.
+    #[arg(skip)]
+    ignores_answers: bool,
 }
 
 impl Waiting {
+    /// Waits only until a host runs the workload.
+    pub(crate) const FOR_START: Self = Self { no_wait: false, ignores_answers: true };
+
     pub(crate) fn waits(&self) -> bool {
         !self.no_wait
     }
@@ -60,7 +66,11 @@ impl Waiting {
                 if let Some((columns, _)) = terminal::size().filter(|_| has_bar || had_bar) {
                     print(&format!("\r\x1b[K{}", terminal::clip(&bars.join("  "), columns)));
                 }
-                match effect.progress(&status) {
+                let progress = match self.ignores_answers {
+                    true => effect.progress(&status),
+                    false => effect.outcome(&status, |host| socket::status_at(Path::new(SOCKET), host).ok()),
+                };
+                match progress {
                     Progress::Done(done) => {
                         print(&format!("{done}\n"));
                         return Ok(ExitCode::SUCCESS);
@@ -100,10 +110,8 @@ fn poll(effect: &Effect<'_>, late: bool) -> Option<Status> {
     let socket = Path::new(SOCKET);
     let status = effect.read_status(socket).ok()?;
     // The coordinator raises the alarm about a workload that no host can run.
-    let has_own_host = matches!(
-        effect,
-        Effect::MayRunAt { .. } | Effect::Answers(_) | Effect::Unmanaged(_) | Effect::Managed(_)
-    ) || effect.host_with_guests(&status).is_some()
+    let has_own_host = matches!(effect, Effect::MayRunAt { .. } | Effect::Unmanaged(_) | Effect::Managed(_))
+        || effect.host_with_guests(&status).is_some()
         || effect.fence_order().is_some_and(|order| order.is_known_to(&status));
     let coordinator =
         status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);

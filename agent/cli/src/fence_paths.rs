@@ -42,6 +42,12 @@ pub(crate) fn unfenced(cluster: &Cluster) -> Vec<&str> {
     hosts.map(|host| host.name.as_str()).collect()
 }
 
+/// The hosts that neither a fence device nor their watchdog could prove off.
+pub(crate) fn unprovable(cluster: &Cluster) -> Vec<&str> {
+    let has_watchdogs = cluster.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
+    if has_watchdogs { Vec::new() } else { unfenced(cluster) }
+}
+
 /// All devices at once: a slow BMC does not delay the others.
 async fn prove_all(cluster: &Cluster, devices: &[Device]) -> Vec<Verdict> {
     let me = identity::host_in(cluster).map(|host| host.id);

@@ -28,6 +28,7 @@ mod report;
 mod signature;
 mod socket;
 mod staged;
+mod starts;
 mod suggestion;
 mod tasks;
 mod terminal;

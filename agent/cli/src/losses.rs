@@ -3,16 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_agent::identity;
-use palisade_agent::run::{RUN_DIR, in_force};
-use palisade_agent::workload::{Options, obstacles};
+use palisade_agent::run::in_force;
 use palisade_client::Status;
-use palisade_core::config::{Cluster, Device, Host};
+use palisade_core::config::{Cluster, Device};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Failure;
-use crate::{fence_paths, parcel};
+use crate::{fence_paths, parcel, starts};
 
 /// An agent has asked how each workload starts within this time after a reload.
 const JUDGED: Duration = Duration::from_secs(5);
@@ -54,17 +52,26 @@ pub(crate) fn of_file(config: &Path) -> Vec<String> {
 /// does not run has nothing to lose, and a text that is not valid is rejected anyway.
 pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losses {
     let Ok(new) = Cluster::parse(text, "the new configuration") else { return Losses::default() };
-    let (Ok(status), Some(before), Some(me)) = (status(), in_force(), identity::host_in(&new)) else {
+    let (Ok(status), Some(before)) = (status(), in_force()) else {
         return Losses::default();
     };
     let mut here = Vec::new();
-    let (unfit, absent) = starts(&new, me);
-    here.extend(
-        unfit
-            .into_iter()
-            .map(|why| format!("this host will not be armed, and takes over no workloads: {why}")),
-    );
-    here.extend(absent.into_iter().filter(|why| !status.alarms.contains(why)));
+    let readings = starts::read(&new).unwrap_or_else(|failure| {
+        here.push(failure.message);
+        Vec::new()
+    });
+    for reading in readings {
+        here.extend(
+            reading
+                .unfit
+                .iter()
+                .map(|why| format!("this host will not be armed, and takes over no workloads: {why}")),
+        );
+        let known = status
+            .workload_named(&reading.workload)
+            .and_then(|one| one.lacks.as_ref().or(one.doubt.as_ref()));
+        here.extend(starts::in_words(&reading).filter(|why| known.is_none_or(|known| !why.contains(known))));
+    }
     let unfenced = fence_paths::gaps_of(&new, &changed(before.cluster(), &new, text, arrived));
     let unfenced = unfenced.unwrap_or_default().into_iter();
     here.extend(unfenced.map(|why| format!("this host cannot use a changed fence device: {why}")));
@@ -93,15 +100,6 @@ fn changed(
     devices.filter(|device| !before.devices.contains(device)).cloned().collect()
 }
 
-/// Why this host would not be armed, and which workloads are not installed on it.
-pub(crate) fn starts(cluster: &Cluster, me: &Host) -> (Vec<String>, Vec<String>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let judged = |runtime: tokio::runtime::Runtime| {
-        runtime.block_on(obstacles(cluster, me.id, Options::new(RUN_DIR.into())))
-    };
-    runtime.map(judged).unwrap_or_default()
-}
-
 fn status() -> Result<Status, Failure> {
     crate::socket::status(Path::new(palisade_client::SOCKET))
 }
@@ -112,7 +110,7 @@ pub(crate) fn not_armed(cluster: &Cluster) -> Option<Vec<String>> {
     if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
         return None;
     }
-    let expected = identity::host_in(cluster).is_some_and(|me| !starts(cluster, me).0.is_empty());
+    let expected = starts::read(cluster).is_ok_and(|readings| readings.iter().any(|one| one.unfit.is_some()));
     let end = Instant::now() + JUDGED;
     loop {
         // The agent has taken the configuration, so this is no reason to put the previous one back.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use palisade_client::routes::{self, Request};
+use palisade_client::verdict::Judged;
 use palisade_client::{OrderBody, Outcome, Status};
 use palisade_core::config::Verb;
 
@@ -26,6 +27,14 @@ pub(crate) fn reload(socket: &Path, reason: Option<&str>) -> Result<String, Fail
 /// The state of the cluster, as the agent sees it.
 pub(crate) fn status(socket: &Path) -> Result<Status, Failure> {
     send(socket, &routes::status())
+}
+
+/// The verdict by what each member reports now, with the agent's JSON. An agent before 0.5.0 gives the verdict by its own status.
+pub(crate) fn verdict(socket: &Path) -> Result<(Judged, String), Failure> {
+    match routes::verdict().send(socket) {
+        Err(error) if error.is_unknown_route() => send(socket, &routes::last_verdict()),
+        answer => answer.map_err(|error| Failure::failed(error.to_string())),
+    }
 }
 
 /// The state of the cluster, as the agent of another host sees it. This host's agent asks it.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
 use palisade_agent::run::in_force;
+use palisade_agent::workload::{CanStart, Reading};
 use palisade_client::guests::is_volume;
 use palisade_core::config::part::{HandOver, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
@@ -18,7 +19,7 @@ use zeroize::Zeroizing;
 
 use crate::command::{Failure, failed};
 use crate::guests::copied::status_of;
-use crate::losses::{self, Losses};
+use crate::losses::Losses;
 use crate::objections::{self, Judged};
 use crate::parcel::{self, Packed};
 use crate::this_host::{self, unit_property};
@@ -174,19 +175,21 @@ pub(crate) fn is_missing_unit(unit: &str) -> Result<bool, String> {
     Ok(unit_property(unit, "LoadState")?.as_deref() == Some("not-found"))
 }
 
-/// The workloads of this host that cannot run here, each with a reason: a part of them is not installed, or rejects its settings.
-pub(crate) fn unable(cluster: &Cluster) -> Vec<(String, String)> {
-    let Some(me) = identity::host_in(cluster) else { return Vec::new() };
-    let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
-    let reason = |workload: &Workload| {
+/// The workloads of this host that cannot run here, each with a reason: a part of them is missing, or rejects its settings.
+pub(crate) fn unable(cluster: &Cluster) -> Result<Vec<(String, String)>, Failure> {
+    let reason = |Reading { workload, can_start, is_absent, .. }| {
         let mut alone = cluster.clone();
-        alone.workloads.retain(|other| other.id == workload.id);
+        alone.workloads.retain(|other| other.name == workload);
         let mut reasons = missing_units(&alone, is_missing_unit);
         reasons.extend(objections::parts(&alone).1);
-        reasons.extend(losses::starts(&alone, me).1);
-        Some((workload.name.clone(), reasons.into_iter().next()?))
+        reasons.extend(match can_start {
+            CanStart::No(why) => Some(why),
+            CanStart::Unknown(why) if is_absent => Some(why),
+            CanStart::Unknown(_) | CanStart::Yes => None,
+        });
+        Some((workload, reasons.into_iter().next()?))
     };
-    ours.filter_map(reason).collect()
+    Ok(crate::starts::read(cluster)?.into_iter().filter_map(reason).collect())
 }
 
 /// The units that this host is to run and does not have.

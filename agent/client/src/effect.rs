@@ -2,6 +2,7 @@
 //!
 //! Decides: from a status, whether the effect is there. Never: gives an order, takes one back, or waits.
 
+mod answers;
 mod fence;
 
 use std::path::Path;
@@ -12,9 +13,7 @@ use palisade_core::record::AlarmCode;
 
 use crate::order::Wanted;
 use crate::routes::{self, AgentError};
-use crate::status::{
-    CheckState, DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus,
-};
+use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, Pinned, Status, WorkloadStatus};
 use crate::words::all_of;
 pub use fence::FenceOrder;
 
@@ -31,8 +30,6 @@ pub enum Effect<'a> {
     Stopped(&'a str),
     /// A host runs this workload.
     Runs(&'a str),
-    /// A host runs this workload, and the workload answers its `check`.
-    Answers(&'a str),
     /// This host runs this workload.
     RunsOn {
         /// The workload.
@@ -184,7 +181,7 @@ impl<'a> Effect<'a> {
             drop(others);
             return Ok(there.unwrap_or(own));
         }
-        if let Self::Answers(name) | Self::Unmanaged(name) | Self::Managed(name) = self
+        if let Self::Unmanaged(name) | Self::Managed(name) = self
             && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::runs_on)
             && host != own.host
         {
@@ -206,7 +203,6 @@ impl<'a> Effect<'a> {
             Self::Drained(host) | Self::Out(host) => (*host, None),
             Self::Stopped(_)
             | Self::Runs(_)
-            | Self::Answers(_)
             | Self::RunsOn { .. }
             | Self::Undrained(_)
             | Self::Member(_)
@@ -270,7 +266,8 @@ impl<'a> Effect<'a> {
         failed.map(|alarm| alarm.what)
     }
 
-    /// How far the order is. A move remembers the earlier statuses that it was given.
+    /// Whether the hosts have done their part. [`Self::outcome`] also waits for the answers of the workloads. A move remembers the earlier
+    /// statuses that it was given.
     pub fn progress(&mut self, status: &Status) -> Progress {
         // A host that goes into maintenance gives up its quorum itself, and a fence can take it away.
         let knows_fence = self.fence_order().is_some_and(|order| order.is_known_to(status));
@@ -287,7 +284,6 @@ impl<'a> Effect<'a> {
         match self {
             Self::Stopped(name) => stopped(status, name),
             Self::Runs(name) => runs(name, runs_on(name), |_| true),
-            Self::Answers(name) => answers(status, name),
             Self::RunsOn { workload, host } => runs(workload, runs_on(workload), |on| on == *host),
             Self::Moved { workload: name, from, to, left } => {
                 let on = runs_on(name);
@@ -398,19 +394,6 @@ fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progre
     }
 }
 
-/// Only the host that runs a workload knows the result of its `check`.
-fn answers(status: &Status, name: &str) -> Progress {
-    let answers = status.workload_named(name).is_some_and(|workload| {
-        workload.is_wanted()
-            && workload.runs_on() == Some(status.host.as_str())
-            && workload.check.iter().all(|check| check.state == CheckState::Answers)
-    });
-    match answers {
-        true => Progress::Done(format!("workload {name} answers")),
-        false => Progress::Pending(format!("workload {name} does not answer yet")),
-    }
-}
-
 /// A host that was powered on again may be back before the next status.
 fn off(status: &Status, name: &str, life: Option<&String>) -> Progress {
     match status.host_named(name) {
@@ -456,14 +439,20 @@ fn drained(status: &Status, name: &str) -> Progress {
     let (stays, leaves): (Vec<_>, Vec<_>) = there.into_iter().partition(|workload| {
         workload.on.len() == 1 && workload.can_run_on.as_ref().is_some_and(Vec::is_empty)
     });
+    let (stays, stuck): (Vec<_>, Vec<_>) =
+        stays.into_iter().partition(|one| one.pinned_to == Some(Pinned::Host));
     match (leaves.as_slice(), stays.as_slice()) {
+        ([], _) if !stuck.is_empty() => Progress::Stuck(format!(
+            "{name} is drained, but keeps what no other host can run now: {}. `palisade status` shows why. To end the drain, run `palisade host undrain {name}`",
+            names(&stuck)
+        )),
         ([], _) if !unmanaged.is_empty() => Progress::Done(format!(
             "{name} is drained, but these workloads stay there, because they are unmanaged: {}",
             names(&unmanaged)
         )),
         ([], []) => Progress::Done(format!("{name} runs no workloads")),
         ([], stays) => {
-            Progress::Done(format!("{name} runs only workloads that no other host can run: {}", names(stays)))
+            Progress::Done(format!("{name} runs only workloads that have no other host: {}", names(stays)))
         }
         (leaves, _) => Progress::Pending(format!("{name} still runs {}", names(leaves))),
     }
@@ -486,9 +475,12 @@ fn away(status: &Status, site: &str) -> Progress {
             can_run(one, is_elsewhere) || (!one.on.is_empty() && is_copied_to(status, one, is_elsewhere));
         is_taken || (may_follow && one.unmanaged_ms.is_none())
     });
+    let may_stay = |one: &&WorkloadStatus| {
+        one.runs_on().is_some() && (one.pinned_to.is_some() || one.unmanaged_ms.is_some())
+    };
     match (moving.as_slice(), stuck.as_slice()) {
         ([], []) => Progress::Done(format!("site {site} runs no workloads")),
-        ([], stuck) if stuck.iter().all(|one| one.runs_on().is_some()) => Progress::Done(format!(
+        ([], stuck) if stuck.iter().all(may_stay) => Progress::Done(format!(
             "site {site} runs only workloads that the other site cannot run: {}",
             names(stuck)
         )),

@@ -5,6 +5,7 @@
 //! that does not apply to a cluster is left out, and costs it nothing.
 
 use crate::status::NoteState;
+use crate::verdict::{Condition, Verdict};
 use palisade_core::config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
@@ -58,9 +59,10 @@ pub struct Part {
 }
 
 impl Readiness {
-    /// As `status` has it.
+    /// As `status` has it. Only a cluster that is well has the full score.
     #[must_use]
     pub fn of(status: &Status) -> Self {
+        let verdict = Verdict::of(status);
         let parts: Vec<Part> = [
             quorum(status),
             margin(status),
@@ -70,9 +72,7 @@ impl Readiness {
             whole("journal", 10, status.journal.ok, || {
                 status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
             }),
-            whole("alarms", 5, status.alarms.is_empty(), || {
-                format!("active alarms: {}", status.alarms.len())
-            }),
+            whole("alarms", 5, verdict.condition == Condition::Well, || verdict.title.clone()),
         ]
         .into_iter()
         .flatten()
@@ -137,7 +137,9 @@ fn fencing(status: &Status) -> Option<Part> {
     let others = || status.paths_to_others();
     let (there, of) = (others().filter(sound).count(), others().count());
     // The only host of a site may reach the devices of no other host.
-    if of == 0 && !status.sites.is_empty() && !status.fence_paths.is_empty() {
+    let is_alone_at_site = !status.sites.is_empty() && !status.fence_paths.is_empty();
+    let has_watchdogs = status.hosts.iter().all(|host| host.watchdog_bound_ms.is_some());
+    if of == 0 && (is_alone_at_site || has_watchdogs) {
         return None;
     }
     if of == 0 {
@@ -183,11 +185,16 @@ mod tests {
 
     fn whole_status() -> Status {
         let names = ["a", "b", "c"].map(str::to_owned).to_vec();
+        let member = |name: &String| HostStatus {
+            name: name.clone(),
+            state: "member".into(),
+            ..HostStatus::default()
+        };
         Status {
             host: "a".into(),
             admitted: true,
             quorate: true,
-            hosts: vec![HostStatus::default(); 3],
+            hosts: names.iter().map(member).collect(),
             electorate: names.clone(),
             view: names,
             witness: WitnessStatus { configured: true, proven_ms: Some(5), ..WitnessStatus::default() },
@@ -208,17 +215,16 @@ mod tests {
             ("quorum_margin", 85, |status| status.view.truncate(2)),
             ("fence_paths", 87, |status| status.fence_paths[0].error = Some("x".into())),
             ("witness", 90, |status| status.witness.proven_ms = Some(30_001)),
-            ("armed", 90, |status| status.not_armed.push("storage".into())),
-            ("journal", 90, |status| status.journal.ok = false),
+            ("armed", 85, |status| status.not_armed.push("storage".into())),
+            ("journal", 85, |status| status.journal.ok = false),
             ("alarms", 95, |status| status.alarms.push("look".into())),
         ];
         for (name, score, spoil) in spoiled {
             let mut status = whole_status();
             spoil(&mut status);
             let readiness = Readiness::of(&status);
-            let missing: Vec<&str> =
-                readiness.parts.iter().filter(|part| part.why.is_some()).map(|part| part.part).collect();
-            assert_eq!((readiness.score, missing), (score, vec![name]));
+            let missing = readiness.parts.iter().find(|part| part.why.is_some()).map(|part| part.part);
+            assert_eq!((readiness.score, missing), (score, Some(name)));
         }
     }
 
@@ -252,6 +258,6 @@ mod tests {
         status.hosts.pop();
         assert_eq!(Readiness::of(&status).score, 90, "two do");
         status.fence_paths.clear();
-        assert_eq!(Readiness::of(&status).score, 65);
+        assert_eq!(Readiness::of(&status).score, 60);
     }
 }

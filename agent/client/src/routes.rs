@@ -16,6 +16,7 @@ use crate::order::waiting::{Held, WAITING, WaitingRequest};
 use crate::plans::{PLANS, PlanText};
 use crate::push::{PUSH, PushAnswer, PushRequest};
 use crate::status::{Departure, Prediction};
+use crate::verdict::{Judged, Verdict};
 use crate::{
     ClientError, LACKS, LOSSES, Losses, MissingRequirements, NEEDS_OPERATOR, OUTLOOK, OrderBody, Outcome,
     PREDICTION, Response, RunningBackups, Status,
@@ -23,6 +24,8 @@ use crate::{
 
 /// The path of [`status`].
 pub const STATUS: &str = "/v1/status";
+/// The path of [`verdict`].
+pub const VERDICT: &str = "/v1/verdict";
 /// The path of [`why`].
 pub const WHY: &str = "/v1/why";
 /// The path of [`marks`].
@@ -50,11 +53,27 @@ pub fn status() -> Request<Status> {
     Request::new(STATUS.to_owned(), None, read_status)
 }
 
-/// The state of the cluster with the agent's own JSON, which also has the fields of a later release.
-pub fn status_with_json() -> Request<(Status, String)> {
-    Request::new(STATUS.to_owned(), None, |answer, host| {
-        Ok((read_status(answer, host)?, String::from_utf8_lossy(&answer.body).into_owned()))
-    })
+/// The status with the verdict, for which the agent first asks every member. An agent before 0.5.0 does not know this route. The text is
+/// the agent's own JSON, which also has the fields of a later release.
+pub fn verdict() -> Request<(Judged, String)> {
+    Request::new(VERDICT.to_owned(), None, read_judged)
+}
+
+/// As [`verdict`], by what the members have told the agent last.
+pub fn last_verdict() -> Request<(Judged, String)> {
+    Request::new(STATUS.to_owned(), None, read_judged)
+}
+
+fn read_judged(answer: &Response, host: Option<&str>) -> Result<(Judged, String), AgentError> {
+    #[derive(Deserialize)]
+    struct Part {
+        verdict: Verdict,
+    }
+    let status = read_status(answer, host)?;
+    // The first releases give no verdict.
+    let verdict = serde_json::from_slice(&answer.body)
+        .map_or_else(|_| Verdict::of(&status), |Part { verdict }| verdict);
+    Ok((Judged { verdict, status }, String::from_utf8_lossy(&answer.body).into_owned()))
 }
 
 /// Gives an order.

@@ -1,16 +1,19 @@
-//! The verdict on a cluster: what is down, since when, why, and what helps, the worst first. `palisade status`, the API and a page say the
-//! same, because they all take it from here. It is made of a status alone, also of one of an earlier release.
+//! The verdict on a cluster: what is down, which loss is not covered, since when, why, and what helps, the worst first. `palisade status`,
+//! the API, monitoring and the web UI all take it from here. It is made of statuses alone, also of those of an earlier release.
 
 mod alarms;
 mod causes;
+mod coverage;
 mod outages;
 mod reboot;
+mod title;
 
 use palisade_core::record::{AlarmCode, Subject};
 use serde::{Deserialize, Serialize};
 
-use crate::status::{HostState, Prediction, Status, WorkloadStatus};
-pub use alarms::unhealthy_probe_in_words;
+use crate::status::{GapCause, HostState, HostStatus, Status, WorkloadStatus};
+pub use alarms::{STARTS, unhealthy_probe_in_words};
+pub use coverage::outlook;
 pub use outages::{could_start_on, spared_host, spared_ms};
 pub use reboot::Reboot;
 
@@ -18,13 +21,25 @@ pub use reboot::Reboot;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {
-    /// Nothing to do.
+    /// Every workload answers, and the loss of any one host is covered.
     #[default]
     Well,
     /// All workloads run, but a person should look, or planned work has taken protection away.
     Alarm,
     /// A workload that should run does not, it has run twice, or this host has no quorum.
     Down,
+}
+
+impl Condition {
+    /// As monitoring plug-ins tell it: 0 is OK, 1 a warning, and 2 critical.
+    #[must_use]
+    pub fn exit_status(self) -> u8 {
+        match self {
+            Self::Well => 0,
+            Self::Alarm => 1,
+            Self::Down => 2,
+        }
+    }
 }
 
 /// One thing that is not well. Commands in its sentences stand in backticks.
@@ -37,6 +52,9 @@ pub struct Problem {
     pub planned: bool,
     /// What is wrong, such as `db is down`.
     pub what: String,
+    /// The code by which the manual lists it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<AlarmCode>,
     /// For how long, as far as this is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
@@ -52,9 +70,15 @@ pub struct Problem {
     /// Its consequences, which end with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub follows: Vec<Self>,
-    /// What it is about. Only the program that has made the verdict knows this.
+    /// What it is about. Only the program that has made the verdict knows this, and the next two.
     #[serde(skip)]
     pub topic: Topic,
+    /// The hosts that have it.
+    #[serde(skip)]
+    pub reported_by: Vec<String>,
+    /// Its words in a title, if they are not the beginning of `what`.
+    #[serde(skip)]
+    pub headline: Option<String>,
 }
 
 /// What a problem is about. Its words change while it lasts, and this does not.
@@ -68,6 +92,8 @@ pub enum Topic {
     Missing(String),
     /// This probe of the reporting host fails.
     Probe(String),
+    /// The loss of a host is not covered, for all workloads or for these.
+    Uncovered(GapCause, Vec<String>),
     /// A state without an alarm, by a name that never changes.
     Named(String),
     /// Anything else.
@@ -81,8 +107,49 @@ impl Problem {
         Self { condition: Condition::Alarm, what: what.into(), ..Self::default() }
     }
 
+    /// The workloads of which it says that they are down, or `quorum`.
+    #[must_use]
+    pub fn workloads_down(&self) -> &[String] {
+        if let Topic::Down(names) = &self.topic { names } else { &[] }
+    }
+
+    fn about(topic: Topic, what: impl Into<String>) -> Self {
+        let code = match &topic {
+            Topic::Alarm(code, _) => Some(*code).filter(|code| *code != AlarmCode::Other),
+            Topic::Probe(_) => Some(AlarmCode::ProbeFailed),
+            Topic::Uncovered(..) => Some(AlarmCode::LossNotCovered),
+            Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => None,
+        };
+        Self { topic, code, ..Self::alarm(what) }
+    }
+
     fn named(name: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { topic: Topic::Named(name.into()), ..Self::alarm(what) }
+        Self::about(Topic::Named(name.into()), what)
+    }
+
+    /// Whether two hosts report one problem. Each has its own words for an alarm about a third thing.
+    fn is_same_as(&self, other: &Self) -> bool {
+        let is_of_device = matches!(&self.topic, Topic::Alarm(_, about) if about.device.is_some());
+        self.what == other.what || (is_of_device && self.topic == other.topic)
+    }
+
+    /// Whether it is about each host that reports it.
+    fn is_local(&self) -> bool {
+        matches!(&self.topic, Topic::Probe(_))
+            || matches!(&self.topic, Topic::Alarm(_, about) if about.host.as_ref() == self.reported_by.first())
+    }
+
+    /// The lowest value comes first: an outage, a cause of other problems, a problem that spoils a failover, and then the rest.
+    fn rank(&self) -> impl Ord + use<> {
+        let is_uncovered = |problem: &Self| matches!(problem.topic, Topic::Uncovered(..));
+        let urgency = [
+            self.code == Some(AlarmCode::SplitBrain),
+            self.code == Some(AlarmCode::NetworkLost),
+            matches!(self.topic, Topic::Missing(_)),
+            is_uncovered(self) || self.follows.iter().any(is_uncovered),
+        ];
+        let is_down = self.condition == Condition::Down && self.code.is_none();
+        (self.planned, std::cmp::Reverse((self.condition, if is_down { [false; 4] } else { urgency })))
     }
 
     fn down(what: impl Into<String>) -> Self {
@@ -95,7 +162,7 @@ impl Problem {
 pub struct Verdict {
     /// That of the worst problem.
     pub condition: Condition,
-    /// In a few words: `All is well`, `Planned work`, `2 alarms`, `DOWN: db, web` or `SPLIT BRAIN`.
+    /// In a few words: `All is well`, `Planned work`, `Alarm: c is off`, `DOWN: db, web` or `SPLIT BRAIN`.
     pub title: String,
     /// The worst first.
     pub problems: Vec<Problem>,
@@ -105,7 +172,7 @@ impl Verdict {
     /// The verdict on what `status` tells.
     #[must_use]
     pub fn of(status: &Status) -> Self {
-        Self::on(problems(status, status))
+        Self::of_parts(&status.host, [(status.host.as_str(), problems(status, status))])
     }
 
     /// The verdict without the alarms of the other hosts for which `has_own_report` is true. [`Self::of_host`] tells these.
@@ -120,8 +187,8 @@ impl Verdict {
         Self::of(&told)
     }
 
-    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer. Planned work, and what
-    /// follows from the absence of another host, belong to the cluster.
+    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer. Planned work, the
+    /// forecast, and what follows from the absence of another host belong to the cluster.
     #[must_use]
     pub fn of_host(status: &Status) -> Self {
         let mut told = Status { quorate: true, ..status.clone() };
@@ -129,58 +196,72 @@ impl Verdict {
         told.workloads.retain(|workload| {
             workload.check.is_some() || workload.guest.as_ref().is_some_and(|guest| guest.paused.is_some())
         });
+        told.coverage
+            .iter_mut()
+            .for_each(|coverage| (coverage.age_ms, coverage.gaps) = (Some(0), Vec::new()));
         let mut own = problems(&told, status);
         own.retain(|problem| !problem.planned && causes::absent_host(problem, status).is_none());
-        Self::on(own)
+        Self::of_parts(&status.host, [(status.host.as_str(), own)])
     }
 
-    /// The verdict with the problems of these other members, each after the name of its host.
+    /// The verdict with the problems of these other members, each with the names of its hosts.
     #[must_use]
     pub fn of_members(status: &Status, others: &[Status]) -> Self {
-        let mut all = Self::of_cluster(status, |name| others.iter().any(|other| other.host == name)).problems;
-        let mut told: Vec<String> = all.iter().map(|problem| problem.what.clone()).collect();
-        for other in others {
-            for mut problem in Self::of_host(other).problems {
-                if matches!(problem.topic, Topic::Probe(_)) || !told.contains(&problem.what) {
-                    told.push(problem.what.clone());
-                    if problem.condition != Condition::Down {
-                        problem.what = format!("{}: {}", other.host, problem.what);
-                    }
-                    all.push(problem);
+        let others = || others.iter().filter(|other| other.host != status.host);
+        // Only its own host knows that a guest migrates, and so is not down.
+        let mut known = status.clone();
+        let sends = |other: &&Status| status.workloads.iter().any(|one| one.not_yet_on.contains(&other.host));
+        others().filter(sends).for_each(|other| known.add_guests_of(other));
+        let own = Self::of_cluster(&known, |name| others().any(|other| other.host == name));
+        let theirs = others().map(|other| (other.host.as_str(), Self::of_host(other).problems));
+        let mut verdict =
+            Self::of_parts(&status.host, [(status.host.as_str(), own.problems)].into_iter().chain(theirs));
+        for problem in verdict.problems.iter_mut().filter(|problem| problem.condition != Condition::Down) {
+            if !problem.reported_by.contains(&status.host) {
+                problem.what = format!("{}: {}", problem.reported_by.join(", "), problem.what);
+            } else if problem.reported_by.len() > 1 && problem.is_local() && !problem.planned {
+                problem.what += &format!(" (on {})", crate::all_of(&problem.reported_by));
+            }
+        }
+        verdict
+    }
+
+    /// The verdict that `host` gives on the problems of the cluster and of its members, each with the host that reports them.
+    #[must_use]
+    pub fn of_parts<'a>(host: &str, parts: impl IntoIterator<Item = (&'a str, Vec<Problem>)>) -> Self {
+        let mut all: Vec<Problem> = Vec::new();
+        for (reporter, problems) in parts {
+            let earlier = all.len();
+            for problem in problems {
+                match all.iter_mut().take(earlier).find(|known| known.is_same_as(&problem)) {
+                    Some(known) if known.reported_by.iter().any(|name| name == reporter) => {}
+                    Some(known) => known.reported_by.push(reporter.to_owned()),
+                    None => all.push(Problem { reported_by: vec![reporter.to_owned()], ..problem }),
                 }
             }
         }
-        Self::on(all)
-    }
-
-    fn on(mut problems: Vec<Problem>) -> Self {
-        let is_split = |problem: &Problem| matches!(problem.topic, Topic::Alarm(AlarmCode::SplitBrain, _));
-        problems.sort_by_key(|problem| {
-            (problem.planned, std::cmp::Reverse((problem.condition, is_split(problem))))
-        });
+        let mut problems = coverage::fold(all);
+        problems.sort_by_key(Problem::rank);
         let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or_default();
-        let down = problems.iter().flat_map(|problem| match &problem.topic {
-            Topic::Down(names) => names.as_slice(),
-            Topic::Alarm(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => &[],
-        });
-        let title = match problems.iter().filter(|problem| !problem.planned).count() {
-            _ if problems.iter().any(is_split) => "SPLIT BRAIN".to_owned(),
-            _ if condition == Condition::Down => {
-                format!("DOWN: {}", down.map(String::as_str).collect::<Vec<_>>().join(", "))
-            }
-            0 if problems.is_empty() => "All is well".to_owned(),
-            0 => "Planned work".to_owned(),
-            1 => "1 alarm".to_owned(),
-            many => format!("{many} alarms"),
-        };
-        Self { condition, title, problems }
+        Self { condition, title: title::of(&problems, host), problems }
     }
+}
+
+/// The answer of an agent to the question for its status.
+#[derive(Clone, Debug, Serialize)]
+pub struct Judged {
+    /// The verdict on the whole cluster.
+    pub verdict: Verdict,
+    /// The status of that agent.
+    #[serde(flatten)]
+    pub status: Status,
 }
 
 /// The problems in `told`, which is `whole` or a part of it.
 fn problems(told: &Status, whole: &Status) -> Vec<Problem> {
     let outages = outages::all(told);
-    let alarms = alarms::all(told, whole, &outages);
+    let mut alarms = alarms::all(told, whole, &outages);
+    alarms.extend(coverage::problems(told));
     causes::fold(outages, alarms, whole)
 }
 
@@ -189,8 +270,22 @@ pub fn ailing(status: &Status) -> impl Iterator<Item = &str> {
     let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
     others
         .filter(|host| host.state == HostState::Member && host.maintenance_ms.is_none())
-        .filter(|host| host.needs_attention || alarms::is_ill(host))
+        .filter(|host| ails(host))
         .map(|host| host.name.as_str())
+}
+
+/// Whether an earlier `report` of another member still agrees with what its heartbeats tell in `status`.
+#[must_use]
+pub fn is_current(report: &Status, status: &Status) -> bool {
+    let (then, now) = (report.host_named(&report.host), status.host_named(&report.host));
+    status.view.contains(&report.host)
+        && then.zip(now).is_some_and(|(then, now)| {
+            then.incarnation == now.incarnation && ails(then) == ails(now) && then.last_ran == now.last_ran
+        })
+}
+
+fn ails(host: &HostStatus) -> bool {
+    host.needs_attention || alarms::is_ill(host)
 }
 
 /// Why a command leaves this workload alone, if it is unmanaged.
@@ -216,23 +311,6 @@ pub fn without_watchdog(status: &Status) -> Option<String> {
             crate::all_of(&bare)
         )
     })
-}
-
-/// What a cluster that is well could lose. `predictions` has the crash of each member, and is empty where no agent can be asked.
-#[must_use]
-pub fn outlook(status: &Status, predictions: &[Prediction]) -> String {
-    let runs = status.workloads.iter().filter(|workload| workload.is_wanted());
-    let (running, members) = (runs.clone().count(), status.view.len());
-    let counted = |count: usize, what: &str| match count {
-        1 => format!("1 {what} runs"),
-        _ => format!("{count} {what}s run"),
-    };
-    let hosts = if members == 1 { "1 host" } else { &format!("{members} hosts") };
-    let first = format!("{} on {hosts}.", counted(running, "workload"));
-    match crate::status::outlook(predictions) {
-        Some(forecast) => format!("{first} {forecast}"),
-        None => first,
-    }
 }
 
 #[cfg(test)]

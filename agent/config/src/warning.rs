@@ -52,6 +52,12 @@ impl Cluster {
                 ));
             }
         }
+        let mut names = [&self.name].into_iter().chain(self.hosts.iter().map(|host| &host.name));
+        if let Some(name) = names.find(|name| name.contains('.')).filter(|_| self.telemetry.is_some()) {
+            warnings.push(format!(
+                "the name `{name}` has a dot, which RabbitMQ takes for a slash in a topic: if the telemetry broker is RabbitMQ, monitoring and the web UI miss these reports. Choose a name without a dot"
+            ));
+        }
         if let Some(witness) = &self.witness
             && let Some(host) = self.hosts.iter().find(|host| is_at(host, &witness.broker.host))
         {

@@ -2,6 +2,7 @@
 
 mod alarms;
 mod copies;
+mod coverage;
 mod drills;
 mod guests;
 mod manual_fence;
@@ -23,13 +24,14 @@ use crate::health::Verdict;
 
 pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use copies::{CopiesStatus, CopyStatus, KeeperStatus, ServerStatus, Takeover, WalPosition};
+pub use coverage::{Coverage, Gap, GapCause};
 pub use drills::Exempt;
 pub use guests::{GuestStatus, MigrationStatus};
 pub use manual_fence::{ManualFence, ManualFenceState};
 pub use notes::NoteHead;
 pub use prediction::{
     Concern, Departure, Fate, FenceObstacle, Finding, Obstacle, PredictedFence, PredictedQuorum,
-    PredictedWorkload, Prediction, StartRefusal, Topic, Votes, all_of, one_of, outlook,
+    PredictedWorkload, Prediction, StartRefusal, Topic, Votes, all_of, one_of,
 };
 pub use restore::RestoredData;
 pub use since::Since;
@@ -125,6 +127,9 @@ pub struct Status {
     /// Present while this host is about to shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub power_down: Option<PowerDownStatus>,
+    /// Whether the loss of any one member is covered. Absent before 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
 }
 
 /// The longest disturbances that stop no workload.
@@ -314,6 +319,15 @@ pub struct WorkloadStatus {
     /// What this host lacks for a start, in words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<String>,
+    /// Why a start on this host may fail. A doubt does not keep the host from trying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<String>,
+    /// The doubt that this host had before it started the workload. The workload itself provides what seemed to be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt_before_start: Option<String>,
+    /// Present if all its `hosts` are one host, or stand at one of two sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_to: Option<Pinned>,
     /// For how long it has been down; absent if it is not, or if that began before this host was a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_for_ms: Option<u64>,
@@ -343,6 +357,16 @@ pub struct WorkloadStatus {
     /// Its virtual machine; absent unless it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestStatus>,
+}
+
+/// What the configuration does not let a workload leave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pinned {
+    /// Its only host.
+    Host,
+    /// The site of all its hosts.
+    Site,
 }
 
 /// The result of the checks of a workload.
@@ -380,6 +404,14 @@ impl WorkloadStatus {
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.desired == DesiredState::Running
+    }
+
+    /// Whether it runs on the reporting host, and is paused, hangs or has not answered its `check` yet.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        let waits = |check: &CheckStatus| matches!(check.state, CheckState::Waiting | CheckState::Hangs);
+        self.unmanaged_ms.is_none()
+            && (self.here == LocalState::Paused || self.check.as_ref().is_some_and(waits))
     }
 
     /// Whether it is to run, and no host that this one hears runs it.

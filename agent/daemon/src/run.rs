@@ -7,6 +7,7 @@ mod accepted;
 mod act;
 pub(crate) mod clock;
 mod copies;
+mod coverage;
 mod feed;
 mod incidents;
 mod input;
@@ -190,6 +191,8 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
             last_well: std::collections::BTreeMap::new(),
             missing,
             absent: Vec::new(),
+            doubts: BTreeMap::new(),
+            last_forecast: None,
             copies: BTreeMap::new(),
             is_copy_behind: false,
             way,
@@ -261,6 +264,8 @@ struct Agent {
     missing: Vec<String>,
     /// Workloads that are not installed here, as alarms.
     absent: Vec<String>,
+    doubts: BTreeMap<WorkloadId, crate::workload::Doubts>,
+    last_forecast: Option<coverage::LastForecast>,
     /// What the programs say that keep this host's copies, and when they have said it.
     copies: BTreeMap<WorkloadId, (CopyDetails, Time)>,
     /// Whether the last status had an alarm about a copy that is too far behind.

@@ -24,6 +24,7 @@ use palisade_core::status::Status;
 use rumqttc::{AsyncClient, LastWill, Publish, QoS};
 use tokio::sync::mpsc;
 
+use crate::api::Members;
 use crate::counters::{Counters, OrderRefused};
 use crate::health::Health;
 use crate::run::RUN_DIR;
@@ -58,7 +59,7 @@ pub(crate) async fn run(
     (out, outbox, orders): (mpsc::WeakSender<Tell>, mpsc::Receiver<Tell>, Option<mpsc::Sender<Vec<u8>>>),
     keeper: Keeper,
     counters: Arc<Counters>,
-    health: Health,
+    (health, members): (Health, Members),
 ) {
     let Some(telemetry) = &cluster.telemetry else {
         return;
@@ -77,6 +78,7 @@ pub(crate) async fn run(
         event_topic: format!("palisade/{}/event", cluster.name),
         health_topic: format!("palisade/{}/host/{host}/health", cluster.name),
         health,
+        members,
         told_health: Vec::new(),
         order_topic: format!("palisade/{}/host/{host}/order", cluster.name),
         command_topic: format!("palisade/{}/command", cluster.name),
@@ -103,6 +105,7 @@ struct Telling {
     /// Of all four levels; each has one below it.
     health_topic: String,
     health: Health,
+    members: Members,
     /// The levels as the broker retains them.
     told_health: Vec<LevelReport>,
     /// The retained state, which is published again after the last will has replaced it.
@@ -194,7 +197,7 @@ impl Talk for Telling {
     fn say(&mut self, tell: Tell, client: &AsyncClient) {
         match tell {
             Tell::State(status) => {
-                let state = state(status);
+                let state = state(*status, &self.members);
                 self.state = Some(state.clone());
                 self.publish(Topic::State, state, None, client);
                 self.tell_health(client);
@@ -215,7 +218,7 @@ impl Talk for Telling {
 
     fn keep(&mut self, tell: Tell) {
         match tell {
-            Tell::State(status) => self.state = Some(state(status)),
+            Tell::State(status) => self.state = Some(state(*status, &self.members)),
             Tell::Spooled(..) | Tell::Order(_) => {}
         }
     }
@@ -261,9 +264,9 @@ impl Talk for Telling {
 }
 
 /// This host's state as it is told, with what this thread finds out of it.
-fn state(mut status: Box<Status>) -> Vec<u8> {
+fn state(mut status: Status, members: &Members) -> Vec<u8> {
     address::describe(&mut status, Path::new(RUN_DIR));
-    messages::state(&status, SystemTime::now())
+    messages::state(&members.judge(status), SystemTime::now())
 }
 
 #[cfg(test)]

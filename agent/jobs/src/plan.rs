@@ -29,6 +29,8 @@ use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, nearest};
 use palisade_core::record::AlarmCode;
 
+pub use update::against_update;
+
 use crate::job::Job;
 use crate::notes::{self, Content, Needs};
 use crate::time::now_ms;

@@ -76,7 +76,7 @@ fn summary(view: &View<'_>) -> Value {
     json!({
         "name": view.name,
         "state": view.state,
-        "title": view.title(),
+        "title": view.title,
         "for_ms": view.for_ms(),
         "seen_by": view.report.map(|report| &report.host),
         "age_ms": view.report.map(|report| report.age_ms(view.now)),

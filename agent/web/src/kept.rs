@@ -1,4 +1,4 @@
-//! What outlasts a restart of this program, but not a reboot. If it cannot be kept, a restart only ends the logins and the list of orders.
+//! What outlasts a restart of this program. If it cannot be kept, a restart only ends the logins, and empties the lists of orders and hosts.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt as _, lchown};
@@ -11,11 +11,15 @@ use serde::de::DeserializeOwned;
 
 /// The `RuntimeDirectory` of the unit.
 pub(crate) const FOLDER: &str = "/run/palisade-web";
+/// The `StateDirectory` of the unit, which also outlasts a reboot.
+pub(crate) const LASTING: &str = "/var/lib/palisade-web";
 
 /// For a start without systemd. [`write()`] reports what follows from a failure.
-pub(crate) fn make_folder(user: &User) {
-    if DirBuilder::new().mode(0o700).create(FOLDER).is_ok() {
-        drop(lchown(FOLDER, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
+pub(crate) fn make_folders(user: &User) {
+    for folder in [FOLDER, LASTING] {
+        if DirBuilder::new().mode(0o700).create(folder).is_ok() {
+            drop(lchown(folder, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
+        }
     }
 }
 

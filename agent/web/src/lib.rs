@@ -188,7 +188,7 @@ fn give_up_root() -> Result<(), String> {
     if unistd::geteuid().is_root() {
         let user = user()?;
         let name = CString::new(USER).map_err(|error| error.to_string())?;
-        kept::make_folder(&user);
+        kept::make_folders(&user);
         unistd::initgroups(&name, user.gid)
             .and_then(|()| unistd::setgid(user.gid))
             .and_then(|()| unistd::setuid(user.uid))

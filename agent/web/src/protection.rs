@@ -173,6 +173,7 @@ impl View<'_> {
                 rated(State::Planned, format!("fails over to {to}, may lose {}", span(*ms)))
             }
             Fate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
+            Fate::InDoubt(_) => rated(State::Alarm, format!("may not start on {to}")),
             Fate::Waits(other) => rated(State::Alarm, format!("waits for {other}")),
             Fate::Contested(_) | Fate::Stranded(_) => rated(State::Alarm, "no other host may run it"),
         }

@@ -4,9 +4,7 @@ use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
-
-use crate::view::State;
+use palisade_client::verdict::{Problem, Verdict};
 
 /// What an allocation takes beside its content, roughly.
 const ALLOCATION_BYTES: usize = 48;
@@ -42,7 +40,7 @@ pub(crate) struct Report {
 pub(crate) struct Problems {
     /// The workloads that are down, or `quorum`.
     pub(crate) down: Vec<String>,
-    pub(crate) all: Box<[(State, Problem)]>,
+    pub(crate) all: Box<[Problem]>,
 }
 
 impl Report {
@@ -90,8 +88,12 @@ impl Report {
     /// The memory that it takes when it is packed, roughly.
     pub(crate) fn bytes(&self) -> usize {
         let problems = self.of_cluster.all.iter().chain(&self.of_host.all);
-        let problems = problems.flat_map(|(_, problem)| problem.follows.iter().chain([problem])).map(|one| {
-            let texts = [&one.why, &one.now, &one.remedy].into_iter().flatten().chain([&one.what]);
+        let problems = problems.flat_map(|problem| problem.follows.iter().chain([problem])).map(|one| {
+            let texts = [&one.why, &one.now, &one.remedy]
+                .into_iter()
+                .flatten()
+                .chain([&one.what])
+                .chain(&one.reported_by);
             size_of::<Problem>() + texts.map(|text| text.len() + ALLOCATION_BYTES).sum::<usize>()
         });
         let names = self.view.iter().chain(&self.of_cluster.down).map(|name| name.len() + ALLOCATION_BYTES);
@@ -115,17 +117,7 @@ impl Report {
 
 impl Problems {
     fn of(Verdict { problems, .. }: Verdict) -> Self {
-        let state = |problem: &Problem| match problem.condition {
-            Condition::Down => State::Down,
-            _ if problem.planned => State::Planned,
-            Condition::Alarm | Condition::Well => State::Alarm,
-        };
-        let down = problems
-            .iter()
-            .filter_map(|problem| if let Topic::Down(names) = &problem.topic { Some(names) } else { None });
-        Self {
-            down: down.flatten().cloned().collect(),
-            all: problems.into_iter().map(|problem| (state(&problem), problem)).collect(),
-        }
+        let down = problems.iter().flat_map(Problem::workloads_down).cloned().collect();
+        Self { down, all: problems.into() }
     }
 }

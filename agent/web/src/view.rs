@@ -1,6 +1,6 @@
 //! How a cluster is, by the reports of all of its hosts. The worst part decides, and an old report never says that all is well.
 //!
-//! Decides: which host's report counts, and which problems the other reports add. Never: reads a clock.
+//! Decides: which host's report counts, and which reports are too old. Never: reads a clock, or judges a report.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use palisade_client::drills::Drill;
 use palisade_client::plans::PlanText;
 use palisade_client::span;
 use palisade_client::status::{HostStatus, NoteHead, Status, WorkloadStatus};
-use palisade_client::verdict::{Problem, Topic};
+use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
 use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
@@ -32,6 +32,16 @@ pub(crate) enum State {
     Down,
 }
 
+impl State {
+    fn of(problem: &Problem) -> Self {
+        match problem.condition {
+            Condition::Down => Self::Down,
+            _ if problem.planned => Self::Planned,
+            Condition::Alarm | Condition::Well => Self::Alarm,
+        }
+    }
+}
+
 /// One thing that is not well.
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding<'a> {
@@ -46,6 +56,8 @@ pub(crate) struct View<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) now: Instant,
     pub(crate) state: State,
+    /// The verdict in a few words.
+    pub(crate) title: String,
     /// The report that counts. If the state is unknown, it is the last one.
     pub(crate) report: Option<&'a Report>,
     /// The worst first.
@@ -80,6 +92,7 @@ impl Part<'_> {
         let has_topic = |problem: &Problem| match &problem.topic {
             Topic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
             Topic::Missing(host) => self.has([host], None),
+            Topic::Uncovered(_, names) => names.iter().any(|name| self.has(None, Some(name))),
             Topic::Alarm(_, about) if let Some(host) = &about.host => {
                 // Hosts that say the same, each about itself, share one finding.
                 let is_shared = !problem.planned && reported_by.contains(&host.as_str());
@@ -122,19 +135,34 @@ pub(crate) struct Backup<'a> {
 impl<'a> View<'a> {
     pub(crate) fn of(name: &'a str, cluster: &'a Cluster, now: Instant) -> Self {
         let last = cluster.reports.values().map(Box::as_ref).min_by_key(|report| report.age(now));
-        let (findings, down) = Default::default();
-        let mut view = Self { name, cluster, now, state: State::Unknown, report: last, findings, down };
+        let (title, (findings, down)) = ("Unknown".to_owned(), Default::default());
+        let mut view =
+            Self { name, cluster, now, state: State::Unknown, title, report: last, findings, down };
         let Some(report) = view.best_report() else { return view };
-        view.report = Some(report);
-        view.add(report, &report.of_cluster);
+        let mut reports = vec![(report, &report.of_cluster)];
+        let mut silences = Vec::new();
         for member in report.view.iter().filter(|member| report.is_quorate && **member != report.host) {
             match view.fresh(member) {
-                Some(own) => view.add(own, &own.of_host),
-                None => view.add_silence(member),
+                Some(own) => reports.push((own, &own.of_host)),
+                None => silences.push((member.as_str(), vec![view.silence(member)])),
             }
         }
-        view.findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
+        let parts = reports
+            .iter()
+            .map(|(report, problems)| (report.host.as_str(), aged(problems, report.age_ms(now))));
+        let Verdict { title, problems, .. } = Verdict::of_parts(&report.host, parts.chain(silences));
+        for name in reports.iter().flat_map(|&(_, problems)| &problems.down) {
+            view.down.extend((!view.down.contains(&name.as_str())).then_some(name.as_str()));
+        }
+        let finding = |problem: Problem| {
+            let hosts = reports.iter().map(|&(report, _)| report.host.as_str());
+            let reported_by =
+                hosts.filter(|host| problem.reported_by.iter().any(|name| name == host)).collect();
+            Finding { state: State::of(&problem), problem, reported_by }
+        };
+        view.findings = problems.into_iter().map(finding).collect();
         view.state = view.findings.first().map_or(State::Well, |worst| worst.state);
+        (view.title, view.report) = (title, Some(report));
         view
     }
 
@@ -168,43 +196,12 @@ impl<'a> View<'a> {
         coordinator.filter(agrees).or(Some(newest))
     }
 
-    fn add(&mut self, report: &'a Report, problems: &'a Problems) {
-        let host = report.host.as_str();
-        for (state, problem) in &problems.all {
-            match self.findings.iter_mut().find(|known| known.problem.what == problem.what) {
-                Some(known) => known.reported_by.push(host),
-                None => {
-                    let for_ms = problem.for_ms.map(|ms| ms.saturating_add(report.age_ms(self.now)));
-                    let problem = Problem { for_ms, ..problem.clone() };
-                    self.findings.push(Finding { state: *state, problem, reported_by: vec![host] });
-                }
-            }
-        }
-        for name in &problems.down {
-            if !self.down.contains(&name.as_str()) {
-                self.down.push(name);
-            }
-        }
-    }
-
-    fn add_silence(&mut self, member: &str) {
-        let problem = Problem {
+    fn silence(&self, member: &str) -> Problem {
+        Problem {
             for_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
             remedy: Some(format!("Run `palisade status` on {member}")),
+            headline: Some(format!("{member} does not report")),
             ..Problem::alarm(format!("{member} is a member, but does not report, so its alarms are unknown"))
-        };
-        self.findings.push(Finding { state: State::Alarm, problem, reported_by: Vec::new() });
-    }
-
-    /// The verdict in a few words.
-    pub(crate) fn title(&self) -> String {
-        match (self.state, self.findings.iter().filter(|finding| finding.state == State::Alarm).count()) {
-            (State::Well, _) => "All is well".to_owned(),
-            (State::Planned, _) => "Planned work".to_owned(),
-            (State::Alarm, 1) => "1 alarm".to_owned(),
-            (State::Alarm, many) => format!("{many} alarms"),
-            (State::Unknown, _) => "Unknown".to_owned(),
-            (State::Down, _) => format!("DOWN: {}", self.down.join(", ")),
         }
     }
 
@@ -220,7 +217,7 @@ impl<'a> View<'a> {
     /// What the last report of a cluster said, whose state is unknown now.
     pub(crate) fn last_word(&self) -> String {
         let Some(last) = self.report else { return "No report is known".to_owned() };
-        let said = last.of_cluster.all.first().map_or("all was well", |(_, problem)| &problem.what);
+        let said = last.of_cluster.all.first().map_or("all was well", |problem| &problem.what);
         format!("The last report is {} old: {said}", span(last.age_ms(self.now)))
     }
 
@@ -285,6 +282,15 @@ impl<'a> View<'a> {
         all.dedup_by(|later, first| later.name == first.name && !is_made(later));
         all
     }
+}
+
+/// The problems of a report that is so old.
+fn aged(problems: &Problems, age_ms: u64) -> Vec<Problem> {
+    let aged = |problem: &Problem| Problem {
+        for_ms: problem.for_ms.map(|ms| ms.saturating_add(age_ms)),
+        ..problem.clone()
+    };
+    problems.all.iter().map(aged).collect()
 }
 
 #[cfg(test)]

@@ -28,7 +28,9 @@ STEP = re.compile(
 # A reader repeats these until the cluster has got there.
 ONLY_READS = re.compile(r"curl |palisade (status|why|\w+ list)")
 # A standby that is still being built raises no alarm at first.
-IS_WELL = 'palisade status --check && ! palisade replica list | grep ^shop | grep -vE " (primary|standby) +yes "'
+# The test does not wait for the ten minutes after a fence, in which only the fence budget is spent.
+IS_WELL = 'palisade status >/run/status && ! grep -E "^(ALARM|DOWN|PLANNED)" /run/status | grep -v "the fence budget is spent"'
+IS_WELL += ' && ! palisade replica list | grep ^shop | grep -vE " (primary|standby) +yes "'
 # What differs between two runs. Plain numbers, such as counts and addresses, must be equal.
 VARYING = [
     r"\d{4}-\d\d-\d\d(?:(?:T|\s+)\d\d:\d\d(?::\d\d(?:\.\d+)?)?Z?)?",

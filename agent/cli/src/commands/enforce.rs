@@ -3,11 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::all_of;
 use palisade_client::order::one_line;
 use palisade_core::config::Written;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::commands::push::{outdated, push};
+use crate::fence_paths;
 use crate::files::written;
 use crate::hosts::{Hosts, Purpose, of_cluster};
 
@@ -33,6 +35,17 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 pub(crate) fn enforce(hosts: &Hosts, written: &Written, reason: &str, yes: bool) -> Result<(), Failure> {
     push(hosts, written.cluster(), written.enforcing().as_bytes(), Some(reason), yes)?;
-    print("fencing is enforced. From now on, a lost host is powered off\n");
+    let cluster = written.cluster();
+    let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
+    if !unprovable.is_empty() {
+        return Err(Failure::failed(format!(
+            "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or a [watchdog]",
+            all_of(&unprovable)
+        )));
+    }
+    print(&match unfenced.is_empty() {
+        true => "fencing is enforced. From now on, a lost host is powered off\n".to_owned(),
+        false => format!("fencing is enforced. Only the watchdog can reset {}\n", all_of(&unfenced)),
+    });
     Ok(())
 }

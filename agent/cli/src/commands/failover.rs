@@ -14,8 +14,8 @@ use crate::{orders, socket};
 /// Move a workload to another host (a switchover).
 ///
 /// The workload is stopped only if another host can take it now. Another host must start the workload within the sum of its stop
-/// timeout, its start timeout and 10 s. After that time, the workload may run on this host again. The command first waits for
-/// the end of a running backup, unless you add --no-wait.
+/// timeout, its start timeout and 10 s, and the workload must answer there. Otherwise it returns, and the command fails. The command
+/// first waits for the end of a running backup, unless you add --no-wait.
 ///
 /// The workloads of a failed host fail over by themselves once it is fenced. If they do not, `palisade status` says what they wait for.
 #[derive(Debug, Args)]

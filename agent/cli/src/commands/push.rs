@@ -8,13 +8,14 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::in_force;
-use palisade_client::all_of;
-use palisade_core::config::{Cluster, SecretRef, Written};
+use palisade_client::{SOCKET, Status, all_of, is_absent};
+use palisade_core::config::{Cluster, SecretRef, Workload, Written};
 use zeroize::Zeroizing;
 
 use crate::backups::by_operator;
 use crate::changed_parts::Running;
 use crate::command::{Ended, Failure, print};
+use crate::effect::{Effect, Waiting};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG, configuration};
 use crate::generated_config::is_free;
@@ -23,18 +24,20 @@ use crate::losses::Losses;
 use crate::parcel::{self, Made, Packed};
 use crate::staged::Staged;
 use crate::tasks::{self, FileStep, on_files};
-use crate::{terminal, this_host};
+use crate::{socket, terminal, this_host};
 
 /// Apply this host's configuration on all hosts. The command copies it with the files that it names, and reloads all agents.
 ///
 /// Every host checks the files first. If a host rejects them, all hosts keep the previous ones. A host that is out of the cluster
-/// and does not answer gets the files when it is back, and cannot join before.
+/// and does not answer gets the files when it is back, and cannot join before. The command ends when the workloads that it adds answer.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("check config", "push"))]
 pub(crate) struct Options {
     /// Do not ask for confirmation if the command takes protection away from workloads.
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    waiting: Waiting,
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
@@ -48,9 +51,27 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let text = fs::read(CONFIG).map_err(|error| Failure::failed(format!("{CONFIG}: {error}")))?;
     let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
+    let before = in_force().filter(|_| !is_absent(Path::new(SOCKET)));
     push(&hosts, &cluster, &text, None, options.yes)?;
     running.await_parts();
     outdated::tell(&hosts);
+    // Replicated data waits until an operator has named its first replica.
+    let needs_replica = |workload: &Workload| {
+        let earlier = workload.start_after.iter().chain(&workload.reads_from);
+        earlier.filter_map(|id| cluster.workload(*id)).chain([workload]).any(Workload::copies_data)
+    };
+    let is_added = |workload: &&Workload| {
+        !needs_replica(workload)
+            && before.as_ref().is_some_and(|before| before.cluster().workload(workload.id).is_none())
+    };
+    for workload in cluster.workloads.iter().filter(is_added) {
+        let is_wanted =
+            |status: Status| status.workload_named(&workload.name).is_some_and(|one| one.is_wanted());
+        if socket::status(Path::new(SOCKET)).is_ok_and(|status| status.quorate && is_wanted(status)) {
+            let waited = options.waiting.until(Effect::Runs(&workload.name));
+            waited.map_err(|failure| failure.with(true, "The new configuration stays in use"))?;
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 

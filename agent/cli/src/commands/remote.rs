@@ -129,7 +129,7 @@ fn take_step(step: &Step) -> Ended {
             let text = std::io::read_to_string(std::io::stdin())
                 .map_err(|error| failed("standard input", &error))?;
             let cluster = Cluster::parse(&text, CONFIG).map_err(|error| Failure::usage(error.to_string()))?;
-            print(&json(&staged::unable(&cluster))?);
+            print(&json(&staged::unable(&cluster)?)?);
         }
         Step::Fences { host } => {
             let cluster = configuration(Path::new(CONFIG))?;

@@ -87,7 +87,7 @@ fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
     };
     let socket = Path::new(SOCKET);
     let status =
-        socket::send(socket, &routes::status_with_json().at(name)).map(|(_, json)| ("status.json", json));
+        socket::send(socket, &routes::last_verdict().at(name)).map(|(_, json)| ("status.json", json));
     let records = socket::send(socket, &routes::why::<serde_json::Value>(None, None).at(name))
         .map(|json| ("records.json", json.to_string()));
     let files: Vec<File> = [status, records]

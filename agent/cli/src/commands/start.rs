@@ -8,8 +8,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::Status;
+use palisade_client::effect::Effect;
 use palisade_client::status::HostState;
+use palisade_client::verdict::{Condition, Judged, Problem};
 use palisade_core::config::{FencingMode, Written};
+use palisade_core::record::AlarmCode;
 use palisade_os::wait::{Poll, Unreached, until};
 
 use crate::command::{Ended, Failure, print};
@@ -26,6 +29,8 @@ const ABOUT: &str = "10 s";
 pub(crate) const QUORUM_LIMIT: Duration = Duration::from_secs(90);
 /// How long a workload may take before this command no longer waits for it.
 const WORKLOAD_LIMIT: Duration = Duration::from_secs(60);
+/// After a start, the hosts need some seconds to test their fence devices and the witness.
+const SETTLE_LIMIT: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Why `--shadow` cannot be obeyed.
 const ENFORCES: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
@@ -82,15 +87,40 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     let stopped = Instant::now();
     take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
     // A workload that does not start is shown by the status below.
-    let up =
-        wait(WORKLOAD_LIMIT, |status| !status.workloads.iter().any(|workload| workload.is_down())).is_ok();
+    let up = wait(WORKLOAD_LIMIT, all_answer).is_ok();
     if up && !running.is_empty() {
         print(&format!("the workloads are running again after {} s\n", stopped.elapsed().as_secs()));
     }
     let guarded = guard(&hosts, &written, stay_in_shadow, yes);
+    let objection = match up {
+        true => objection(guarded.is_ok() && !stay_in_shadow),
+        false => (!awaits_data()).then(|| "not every workload answers".to_owned()),
+    };
     print("\n");
     status::show(Path::new(palisade_client::SOCKET), false)?;
-    guarded.map(|()| ExitCode::SUCCESS)
+    guarded?;
+    objection
+        .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(format!("the cluster runs, but {why}"))))
+}
+
+/// Waits until the workloads answer and, if that `is_promised`, until the loss of each host is covered. Returns what is not so.
+fn objection(is_promised: bool) -> Option<String> {
+    let read = || match socket::verdict(Path::new(palisade_client::SOCKET)) {
+        Ok((Judged { verdict, .. }, _)) => {
+            let all = verdict.problems.iter().filter(|problem| !problem.planned);
+            let objects = |problem: &&Problem| {
+                problem.condition == Condition::Down
+                    || (is_promised && problem.code == Some(AlarmCode::LossNotCovered))
+            };
+            match all.flat_map(|problem| problem.follows.iter().chain([problem])).find(objects) {
+                Some(problem) => Poll::Pending(problem.what.clone()),
+                None => Poll::Done(()),
+            }
+        }
+        Err(failure) => Poll::Pending(failure.message),
+    };
+    let late = until(SETTLE_LIMIT, LOOK_EVERY, read).err();
+    late.map(|(Unreached::Failed(why) | Unreached::Late(why))| why)
 }
 
 /// Stops the workloads, and starts the agents. Ends when the agents form a cluster.
@@ -136,7 +166,7 @@ fn guard(hosts: &Hosts, written: &Written, stay_in_shadow: bool, yes: bool) -> R
         );
         return Ok(());
     }
-    let unfenced = fence_paths::unfenced(written.cluster());
+    let unfenced = fence_paths::unprovable(written.cluster());
     let mut gaps: Vec<String> =
         unfenced.iter().map(|host| format!("{host}: the host has no fence device")).collect();
     gaps.extend(hosts.ask_all(&tasks::fences(None)).err().map(|failure| failure.message));
@@ -168,6 +198,18 @@ fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
         "the hosts cannot reach each other: {seen}. Check that the firewalls between them allow {}, then run `palisade start` again",
         ports.join(" and ")
     )
+}
+
+/// Whether a replicated workload is down. Its data may have to be restored first, which needs the running cluster.
+fn awaits_data() -> bool {
+    let status = socket::status(Path::new(palisade_client::SOCKET));
+    status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.copies.is_some()))
+}
+
+fn all_answer(status: &Status) -> bool {
+    let status_at = |host: &str| socket::status_at(Path::new(palisade_client::SOCKET), host).ok();
+    let mut wanted = status.workloads.iter().filter(|one| one.is_wanted() && one.unmanaged_ms.is_none());
+    wanted.all(|one| Effect::Runs(&one.name).outcome(status, status_at).is_done())
 }
 
 /// Whether every host is a member, or else what is missing.

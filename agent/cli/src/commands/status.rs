@@ -10,15 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use palisade_client::forecast::{Going, predict};
 use palisade_client::status::{
-    CheckState, Departure, FencePathStatus, HostState, HostStatus, Prediction, Status, WorkloadStatus,
+    CheckState, Departure, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus,
 };
 use palisade_client::verdict::{
-    Condition, Problem, Reboot, Topic, Verdict, ailing, could_start_on, outlook, unhealthy_probe_in_words,
+    Condition, Judged, Problem, Reboot, Verdict, could_start_on, outlook, unhealthy_probe_in_words,
     without_watchdog,
 };
-use palisade_client::{SOCKET, routes, versions};
+use palisade_client::{SOCKET, versions};
 use palisade_core::health::Verdict as Grade;
-use palisade_core::record::AlarmCode;
 
 use super::copy;
 use crate::command::{Ended, Failure, ago, print, span, table};
@@ -36,8 +35,9 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
-/// The first line is the verdict: `All is well`, `Planned work`, the number of alarms, or `DOWN` and what is down. Look up an alarm by the
-/// code in brackets at its end, in /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
+/// The first line is the verdict: `All is well`, `Planned work`, `Alarm` and its cause, or `DOWN` and what is down. `All is well` means that
+/// every workload answers, and that the loss of any one host is covered. Look up an alarm by the code in brackets at its end, in
+/// /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
 #[derive(Debug, Args)]
 #[command(after_help = examples!("status", "status --watch", "status --before-reboot b"))]
 pub(crate) struct Options {
@@ -78,36 +78,23 @@ pub(crate) fn show(socket: &Path, json: bool) -> Ended {
 
 fn check(socket: &Path, json: bool) -> Ended {
     let verdict = shown(socket, json).map_err(|failure| Failure { status: DOWN, ..failure })?;
-    Ok(match verdict.condition {
-        Condition::Well => ExitCode::SUCCESS,
-        Condition::Alarm => ExitCode::FAILURE,
-        Condition::Down => ExitCode::from(DOWN),
-    })
+    Ok(ExitCode::from(verdict.condition.exit_status()))
 }
 
 fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
-    let (mut status, text) = socket::send(socket, &routes::status_with_json())?;
-    let others = ask_ailing(socket, &status);
+    let (Judged { verdict, mut status }, text) = socket::verdict(socket)?;
     if json {
         print(&text);
     } else {
         let members = ask_members(socket, &status);
         copy::ask_others(socket, &mut status);
         palisade_client::guests::ask_their_hosts(socket, &mut status);
-        let is_well = Verdict::of_members(&status, &others).condition == Condition::Well;
-        let predictions =
-            if is_well { routes::outlook().send(socket).unwrap_or_default() } else { Vec::new() };
-        print(&render(&status, &others, &predictions, SystemTime::now()));
+        print(&render(&status, &verdict, SystemTime::now()));
         let members: Vec<Status> = members.collect();
         let notes = versions::notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
         notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
     }
-    Ok(Verdict::of_members(&status, &others))
-}
-
-/// A heartbeat only says that its host has a problem.
-fn ask_ailing(socket: &Path, status: &Status) -> Vec<Status> {
-    ailing(status).filter_map(|host| socket::status_at(socket, host).ok()).collect()
+    Ok(verdict)
 }
 
 /// Asks all other members at once. The iterator has the answers that arrive in time.
@@ -144,12 +131,12 @@ fn reboot_in_words(answer: &Reboot) -> String {
     first + &against.chain(notes).collect::<String>()
 }
 
-fn render(status: &Status, others: &[Status], predictions: &[Prediction], now: SystemTime) -> String {
+fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
     let yes_no =
         |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
         "{}\n\ncluster `{}`, seen by host `{}`\n{}, {}; coordinator {}\n",
-        verdict(status, others, predictions, now, usize::MAX).join("\n"),
+        verdict_lines(status, verdict, now, usize::MAX).join("\n"),
         status.cluster,
         status.host,
         yes_no(status.quorate, "quorate", "NOT quorate"),
@@ -177,24 +164,18 @@ fn render(status: &Status, others: &[Status], predictions: &[Prediction], now: S
 }
 
 /// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
-fn verdict(
-    status: &Status,
-    others: &[Status],
-    predictions: &[Prediction],
-    now: SystemTime,
-    most: usize,
-) -> Vec<String> {
-    let Verdict { condition, title, problems } = Verdict::of_members(status, others);
+fn verdict_lines(status: &Status, verdict: &Verdict, now: SystemTime, most: usize) -> Vec<String> {
+    let Verdict { condition, title, problems } = verdict;
     let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
     let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
     let told = told.into_iter().flat_map(|told| told.into_iter().take(lines));
-    let outlook = (condition == Condition::Well).then(|| outlook(status, predictions));
-    [title].into_iter().chain(outlook).chain(told).collect()
+    let outlook = (*condition == Condition::Well).then(|| outlook(status));
+    [title.clone()].into_iter().chain(outlook).chain(told).collect()
 }
 
 fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, planned, topic, what, for_ms, why, now: does, remedy, follows } = problem;
-    let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(topic));
+    let Problem { condition, planned, what, for_ms, why, now: does, remedy, follows, .. } = problem;
+    let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(problem));
     let more = [why, does, remedy].into_iter().flatten();
     let mut lines = match condition {
         Condition::Down => {
@@ -207,20 +188,14 @@ fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
             vec![format!("{}: {what}{more}{lasts}{code}", if *planned { "PLANNED" } else { "ALARM" })]
         }
     };
-    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.what, code_of(&one.topic))));
+    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.what, code_of(one))));
     lines
 }
 
 /// ` [host_drained]`, by which an alarm is found in the manual. It ends the line, because scripts look for `ALARM: ` and the first words.
-fn code_of(topic: &Topic) -> String {
-    let code = match topic {
-        Topic::Alarm(code, _) if *code != AlarmCode::Other => *code,
-        Topic::Probe(_) => AlarmCode::ProbeFailed,
-        Topic::Alarm(..) | Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => {
-            return String::new();
-        }
-    };
-    serde_json::to_string(&code).map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
+fn code_of(problem: &Problem) -> String {
+    let name = problem.code.and_then(|code| serde_json::to_string(&code).ok());
+    name.map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
 }
 
 /// `for 6 min, since 13:57:01 UTC`.
@@ -417,7 +392,7 @@ mod tests {
         }));
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
         assert_eq!(
-            render(&status, &[], &[], now),
+            render(&status, &Verdict::of(&status), now),
             "\
 DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
@@ -525,12 +500,7 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
         ] {
             let mut spoilt = well.clone();
             *spoilt.pointer_mut(at).unwrap() = value;
-            assert_eq!(
-                condition(&spoilt),
-                expected,
-                "{at}: {}",
-                render(&read(spoilt), &[], &[], SystemTime::now())
-            );
+            assert_eq!(condition(&spoilt), expected, "{at}");
         }
     }
 }

@@ -117,7 +117,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
         Command::Manage { on, waiting } => {
             orders::give(Verb::Manage, &on.workload, &on.reason, true)?;
-            waiting.until(Effect::Managed(&on.workload))
+            waiting.until(Effect::Managed(&on.workload))?;
+            let status = socket::status(Path::new(SOCKET))?;
+            match status.workload_named(&on.workload).is_some_and(|workload| workload.is_wanted()) {
+                true => waiting.until(Effect::Runs(&on.workload)),
+                false => Ok(ExitCode::SUCCESS),
+            }
         }
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),

@@ -1,7 +1,7 @@
 use palisade_core::record::Subject;
 
 use super::*;
-use crate::status::{CheckStatus, HostStatus, ManualFence, ManualFenceState};
+use crate::status::{CheckState, CheckStatus, HostStatus, ManualFence, ManualFenceState};
 
 fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -65,14 +65,6 @@ fn a_workload_is_stopped_only_if_no_host_can_still_run_it() {
 fn a_start_is_done_when_a_host_runs_the_workload_and_not_when_it_claims_it() {
     assert_eq!(Effect::Runs("db").progress(&status(&["b"], &["b"])), pending("workload db does not run yet"));
     assert_eq!(Effect::Runs("db").progress(&status(&["b"], &[])), done("workload db runs on b"));
-    assert!(!Effect::Answers("db").progress(&status(&["b"], &[])).is_done(), "only b knows its check");
-    for (state, is_done) in
-        [(None, true), (Some(CheckState::Answers), true), (Some(CheckState::Waiting), false)]
-    {
-        let mut status = status(&["a"], &[]);
-        status.workloads[0].check = state.map(|state| CheckStatus { state, why: None });
-        assert_eq!(Effect::Answers("db").progress(&status).is_done(), is_done);
-    }
     for code in [AlarmCode::RunsNowhere, AlarmCode::WorkloadOutside] {
         let mut status = status(&[], &[]);
         let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
@@ -112,14 +104,63 @@ fn a_host_is_drained_when_it_runs_nothing_that_can_leave() {
     assert_eq!(drained(&["a"], &["b"], HostState::Member), pending("b still runs db"));
     assert_eq!(drained(&[], &["a", "b"], HostState::Member), pending("b still runs db"));
     assert_eq!(drained(&["c"], &["a"], HostState::Member), done("b runs no workloads"));
-    let only = "b runs only workloads that no other host can run: db";
-    assert_eq!(drained(&[], &["b"], HostState::Member), done(only));
+    assert!(matches!(drained(&[], &["b"], HostState::Member), Progress::Stuck(_)));
+    let mut pinned = status(&["b"], &[]);
+    pinned.hosts[1].drained = true;
+    (pinned.workloads[0].can_run_on, pinned.workloads[0].pinned_to) = (Some(Vec::new()), Some(Pinned::Host));
+    assert_eq!(
+        Effect::Drained("b").progress(&pinned),
+        done("b runs only workloads that have no other host: db")
+    );
     assert!(!drained(&["a"], &[], HostState::Fencing).is_done());
     let mut status = status(&[], &[]);
     assert_eq!(Effect::Drained("b").progress(&status), pending("b is not drained"));
     assert_eq!(Effect::Out("b").progress(&status), pending("the state of b is `member`"));
     status.hosts[1].state = HostState::Maintenance;
     assert_eq!(Effect::Out("b").progress(&status), done("b is out of the cluster: you may switch it off"));
+}
+
+/// The workload has just left the drained host c for b, where its check is in this state.
+fn outcome_of(mut effect: Effect<'_>, state: Option<CheckState>) -> Progress {
+    let mut here = status(&["b"], &[]);
+    (here.hosts[2].drained, here.hosts[2].drained_for_ms) = (true, Some(900));
+    here.workloads[0].running_for_ms = Some(300);
+    let mut there = Status { host: "b".to_owned(), ..here.clone() };
+    there.workloads[0].check = state.map(|state| CheckStatus { state, why: None });
+    effect.outcome(&here, |host| (host == "b").then(|| there.clone()))
+}
+
+#[test]
+fn a_start_a_move_and_a_drain_are_done_when_the_workload_answers() {
+    let effects: [fn() -> Effect<'static>; 4] = [
+        || Effect::Runs("db"),
+        || Effect::RunsOn { workload: "db", host: "b" },
+        || Effect::Moved { workload: "db", from: Some("c".to_owned()), to: None, left: true },
+        || Effect::Drained("c"),
+    ];
+    for effect in effects {
+        assert!(
+            matches!(outcome_of(effect(), None), Progress::Done(words) if words.ends_with("db runs on b"))
+        );
+        let answers = outcome_of(effect(), Some(CheckState::Answers));
+        assert!(matches!(&answers, Progress::Done(words) if words.ends_with("db answers")), "{answers:?}");
+        assert_eq!(
+            outcome_of(effect(), Some(CheckState::Waiting)),
+            pending("workload db does not answer on b yet")
+        );
+        assert!(matches!(outcome_of(effect(), Some(CheckState::Hangs)), Progress::Stuck(_)));
+    }
+    assert!(!Effect::Runs("db").outcome(&status(&["b"], &[]), |_| None).is_done(), "only b knows its check");
+}
+
+#[test]
+fn a_drain_waits_only_for_the_workloads_that_it_has_stopped() {
+    for (down_for_ms, is_done) in [(Some(300), false), (Some(900), false), (Some(901), true), (None, true)] {
+        let mut status = status(&[], &[]);
+        (status.hosts[2].drained, status.hosts[2].drained_for_ms) = (true, Some(900));
+        (status.workloads[0].down_for_ms, status.workloads[0].pinned_to) = (down_for_ms, Some(Pinned::Site));
+        assert_eq!(Effect::Drained("c").outcome(&status, |_| None).is_done(), is_done, "{down_for_ms:?}");
+    }
 }
 
 #[test]

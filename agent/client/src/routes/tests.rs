@@ -18,7 +18,7 @@ fn the_states_and_fields_of_a_later_release_pass_through() {
     let host = HostStatus { state: "hibernating".into(), ..HostStatus::default() };
     let mut later = json!(Status { host: "a".to_owned(), hosts: vec![host], ..Status::default() });
     later["racks"] = json!(2);
-    let (read, text) = status_with_json().read(&answer(200, &later)).unwrap();
+    let (Judged { status: read, .. }, text) = last_verdict().read(&answer(200, &later)).unwrap();
     assert_eq!(read.hosts[0].state, HostState::Other("hibernating".to_owned()));
     assert_eq!(json!(read)["hosts"][0]["state"], "hibernating");
     assert_eq!(text, later.to_string());

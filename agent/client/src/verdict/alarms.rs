@@ -5,12 +5,15 @@ use palisade_core::health::{NOT_A_MEMBER, Verdict as Grade};
 use palisade_core::record::AlarmCode;
 
 use super::outages::{Outage, lost_site, spared_host, time_to_return};
-use super::{Condition, Problem, Topic, causes};
+use super::{Condition, Problem, Topic, causes, coverage};
 use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
     UnhealthyProbeStatus,
 };
 use crate::words::{all_of, span};
+
+/// The name of the problem that a workload has not answered since its start begins with this.
+pub const STARTS: &str = "starts ";
 
 /// All that no outage tells already. `status` is `whole`, or a part of it.
 pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
@@ -24,14 +27,13 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
         {
             continue;
         }
-        let mut problem = Problem::alarm(alarm.what);
+        // Alarms without a known code and without a subject differ only in their words.
+        let is_known = alarm.code != AlarmCode::Other || !alarm.about.is_cluster();
+        let topic = if is_known { Topic::Alarm(alarm.code, alarm.about.clone()) } else { Topic::Other };
+        let mut problem = Problem::about(topic, alarm.what);
         problem.for_ms = alarm.for_ms;
         if alarm.code == AlarmCode::SplitBrain {
             problem.condition = Condition::Down;
-        }
-        // Alarms without a known code and without a subject differ only in their words.
-        if alarm.code != AlarmCode::Other || !alarm.about.is_cluster() {
-            problem.topic = Topic::Alarm(alarm.code, alarm.about.clone());
         }
         if alarm.code == AlarmCode::FencingDisarmed {
             problem.now = status.disarmed_ms.map(|left| format!("This ends in {}", span(left)));
@@ -52,9 +54,8 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
     let unhealthy_probes =
         status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict != Grade::Healthy);
     let unhealthy_probes = unhealthy_probes.filter_map(|unhealthy| up_to_date(unhealthy, whole));
-    problems.extend(unhealthy_probes.map(|unhealthy| Problem {
-        topic: Topic::Probe(unhealthy.probe.clone()),
-        ..Problem::alarm(unhealthy_probe_in_words(&unhealthy))
+    problems.extend(unhealthy_probes.map(|unhealthy| {
+        Problem::about(Topic::Probe(unhealthy.probe.clone()), unhealthy_probe_in_words(&unhealthy))
     }));
     let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
     if let Some(itself) =
@@ -104,7 +105,9 @@ fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Unhea
     };
     let now = status.answer(asked);
     // The outage tells of a missing quorum.
-    let is_told = !status.admitted || (asked == ClusterProbe::Quorum && !status.quorate);
+    let is_told = !status.admitted
+        || (asked == ClusterProbe::Quorum && !status.quorate)
+        || coverage::replaces(status, asked);
     let is_over = now.grade == Grade::Healthy || unhealthy.why == NOT_A_MEMBER;
     (!is_told && !is_over).then(|| UnhealthyProbeStatus {
         verdict: now.grade,
@@ -161,7 +164,8 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
                 .map(|reason| ("unfit", format!("this host takes over no workloads: {reason}"))),
         );
     }
-    if status.fence_paths.is_empty() && status.hosts.len() > 1 {
+    // The forecast knows better, because a watchdog may do instead.
+    if status.fence_paths.is_empty() && status.hosts.len() > 1 && status.coverage.is_none() {
         wrong.push(("devices",
             "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml"
                 .to_owned(),
@@ -176,13 +180,16 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
     wrong
 }
 
-/// Workloads on this host that did not answer their last check.
+/// Workloads on this host that did not answer their last check, or have not answered since their start.
 fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = Problem> + 'a {
     let is_told = has(AlarmCode::CheckFailed);
     status.workloads.iter().filter(|workload| workload.unmanaged_ms.is_none()).filter_map(move |workload| {
         let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
-        let why = check.why.as_ref().filter(|_| !is_told)?;
         let name = &workload.name;
+        if check.state == CheckState::Waiting {
+            return Some(Problem::named(format!("{STARTS}{name}"), format!("{name} has not answered yet")));
+        }
+        let why = check.why.as_ref().filter(|_| !is_told)?;
         Some(Problem::named(format!("check {name}"), format!("{name} did not answer its last check: {why}")))
     })
 }
@@ -211,18 +218,21 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
                 now: time_to_return(status, host),
                 ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
             },
-            None if host.is_rebooting => {
-                Problem::alarm(format!("{} is powered on, and has not joined the cluster yet", host.name))
-            }
-            None if host.state == HostState::Joining => {
-                Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
-            }
+            None if host.is_rebooting => Problem {
+                headline: Some(format!("{} is not back yet", host.name)),
+                ..Problem::alarm(format!("{} is powered on, and has not joined the cluster yet", host.name))
+            },
+            None if host.state == HostState::Joining => Problem {
+                headline: Some(format!("{} is not a member yet", host.name)),
+                ..Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
+            },
             None if host.state == HostState::Dead && host.has_left => {
                 Problem::alarm(format!("{} has left the cluster", host.name))
             }
-            None if host.state == HostState::Dead => {
-                Problem::alarm(format!("{} is not connected, and is confirmed off", host.name))
-            }
+            None if host.state == HostState::Dead => Problem {
+                headline: Some(format!("{} is off", host.name)),
+                ..Problem::alarm(format!("{} is not connected, and is confirmed off", host.name))
+            },
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
         (problem.for_ms, problem.topic) = (host.heard_ms, Topic::Missing(host.name.clone()));
@@ -250,7 +260,9 @@ pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
     let why = &unhealthy.why;
     // An agent of an earlier version does not tell the last look.
     let found = match (unhealthy.verdict, unhealthy.last.unwrap_or(unhealthy.verdict)) {
-        (verdict, Grade::Healthy) if why.is_empty() => format!("{verdict}, but healthy at the last check"),
+        (verdict, Grade::Healthy) if why.is_empty() => {
+            format!("was {verdict}, and has passed its last check. It is healthy when it has passed more")
+        }
         (Grade::Healthy, _) => {
             format!("not healthy at the last check, but not yet confirmed by further checks: {why}")
         }

@@ -5,7 +5,7 @@ use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
 use super::{Problem, Topic};
-use crate::status::{HostState, HostStatus, Status};
+use crate::status::{GapCause, HostState, HostStatus, Status};
 
 /// For so long, a host that has left the cluster counts as rebooting. A large server tests its memory for minutes.
 const REBOOT_MS: u64 = 600_000;
@@ -51,7 +51,12 @@ fn told_host(problem: &Problem) -> Option<String> {
     match &problem.topic {
         Topic::Missing(host) => Some(host.clone()),
         Topic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, about) => about.host.clone(),
-        Topic::Alarm(..) | Topic::Down(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => None,
+        Topic::Alarm(..)
+        | Topic::Down(_)
+        | Topic::Probe(_)
+        | Topic::Uncovered(..)
+        | Topic::Named(_)
+        | Topic::Other => None,
     }
 }
 
@@ -76,6 +81,12 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
             absent.find(|host| host.name == path.fences && plan_of(host, status).is_some())
         }
         Topic::Probe(name) if name == ClusterProbe::Quorum.label() => absent.next(),
+        // A member that cannot start a workload needs a person, whichever other host is away.
+        Topic::Uncovered(GapCause::Workload | GapCause::Unreported, _) => None,
+        // A member is unsettled for a moment on its way into maintenance.
+        Topic::Uncovered(..) => {
+            absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_ms.is_some()))
+        }
         Topic::Probe(name) if name == ClusterProbe::Fit.label() => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))
         }

@@ -4,7 +4,8 @@ use palisade_core::record::{AlarmCode, Subject};
 
 use super::*;
 use crate::status::{
-    AlarmStatus, FencePathStatus, HostStatus, JournalStatus, UnhealthyProbeStatus, WorkloadStatus,
+    AlarmStatus, CheckStatus, Coverage, FencePathStatus, Gap, HostStatus, JournalStatus,
+    UnhealthyProbeStatus, WorkloadStatus,
 };
 
 const MINUTE: u64 = 60_000;
@@ -58,7 +59,12 @@ fn alarm(status: &mut Status, code: AlarmCode, about: Subject, what: &str) {
 fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
     for (state, drained, title, words) in [
         ("waiting", "c", "Planned work", "c is drained by plan update-all. `palisade plan show update-all`"),
-        ("stopped", "c", "1 alarm", "c is still drained, because plan update-all was ended"),
+        (
+            "stopped",
+            "c",
+            "Alarm: c is still drained",
+            "c is still drained, because plan update-all was ended",
+        ),
         ("done", "c", "Planned work", "by an operator"),
         ("stopped", "b", "Planned work", "by an operator"),
     ] {
@@ -81,9 +87,11 @@ fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
 
 #[test]
 fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
-    for (has_left, minutes, title) in
-        [(true, 1, "Planned work"), (true, 11, "1 alarm"), (false, 1, "1 alarm")]
-    {
+    for (has_left, minutes, title) in [
+        (true, 1, "Planned work"),
+        (true, 11, "Alarm: a has left the cluster"),
+        (false, 1, "Alarm: a is off"),
+    ] {
         let mut status = well();
         status.view = names(&["b", "c"]);
         status.host = "b".to_owned();
@@ -127,8 +135,75 @@ fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
         Verdict { condition: Condition::Well, title: "All is well".to_owned(), problems: vec![] }
     );
     // Without a forecast, nothing is promised.
-    assert_eq!(outlook(&status, &[]), "2 workloads run on 3 hosts.");
+    assert_eq!(outlook(&status), "2 workloads run on 3 hosts.");
     assert_eq!(Reboot::of("b", Err("no forecast".to_owned())).against, ["no forecast"]);
+}
+
+fn with_gap(cause: GapCause, workloads: &[&str]) -> Status {
+    let gap = Gap { cause, hosts: names(&["b"]), workloads: names(workloads), reasons: names(&["why"]) };
+    Status { coverage: Some(Coverage { age_ms: Some(0), gaps: vec![gap], limits: Vec::new() }), ..well() }
+}
+
+#[test]
+fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
+    let covered = Coverage { age_ms: Some(0), gaps: Vec::new(), limits: names(&["log"]) };
+    let status = Status { coverage: Some(covered), fence_paths: Vec::new(), ..well() };
+    assert_eq!(Verdict::of(&status).title, "All is well", "watchdogs may take the place of fence devices");
+    assert!(outlook(&status).ends_with("The configuration does not allow that for log."));
+    let unknown = Status { coverage: Some(Coverage::default()), ..well() };
+    assert_eq!(Verdict::of(&unknown).condition, Condition::Alarm);
+    let verdict = Verdict::of(&with_gap(GapCause::Proof, &[]));
+    assert_eq!(
+        (verdict.condition, verdict.title.as_str(), verdict.problems[0].code),
+        (Condition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::LossNotCovered))
+    );
+}
+
+#[test]
+fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
+    let about = Subject { workload: Some("db".to_owned()), ..Subject::default() };
+    for (cause, code, is_explained) in [
+        (GapCause::Workload, AlarmCode::CopyFailed, true),
+        (GapCause::Proof, AlarmCode::CopyFailed, false),
+        (GapCause::Proof, AlarmCode::JournalFailed, true),
+    ] {
+        let status = with_gap(cause, if cause == GapCause::Workload { &["db"] } else { &[] });
+        let mut other = Status { host: "c".to_owned(), ..status.clone() };
+        alarm(&mut other, code, about.clone(), "it is broken: badly");
+        let verdict = Verdict::of_members(&status, &[other]);
+        let title =
+            if is_explained { "it is broken (c)" } else { "the loss of b is not covered, and 1 more" };
+        assert_eq!(verdict.title, format!("Alarm: {title}"), "{cause:?} {code:?}");
+    }
+}
+
+#[test]
+fn the_same_alarm_of_several_hosts_is_one_line() {
+    let [a, b, c] = ["a", "b", "c"].map(|host| {
+        let mut status = Status { host: host.to_owned(), ..well() };
+        status.add_alarm(AlarmCode::PrivilegeMissing, "memory is not locked".to_owned());
+        status
+    });
+    let lines = |status: &Status| -> Vec<String> {
+        Verdict::of_members(status, &[b.clone(), c.clone()])
+            .problems
+            .into_iter()
+            .map(|one| one.what)
+            .collect()
+    };
+    assert_eq!(lines(&a), ["memory is not locked (on a, b and c)"]);
+    assert_eq!(lines(&well()), ["b, c: memory is not locked"]);
+}
+
+#[test]
+fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
+    let mut other = Status { host: "b".to_owned(), ..well() };
+    other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), why: None });
+    assert_eq!(Verdict::of_members(&well(), &[other.clone()]).title, "Alarm: db has not answered yet (b)");
+    assert!(is_current(&other, &well()));
+    let mut later = well();
+    later.hosts[1].needs_attention = true;
+    assert!(!is_current(&other, &later), "the report lacks the new alarm");
 }
 
 /// What is down comes first, with its reason, the next step and the command that helps, in the state in which it is told.
@@ -203,7 +278,10 @@ fn a_workload_is_not_down_while_its_host_has_time_to_return() {
     alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
     let verdict = Verdict::of(&status);
     let b = &verdict.problems[0];
-    assert_eq!((verdict.title.as_str(), &b.topic), ("1 alarm", &Topic::Missing("b".to_owned())));
+    assert_eq!(
+        (verdict.title.as_str(), &b.topic),
+        ("Alarm: b is unreachable", &Topic::Missing("b".to_owned()))
+    );
     assert_eq!((b.now.as_deref(), &b.remedy), (Some("If b is not back in 7.5 s, it is fenced"), &None));
 }
 
@@ -215,7 +293,7 @@ fn an_unmanaged_workload_is_planned_work_until_it_is_overdue() {
     alarm(&mut status, AlarmCode::WorkloadUnmanaged, about.clone(), "db is unmanaged");
     assert_eq!(Verdict::of(&status).title, "Planned work");
     alarm(&mut status, AlarmCode::UnmanagedOverdue, about, "db is still unmanaged");
-    assert_eq!(Verdict::of(&status).title, "1 alarm");
+    assert_eq!(Verdict::of(&status).title, "Alarm: db is still unmanaged");
 }
 
 #[test]
@@ -256,7 +334,12 @@ fn a_failing_look_is_never_called_healthy() {
             "not healthy at the last check, but not yet confirmed by further checks: no echo",
         ),
         (Grade::Failed, Grade::Failed, "no echo", "failed, no echo"),
-        (Grade::Failed, Grade::Healthy, "", "failed, but healthy at the last check"),
+        (
+            Grade::Failed,
+            Grade::Healthy,
+            "",
+            "was failed, and has passed its last check. It is healthy when it has passed more",
+        ),
         (
             Grade::Failed,
             Grade::Degraded,

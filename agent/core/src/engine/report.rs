@@ -11,7 +11,8 @@ use crate::engine::workloads::LocalWorkload;
 use crate::record::AlarmCode;
 use crate::status::{
     AddressStatus, Bears, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState,
-    HostStatus, JournalStatus, LocalState, Status, UnhealthyProbeStatus, WitnessStatus, WorkloadStatus,
+    HostStatus, JournalStatus, LocalState, Pinned, Status, UnhealthyProbeStatus, WitnessStatus,
+    WorkloadStatus,
 };
 
 /// A host that is no member after so long deserves a look.
@@ -282,6 +283,7 @@ impl Engine {
             notes: Vec::new(),
             exempt: self.exempt_status(now),
             power_down: self.power_down_status(now),
+            coverage: None,
         }
     }
 
@@ -460,6 +462,14 @@ impl Engine {
             waits_for: names(waits_for),
             can_run_on: self.is_quorate(now).then(|| names(self.could_move_to(workload))),
             lacks: self.lacks(workload),
+            // Only the agent's readings have these two.
+            doubt: None,
+            doubt_before_start: None,
+            pinned_to: match self.cluster.home_of(workload) {
+                _ if workload.hosts.len() == 1 => Some(Pinned::Host),
+                Some(home) if workload.hosts.iter().all(|host| home.has(*host)) => Some(Pinned::Site),
+                Some(_) | None => None,
+            },
             refusals: Some(self.refusals_of(workload).collect()),
             // Since when is not the engine's to say.
             down_for_ms: None,

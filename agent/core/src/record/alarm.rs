@@ -166,13 +166,15 @@ pub enum AlarmCode {
     UnmanagedOverdue,
     /// The hardware watchdog counts as proof, and has not passed its test on this machine.
     WatchdogUntested,
+    /// By the forecast, the loss of a host would not be followed by a failover.
+    LossNotCovered,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 79] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 80] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -253,6 +255,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 79] = [
     (AlarmCode::WorkloadUnmanaged, "~14 unmanaged"),
     (AlarmCode::UnmanagedOverdue, "~15 unmanaged overdue"),
     (AlarmCode::WatchdogUntested, "~16 watchdog untested"),
+    (AlarmCode::LossNotCovered, "~17 loss not covered"),
 ];
 
 impl AlarmCode {
@@ -347,9 +350,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!(
-            (last, IN_SNAPSHOTS.len()),
-            (Some(AlarmCode::WatchdogUntested), AlarmCode::Other as usize)
-        );
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::LossNotCovered), AlarmCode::Other as usize));
     }
 }

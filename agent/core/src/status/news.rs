@@ -3,7 +3,7 @@
 use super::{HostStatus, Status, WorkloadStatus};
 
 impl Status {
-    /// Whether the quorum, a host, a workload, an alarm, a probe or a note has another state than `before`.
+    /// Whether the quorum, a host, a workload, an alarm, a probe, a note or the forecast has another state than `before`.
     #[must_use]
     pub fn has_news_since(&self, before: &Self) -> bool {
         outline(self) != outline(before)
@@ -13,6 +13,7 @@ impl Status {
 fn outline(status: &Status) -> impl PartialEq {
     (
         (status.quorate, status.admitted, &status.coordinator, &status.view, &status.notes),
+        status.coverage.as_ref().map(|coverage| (coverage.age_ms.is_some(), &coverage.gaps)),
         status.hosts.iter().map(of_host).collect::<Vec<_>>(),
         status.workloads.iter().map(of_workload).collect::<Vec<_>>(),
         status.alarm_codes.iter().map(|alarm| (alarm.code, &alarm.about)).collect::<Vec<_>>(),
@@ -34,7 +35,7 @@ fn of_host(host: &HostStatus) -> impl PartialEq {
 fn of_workload(one: &WorkloadStatus) -> impl PartialEq {
     (
         (&one.name, &one.desired, &one.here, &one.on, &one.not_yet_on, &one.waits_for, &one.can_run_on),
-        one.unmanaged_ms.is_some(),
+        (one.unmanaged_ms.is_some(), one.doubt.is_some()),
         one.check.as_ref().map(|check| &check.state),
         one.guest.as_ref().map(|guest| (guest.paused.is_some(), &guest.saved_in)),
     )

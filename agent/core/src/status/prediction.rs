@@ -6,7 +6,7 @@ mod words;
 
 use serde::{Deserialize, Serialize};
 
-pub use words::{Finding, Topic, all_of, one_of, outlook};
+pub use words::{Finding, Topic, all_of, one_of};
 
 /// How hosts go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -213,6 +213,8 @@ pub enum Fate {
     StartsWithLoss(u64),
     /// It starts on a host that has too little memory left for it.
     LacksMemory,
+    /// A host would try to start it, and has this doubt whether it can.
+    InDoubt(String),
     /// It has no host if this workload with the same `anti_affinity` is placed before it.
     Contested(String),
     /// It starts after this workload, which would not run.
@@ -302,7 +304,7 @@ pub enum Concern {
     ConfigurationsDiffer,
     /// The hosts that stay would kill their workloads before they have a quorum again.
     GraceTooShort,
-    /// This workload is down already.
+    /// This workload is down already. For a planned departure, it may also run without answering.
     Down(String),
     /// Writes to this workload would wait, because of `synchronous_strict`.
     WritesWait(String),

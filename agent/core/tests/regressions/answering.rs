@@ -3,6 +3,7 @@
 use palisade_core::action::{Answering, WorkloadAction, WorkloadReport};
 use palisade_core::record::{self, Event, WorkloadReason, WorkloadState};
 use palisade_proto::message::{Grant, Placement};
+use palisade_proto::wire::HEARTBEAT_VERSION;
 use palisade_proto::{Time, WorkloadId};
 
 use crate::common::{Bench, life};
@@ -31,12 +32,18 @@ fn lives(bench: &mut Bench, ms: u64) {
 
 /// Time passes, and no other host takes the workload.
 fn lives_alone(bench: &mut Bench, ms: u64) {
+    lives_beside(bench, ms, 1);
+}
+
+/// As [`lives_alone`], beside agents that read this version of heartbeats.
+fn lives_beside(bench: &mut Bench, ms: u64, version: u8) {
     for _ in 0..ms / 250 {
         bench.wait(250);
         for member in [life(1, 1), life(2, 1)] {
             let mut word = bench.word(member, bench.now * 1000, &[life(1, 1), life(2, 1)]);
             word.grants = [Grant { to: bench.me(), seq: bench.last_seq() }].into_iter().collect();
             word.refused.insert(W);
+            word.speaks = version;
             bench.hear(word);
         }
     }
@@ -119,6 +126,27 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
         bench.report(WorkloadReport::Answering(Answering::Yes));
         lives_alone(&mut bench, 500);
     }
+}
+
+/// The other hosts are drained, and one of them has given the workload to this one.
+#[test]
+fn a_service_that_has_never_answered_goes_back_to_a_drained_host() {
+    let mut bench = running();
+    lives_beside(&mut bench, 500, HEARTBEAT_VERSION);
+    for host in [1, 2] {
+        let (host, reason, by) = (life(host, 1).host, "a new disk".to_owned(), "root".to_owned());
+        let drain = palisade_core::action::Request::Drain { host, drain: true, reason, by };
+        bench.engine.handle_request(drain, Time(bench.now)).unwrap();
+    }
+    lives_beside(&mut bench, 500, HEARTBEAT_VERSION);
+    hangs(&mut bench, false);
+    assert_eq!(bench.acts, [(W, WorkloadAction::Stop)]);
+    // They cannot take it after all, so it starts here again, and is then left to itself.
+    bench.report(WorkloadReport::Stopped);
+    lives_beside(&mut bench, 11_000, HEARTBEAT_VERSION);
+    bench.report(WorkloadReport::Started);
+    hangs(&mut bench, false);
+    assert_eq!(bench.acts[1..], [(W, WorkloadAction::Start)]);
 }
 
 /// SAFE-5: "Intent is durable before [...] a workload start"; SAFE-3: "A host that is not quorate starts nothing".

@@ -1,7 +1,7 @@
 //! The forecast: every member gives the same answer, from what each host reports of itself. The simulation compares it with the outcome.
 
 use palisade_core::action::Request;
-use palisade_core::status::{Departure, Prediction, StartRefusal, Status, outlook};
+use palisade_core::status::{Coverage, Departure, GapCause, Prediction, StartRefusal, Status};
 use palisade_proto::{Duration, HostId};
 
 use crate::cluster::{World, config};
@@ -183,9 +183,41 @@ fn placement_counts_memory_and_the_order_of_starts() {
     assert_says(&each[0], "w1 stops, and does not start elsewhere, because it starts after w0");
     assert_says(&each[1], "w2 starts elsewhere, but c has too little memory left");
     assert_says(&each[2], "");
+    let coverage = Coverage::of(&each, &[0, 1, 2].map(|host| world.status(host)));
+    let gaps: Vec<String> = coverage.gaps.iter().map(ToString::to_string).collect();
     assert_eq!(
-        outlook(&each).unwrap(),
-        "If a host is lost now, its workloads start elsewhere, except w0, w1 and w2, which no other host can run now."
+        gaps,
+        ["the loss of b is not covered: w2 may stay down, because c has too little memory left for it"]
+    );
+    assert_eq!(coverage.limits, ["w0", "w1"], "the configuration wants it so");
+    assert_eq!(["a", "b"].map(|host| coverage.covers(host)), [true, false]);
+    let unasked = Coverage::of(&each, &[world.status(0), world.status(1)]);
+    assert_eq!((unasked.gaps[0].cause, unasked.covers("a")), (GapCause::Unreported, false));
+}
+
+#[test]
+fn a_doubt_is_no_yes_unless_the_workload_has_started_with_the_same_doubt() {
+    let world = settled(&pair(), 4);
+    let doubts: Spoil = |all| all[1].workloads[0].doubt = Some("no interface".to_owned());
+    let prediction = predict(&world, &[0], Departure::Crash, doubts);
+    assert_says(&prediction, "w0 may not start elsewhere, because on b, no interface");
+    assert_eq!(prediction.workloads[0].starts_on.as_deref(), Some("b"), "a doubt forbids no start");
+    let provides: Spoil = |all| {
+        all[1].workloads[0].doubt = Some("no interface".to_owned());
+        all[0].workloads[0].doubt_before_start = Some("no interface".to_owned());
+    };
+    assert_says(&predict(&world, &[0], Departure::Crash, provides), "");
+}
+
+#[test]
+fn no_reboot_is_safe_while_a_workload_does_not_answer() {
+    let hangs: Spoil = |all| {
+        all[0].workloads[0].check =
+            Some(palisade_core::status::CheckStatus { state: "hangs".into(), why: None });
+    };
+    assert_says(
+        &predict(&settled(&pair(), 4), &[2], Departure::Leave, hangs),
+        "w0 is down or does not answer",
     );
 }
 

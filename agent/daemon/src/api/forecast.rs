@@ -1,17 +1,21 @@
 //! The routes of the forecast. They collect the status of each member, and the engine answers. The run loop never waits for another host.
 
+use std::path::Path;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use palisade_client::routes::STATUS;
-use palisade_core::status::{Departure, Status, Votes};
+use palisade_client::verdict::{Judged, Verdict};
+use palisade_core::status::{Departure, Prediction, Status, Votes};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::peers::PeerRequest;
+use super::peers::{PeerRequest, Peers};
 use super::routes::{NOBODY, Refusal, Reply, Shared, ask, json, status};
 use super::{ApiRequest, Caller, Question};
+use crate::run::RUN_DIR;
+use crate::workload::address;
 
 /// A member that has not answered by then counts as unknown. Another host that has passed the question on waits for 7 s.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,28 +44,58 @@ pub(super) async fn predict(
 
 /// What the crash of each member would lead to.
 pub(super) async fn outlook(shared: &Shared) -> Result<Reply, Refusal> {
-    let (reply, answer) = oneshot::channel();
-    let request =
-        ApiRequest::Prediction { question: Question::EachMember, reports: reports(shared).await?, reply };
-    Ok(json(StatusCode::OK, &ask(shared, request, answer).await?))
+    Ok(json(StatusCode::OK, &renew(reports(shared).await?, shared).await?))
 }
 
-/// The status of this host, and of each other member that answers.
+/// The status and the verdict, by what each member reports now.
+pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
+    let reports = reports(shared).await?;
+    renew(reports.clone(), shared).await?;
+    let mut status = status(shared).await?;
+    address::describe(&mut status, Path::new(RUN_DIR));
+    Ok(json(StatusCode::OK, &Judged { verdict: Verdict::of_members(&status, &reports), status }))
+}
+
+/// Has the run loop make the forecast of each crash, which its statuses carry from then on.
+pub(super) async fn renew(reports: Vec<Status>, shared: &Shared) -> Result<Vec<Prediction>, Refusal> {
+    shared.members.set(&reports);
+    let (reply, answer) = oneshot::channel();
+    ask(shared, ApiRequest::Prediction { question: Question::EachMember, reports, reply }, answer).await
+}
+
+/// As [`reports`], from one member after the other. All hosts ask after the same news, and must not crowd an operator's order out.
+pub(super) async fn reports_in_turn(shared: &Shared) -> Result<Vec<Status>, Refusal> {
+    let own = status(shared).await?;
+    let mut others = others_of(&own);
+    // Each host begins with another one.
+    others.sort_by_key(|host| (*host < own.host, host.clone()));
+    let mut reports = vec![own];
+    for host in others {
+        reports.extend(report_of(host, shared.peers.clone()).await);
+    }
+    Ok(reports)
+}
+
+fn others_of(own: &Status) -> Vec<String> {
+    own.view.iter().filter(|host| own.quorate && **host != own.host).cloned().collect()
+}
+
+async fn report_of(host: String, peers: Peers) -> Option<Status> {
+    let request = PeerRequest { path: STATUS.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
+    let (_, body) = timeout(REPORT_TIMEOUT, peers.ask(&host, &request)).await.ok()?.ok()?;
+    serde_json::from_slice(&body).ok()
+}
+
+/// The status of this host, and then of each other member that answers.
 pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
     let own = status(shared).await?;
-    let mut asked = JoinSet::new();
-    for host in own.view.iter().filter(|host| own.quorate && **host != own.host) {
-        let (host, peers) = (host.clone(), shared.peers.clone());
-        asked.spawn(async move {
-            let request =
-                PeerRequest { path: STATUS.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
-            let (_, body) = timeout(REPORT_TIMEOUT, peers.ask(&host, &request)).await.ok()?.ok()?;
-            serde_json::from_slice::<Status>(&body).ok()
-        });
-    }
+    let mut asked: JoinSet<_> =
+        others_of(&own).into_iter().map(|host| report_of(host, shared.peers.clone())).collect();
     let mut reports = vec![own];
     while let Some(answer) = asked.join_next().await {
         reports.extend(answer.ok().flatten());
     }
+    // The order of the answers must not change the words of the verdict.
+    reports.get_mut(1..).unwrap_or_default().sort_by(|one, other| one.host.cmp(&other.host));
     Ok(reports)
 }

@@ -13,7 +13,7 @@ use crate::counters::Counters;
 use crate::health::Health;
 use crate::telemetry::SCHEMA;
 use palisade_client::readiness::Readiness;
-use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
+use palisade_client::verdict::{Condition, Judged, Problem, Verdict};
 
 /// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
 #[derive(Serialize)]
@@ -112,7 +112,7 @@ impl Capacity {
 }
 
 /// Every metric of one agent. Names begin with `palisade_`; ages are in seconds; a metric without a value is left out.
-pub(super) fn prometheus(status: &Status, health: &Health) -> String {
+pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &Health) -> String {
     let mut text = Text(String::with_capacity(4096));
     text.gauge(
         "admitted",
@@ -167,7 +167,7 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
             Some((labels(&[("workload", &workload.name)]), answers))
         }),
     );
-    verdict(&mut text, status);
+    verdict(&mut text, whole, status);
     copies(&mut text, status);
     jobs(&mut text, status);
     let witness = status.witness.proven_ms.map(|age| ("", seconds(age)));
@@ -267,7 +267,19 @@ pub(super) fn prometheus(status: &Status, health: &Health) -> String {
 }
 
 /// What `palisade status` says first, and the last drill.
-fn verdict(text: &mut Text, status: &Status) {
+fn verdict(text: &mut Text, whole: &Verdict, status: &Status) {
+    text.gauge(
+        "verdict",
+        "The verdict on the whole cluster, as the exit status of `palisade status --check`. 0: all is well. 1: an alarm, or planned work. 2: something is down.",
+        [("", whole.condition.exit_status())],
+    );
+    let members =
+        status.coverage.iter().flat_map(|coverage| status.view.iter().map(move |host| (host, coverage)));
+    text.gauge(
+        "loss_covered",
+        "Whether the workloads of a member would fail over if it crashed now, by the forecast.",
+        members.map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
+    );
     // Each of the other hosts is scraped by itself.
     let problems = Verdict::of_cluster(status, |_| true).problems;
     let kind = |problem: &Problem| match problem.condition {
@@ -281,9 +293,8 @@ fn verdict(text: &mut Text, status: &Status) {
         "The problems that this host sees, without their consequences. The label `kind` is `down`, `alarm` or `planned`.",
         ["down", "alarm", "planned"].map(|name| (labels(&[("kind", name)]), count(name))),
     );
-    let is_down = |name: &String| {
-        problems.iter().any(|problem| matches!(&problem.topic, Topic::Down(names) if names.contains(name)))
-    };
+    let is_down =
+        |name: &String| whole.problems.iter().any(|problem| problem.workloads_down().contains(name));
     let workloads = status.workloads.iter().filter(|_| status.quorate);
     text.gauge(
         "workload_down",

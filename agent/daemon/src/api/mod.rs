@@ -8,6 +8,7 @@ mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 pub(crate) mod jobs;
+mod members;
 mod metrics;
 pub(crate) mod notes;
 mod operators;
@@ -42,6 +43,7 @@ use palisade_core::status::{Departure, Prediction, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
+pub(crate) use members::{Members, forecast_lasts, keep_forecast};
 pub(crate) use palisade_client::{Outcome, SOCKET};
 pub(crate) use routes::Shared;
 pub(crate) use server::{bind, serve, serve_monitoring};

@@ -16,8 +16,7 @@ use palisade_client::order::is_name;
 use palisade_client::order::waiting::{WAITING, WaitingOrders};
 use palisade_client::plans::{PLANS, PlanText};
 use palisade_client::push::{self, PUSH};
-use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, WHY};
-use palisade_client::verdict::Verdict;
+use palisade_client::routes::{HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY};
 use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION};
 use palisade_core::config::Verb;
 use palisade_core::status::{CheckState, Departure, LocalState, Status};
@@ -27,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, forecast, forward, jobs, metrics, notes, orders, waiting, why};
+use super::{ApiRequest, Caller, Members, forecast, forward, jobs, metrics, notes, orders, waiting, why};
 use crate::counters::Counters;
 use crate::fences::neighbour::{self, POWER};
 use crate::health::Health;
@@ -65,6 +64,7 @@ pub(crate) struct Shared {
     pub(super) journal: PathBuf,
     /// The other hosts, which answer what this host cannot.
     pub(super) peers: Peers,
+    pub(crate) members: Members,
     /// The orders that wait for a second operator.
     pub(super) waiting: Mutex<WaitingOrders>,
     stories: Arc<Semaphore>,
@@ -102,6 +102,7 @@ impl Shared {
             requests,
             journal,
             peers: Peers::default(),
+            members: Members::default(),
             waiting: Mutex::default(),
             stories,
             histories,
@@ -110,6 +111,13 @@ impl Shared {
             notes: None,
             devices: None,
         }
+    }
+
+    /// Only what monitoring reads.
+    pub(crate) fn for_monitoring(&self) -> Self {
+        let new =
+            Self::new(self.counters.clone(), self.health.clone(), self.requests.clone(), PathBuf::new());
+        Self { members: self.members.clone(), ..new }
     }
 
     pub(crate) fn with_stored_orders(self) -> Self {
@@ -158,14 +166,6 @@ pub(super) struct ErrorBody {
     pub(super) error: String,
 }
 
-/// The body of `/v1/status`.
-#[derive(Serialize)]
-struct Judged {
-    verdict: Verdict,
-    #[serde(flatten)]
-    status: Status,
-}
-
 /// Answers one request.
 pub(super) async fn respond<B>(request: Request<B>, caller: Caller, shared: &Shared) -> Reply
 where
@@ -190,7 +190,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
         PUSH => Method::POST,
         path if is_between_hosts
-            || [PLANS, OUTLOOK, INVENTORY].contains(&path)
+            || [PLANS, OUTLOOK, VERDICT, INVENTORY].contains(&path)
             || is_for_monitoring(path) =>
         {
             Method::GET
@@ -266,11 +266,15 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
             forecast::predict(host, site, how, shared).await
         }
         OUTLOOK => forecast::outlook(shared).await,
+        VERDICT => forecast::verdict(shared).await,
         RELOAD => orders::reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
         "/metrics" => status(shared).await.map(|status| {
-            text(&(metrics::prometheus(&status, &shared.health) + &shared.counters.prometheus()))
+            text(
+                &(metrics::prometheus(&shared.members.judge(status), &shared.health)
+                    + &shared.counters.prometheus()),
+            )
         }),
         "/metrics/capacity" => Ok(json(StatusCode::OK, &metrics::Capacity::of(&shared.health))),
         "/metrics/global" => status(shared)
@@ -278,7 +282,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
             .map(|status| json(StatusCode::OK, &metrics::Global::of(&status, &shared.counters))),
         _ => status(shared).await.map(|mut status| {
             address::describe(&mut status, Path::new(RUN_DIR));
-            json(StatusCode::OK, &Judged { verdict: Verdict::of(&status), status })
+            json(StatusCode::OK, &shared.members.judge(status))
         }),
     }
 }

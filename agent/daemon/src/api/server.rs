@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as StdUnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,12 +13,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use palisade_os::destroy::{NoData, Owner as _};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::Caller;
 use super::routes::{self, Shared};
-use super::{ApiRequest, Caller};
-use crate::counters::Counters;
-use crate::health::Health;
 
 /// Connections served at once (SAFE-12), of root and of whoever may read: an operator, monitoring, and room for both to be slow.
 const CONNECTIONS: usize = 12;
@@ -89,12 +87,7 @@ pub(crate) async fn serve(listener: UnixListener, shared: Arc<Shared>) {
 
 /// Answers monitoring at `address`, for reading alone and for ever. An address that cannot be had yet, as one of a network that is
 /// not up, is tried again.
-pub(crate) async fn serve_monitoring(
-    address: SocketAddr,
-    requests: mpsc::Sender<ApiRequest>,
-    counters: Arc<Counters>,
-    health: Health,
-) {
+pub(crate) async fn serve_monitoring(address: SocketAddr, shared: Arc<Shared>) {
     let mut told = false;
     let listener = loop {
         match TcpListener::bind(address).await {
@@ -107,17 +100,11 @@ pub(crate) async fn serve_monitoring(
             }
         }
     };
-    answer_monitoring(listener, requests, counters, health).await;
+    answer_monitoring(listener, shared).await;
 }
 
 /// Answers monitoring at a socket that listens.
-pub(super) async fn answer_monitoring(
-    listener: TcpListener,
-    requests: mpsc::Sender<ApiRequest>,
-    counters: Arc<Counters>,
-    health: Health,
-) {
-    let shared = Arc::new(Shared::new(counters, health, requests, PathBuf::new()));
+pub(super) async fn answer_monitoring(listener: TcpListener, shared: Arc<Shared>) {
     let slots = Arc::new(Semaphore::new(SCRAPES));
     loop {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };

@@ -318,12 +318,8 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
         let port = listener.local_addr().unwrap().port();
         let (requests, receiver) = mpsc::channel(REQUESTS);
         let mut told = run_loop(receiver);
-        tokio::spawn(super::server::answer_monitoring(
-            listener,
-            requests,
-            Default::default(),
-            Default::default(),
-        ));
+        let shared = Shared::new(Default::default(), Default::default(), requests, PathBuf::new());
+        tokio::spawn(super::server::answer_monitoring(listener, Arc::new(shared)));
         let curl = move |arguments: &[&str], path: &str| {
             let mut command = tokio::process::Command::new("curl");
             command.args(["--silent", "--write-out", " %{http_code}"]).args(arguments);
@@ -361,7 +357,8 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
     status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 2".to_owned());
-    let text = super::metrics::prometheus(&status, &Default::default()) + &Counters::default().prometheus();
+    let text = super::metrics::prometheus(&Members::default().judge(status), &Default::default())
+        + &Counters::default().prometheus();
     for line in [
         "palisade_alarms_by_code{code=\"runs_nowhere\",workload=\"db\"} 1",
         "palisade_alarms_by_code{code=\"link_closed\",host=\"a\"} 2",

@@ -33,6 +33,8 @@ pub(crate) const TOTAL_BYTES: u64 = 256 * 1024 * 1024;
 /// An append unanswered for so long means that the disk is stuck. Shorter than the default `grace`, longer than a disk that
 /// spins up or a flush behind a full cache.
 pub(crate) const STALL: Duration = Duration::from_secs(2);
+/// A journal without new records tests its disk so often. A disk that has failed must not first show when a fence needs it.
+const TEST_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How a journal is kept.
 #[derive(Clone, Debug)]
@@ -49,6 +51,8 @@ pub struct Options {
     pub(crate) total_bytes: u64,
     /// See [`STALL`].
     pub(crate) stall: Duration,
+    /// See [`TEST_INTERVAL`]. A test may take as long, because a busy disk is no fault while no record waits.
+    pub(crate) test_interval: Duration,
 }
 
 impl Options {
@@ -61,6 +65,7 @@ impl Options {
             file_bytes: FILE_BYTES,
             total_bytes: TOTAL_BYTES,
             stall: STALL,
+            test_interval: TEST_INTERVAL,
         }
     }
 }
@@ -143,6 +148,8 @@ struct Shared {
     queued_bytes: AtomicUsize,
     /// Records refused since the last gap that was written down.
     lost: AtomicU64,
+    /// While the writer tests the disk: the time (CLOCK_BOOTTIME ms) from which that counts as a hang. Otherwise 0.
+    test_deadline_ms: AtomicU64,
     /// The handle is gone: stop trying.
     closing: AtomicBool,
     failing: Mutex<Option<String>>,
@@ -244,6 +251,10 @@ impl Journal {
         // SAFE-5: a disk that hangs is found by the age of its oldest unanswered append, never by waiting for it.
         if u128::from(oldest_ms) > self.stall.as_millis() {
             return JournalHealth::Stalled { ms: oldest_ms };
+        }
+        let deadline_ms = self.shared.test_deadline_ms.load(Ordering::Acquire);
+        if deadline_ms > 0 && boottime_ms() > deadline_ms {
+            return JournalHealth::Stalled { ms: boottime_ms() - deadline_ms };
         }
         JournalHealth::Ok
     }

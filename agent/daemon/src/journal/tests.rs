@@ -307,6 +307,23 @@ fn safe_5_a_full_disk_shows_and_recovers_by_itself() {
 }
 
 #[test]
+fn a_disk_that_fails_is_found_without_a_record() {
+    for fault in [Fault::Sync(libc::EROFS), Fault::Hang] {
+        let (dir, faults) = (TempDir::new(), Faults::default());
+        let quick = Options { test_interval: Duration::from_millis(20), ..options(dir.path()) };
+        let (mut journal, mut answers) = Journal::open_on(quick, faults.disk()).unwrap();
+        journal.try_append(&step("before"), Some(0)).unwrap();
+        durable(&mut answers, [0]);
+        faults.set(fault);
+        until(|| journal.health() != JournalHealth::Ok);
+        faults.set(Fault::None);
+        until(|| journal.health() == JournalHealth::Ok);
+        close(journal);
+        assert_eq!(verify(dir.path()).unwrap().last_n, 1);
+    }
+}
+
+#[test]
 fn safe_5_a_stuck_disk_is_seen_by_its_age_and_never_waited_for() {
     let dir = TempDir::new();
     let faults = Faults::default();

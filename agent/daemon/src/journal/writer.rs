@@ -100,9 +100,14 @@ impl<S: Storage> Writer<S> {
         loop {
             // Own records first (what recovery found); else wait for one.
             if self.batch.is_empty() {
-                match pending.recv() {
+                match pending.recv_timeout(self.options.test_interval) {
                     Ok(record) => self.encode(record),
-                    Err(mpsc::RecvError) => return,
+                    Err(mpsc::RecvTimeoutError::Timeout)
+                        if self.until_it_works(Self::test_disk).is_some() =>
+                    {
+                        continue;
+                    }
+                    Err(mpsc::RecvTimeoutError::Timeout | mpsc::RecvTimeoutError::Disconnected) => return,
                 }
             }
             let mut bytes: usize = self.batch.iter().map(|encoded| encoded.bytes.len()).sum();
@@ -162,6 +167,16 @@ impl<S: Storage> Writer<S> {
             self.encode_own(&Own::JournalTorn { bytes, moved_to });
         }
         Ok(())
+    }
+
+    /// Writes the end of the last line again. That fails only where the next record would fail too.
+    fn test_disk(&mut self) -> io::Result<()> {
+        let Some(Current { path, file, len: len @ 1.. }) = &self.current else { return Ok(()) };
+        let limit_ms = u64::try_from(self.options.test_interval.as_millis()).unwrap_or(u64::MAX);
+        self.shared.test_deadline_ms.store(boottime_ms().saturating_add(limit_ms), Ordering::Release);
+        let written = self.disk.write_at(file, b"\n", *len - 1).and_then(|()| self.disk.sync(file));
+        self.shared.test_deadline_ms.store(0, Ordering::Release);
+        written.map_err(at(path))
     }
 
     fn encode_own(&mut self, own: &Own) {

@@ -213,7 +213,7 @@ impl Recorder {
     fn alarm(&self) -> Option<String> {
         let failing = self.shared.failing.lock().unwrap_or_else(PoisonError::into_inner).clone();
         failing.map(|error| {
-            format!("decisions are not recorded for `palisade replay`: {error}. Fencing still works")
+            format!("decisions are not recorded for `palisade replay`: {error}. Check the disk of /var/lib/palisade")
         })
     }
 

@@ -240,7 +240,7 @@ fn a_full_disk_is_told_and_the_recording_goes_on_when_there_is_room() {
         settle(&mut flight);
     }
     let alarm = flight.engine.alarm().unwrap();
-    assert!(alarm.contains("Fencing still works"), "{alarm}");
+    assert!(alarm.contains("not recorded for `palisade replay`"), "{alarm}");
     settle(&mut flight);
     *disk.0.lock().unwrap() = usize::MAX;
     while flight.engine.alarm().is_some() {

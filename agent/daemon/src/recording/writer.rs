@@ -220,7 +220,7 @@ impl<S: Storage> Writer<S> {
     fn refuse(&mut self, error: &io::Error) {
         let path = self.current.take().map_or(self.options.dir.clone(), |current| current.path);
         if self.refused.is_none() {
-            tracing::error!(%error, path = %path.display(), "decisions cannot be recorded for `palisade replay`. Fencing still works");
+            tracing::error!(%error, path = %path.display(), "decisions cannot be recorded for `palisade replay`");
         }
         self.refused = Some(Instant::now());
         self.set_failing(Some(format!("{}: {error}", path.display())));

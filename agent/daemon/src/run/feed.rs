@@ -67,6 +67,7 @@ impl Agent {
                 alarms.iter().for_each(|alarm| tracing::warn!("{alarm}"));
                 self.absent = alarms;
             }
+            Input::Doubts(id, doubts) => drop(self.doubts.insert(id, doubts)),
             Input::CopyDetails(id, details) => self.take_copy_details(id, *details, now),
         }
     }
@@ -131,7 +132,7 @@ impl Agent {
                 drop(reply.send(name));
             }
             ApiRequest::Prediction { question: Question::EachMember, reports, reply } => {
-                drop(reply.send(self.engine.predict_each(&reports, now)));
+                drop(reply.send(self.renew_forecast(&reports, now)));
             }
             ApiRequest::Prediction {
                 question: Question::These { host, site, departure },
@@ -235,9 +236,11 @@ impl Agent {
         status.add_notes(&self.events.notes.borrow());
         self.add_loss_alarms(&mut status, now);
         self.past_harm.add_alarms(&mut status, now);
+        self.add_forecast(&mut status, now);
         self.since.complete(&mut status, now);
         // Each status counts, so that a program also learns the end of a state that only it has seen.
         if self.announced.as_ref().is_none_or(|before| status.has_news_since(before)) {
+            self.commands.news.notify_one();
             self.announced =
                 std::fs::File::create(palisade_client::news::FILE).is_ok().then(|| status.clone());
         }

@@ -12,7 +12,7 @@ use super::{Agent, STREAK_MAX, Setup};
 use crate::api::ApiRequest;
 use crate::fences::Reply;
 use crate::systemd::StopKind;
-use crate::workload::Report;
+use crate::workload::{Doubts, Report};
 
 /// One thing that happened.
 pub(super) enum Input {
@@ -24,6 +24,8 @@ pub(super) enum Input {
     Signal(Asked),
     /// Workloads that may run here and are not installed.
     Absent(Vec<String>),
+    /// Why a start of a workload may fail on this host.
+    Doubts(WorkloadId, Doubts),
     /// A workload that is about to be reported as failed was last seen to be well at this time.
     LastWell(WorkloadId, palisade_proto::Time),
     /// About this host's copy of a workload's data, for people.
@@ -128,6 +130,7 @@ impl Agent {
                     Report::GuestMemory(bytes) => Engine::GuestMemory(bytes).into(),
                     Report::Unfit(reasons) => Engine::Unfit(reasons).into(),
                     Report::LastWell(id, time) => Input::LastWell(id, time),
+                    Report::Doubts(id, doubts) => Input::Doubts(id, doubts),
                     Report::Absent(alarms) => Input::Absent(alarms),
                     Report::Details(id, details) => Input::CopyDetails(id, details),
                 },

@@ -16,12 +16,12 @@ use palisade_devices::scsi::Me;
 use palisade_proto::{Incarnation, Time};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::LocalSet;
 
 use super::setup::Setup;
 use crate::api::peers::{Listeners, Membership, Peers};
-use crate::api::{self, ApiRequest};
+use crate::api::{self, ApiRequest, Members};
 use crate::counters::Counters;
 use crate::fences::{self, Known};
 use crate::health::{self, Health};
@@ -56,6 +56,8 @@ pub(crate) struct Commands {
     /// Where events are kept for it.
     pub(crate) spool: Outlet,
     pub(crate) control: mpsc::Sender<Control>,
+    /// The status has news, so the forecast may have changed.
+    pub(crate) news: Arc<Notify>,
 }
 
 /// The channels from the other parts of the agent to the run loop.
@@ -163,6 +165,8 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let (spool, seat) = telemetry::outlet(teller, start.counters.clone());
     let monitored = Arc::new(Session::default());
     let session = monitored.clone();
+    let news = Arc::new(Notify::new());
+    let has_news = news.clone();
 
     let work = async move {
         let Start {
@@ -208,10 +212,11 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         let shared = Arc::new(shared.with_notes(Notes::new(Path::new(super::start::NOTES_DIR), note_heads)));
         tokio::spawn(api::notes::load(Arc::clone(&shared)));
         tokio::spawn(api::serve(listener, Arc::clone(&shared)));
+        tokio::spawn(api::keep_forecast(Arc::clone(&shared), has_news));
         tokio::spawn(stay_alive(counters.clone()));
         let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
         let sessions = Vec::new();
-        let listening = Listening { requests: requests.clone(), at: None, task: None };
+        let listening = Listening { shared: Arc::new(shared.for_monitoring()), at: None, task: None };
         let controller = Controller {
             config,
             me,
@@ -219,6 +224,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
             answers,
             counters,
             health,
+            members: shared.members.clone(),
             replies: replies_to_control,
             sessions,
             monitored: session,
@@ -247,6 +253,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         monitored,
         spool,
         control,
+        news,
     };
     let events = Events {
         devices: device_replies,
@@ -281,6 +288,7 @@ struct Controller {
     answers: mpsc::Sender<Input>,
     counters: Arc<Counters>,
     health: Health,
+    members: Members,
     replies: mpsc::Sender<ControlReply>,
     sessions: Vec<tokio::task::JoinHandle<()>>,
     monitored: Arc<Session>,
@@ -294,13 +302,13 @@ struct Controller {
 
 /// Where monitoring is answered over TCP.
 struct Listening {
-    requests: mpsc::Sender<ApiRequest>,
+    shared: Arc<api::Shared>,
     at: Option<SocketAddr>,
     task: Option<tokio::task::JoinHandle<()>>,
 }
 
 impl Listening {
-    fn set(&mut self, at: Option<SocketAddr>, counters: &Arc<Counters>, health: &Health) {
+    fn set(&mut self, at: Option<SocketAddr>) {
         if self.at == at {
             return;
         }
@@ -308,9 +316,7 @@ impl Listening {
             task.abort();
         }
         self.at = at;
-        self.task = at.map(|at| {
-            tokio::spawn(api::serve_monitoring(at, self.requests.clone(), counters.clone(), health.clone()))
-        });
+        self.task = at.map(|at| tokio::spawn(api::serve_monitoring(at, Arc::clone(&self.shared))));
     }
 }
 
@@ -373,7 +379,7 @@ impl Controller {
                 Control::Witness(brokered) => self.witness(*brokered),
                 Control::Telemetry(brokered) => self.telemetry(*brokered),
                 Control::Peers(membership) => self.peers.set(membership),
-                Control::Monitoring(at) => self.listening.set(at, &self.counters, &self.health),
+                Control::Monitoring(at) => self.listening.set(at),
             }
         }
         // The run loop has ended: say goodbye where somebody listens.
@@ -398,7 +404,8 @@ impl Controller {
 
     fn telemetry(&mut self, brokered: Brokered<Monitoring, Tell>) {
         let Brokered { cluster, access: (access, out), outbox } = brokered;
-        let (me, counters, health) = (self.me, self.counters.clone(), self.health.clone());
+        let (me, counters) = (self.me, self.counters.clone());
+        let known = (self.health.clone(), self.members.clone());
         let bytes = cluster.telemetry.as_ref().map_or(0, |telemetry| telemetry.spool_bytes);
         let Some(keeper) = self.spool.keeper(bytes) else { return };
         let host = cluster.host(me.host).map_or("", |host| &host.name).to_owned();
@@ -419,7 +426,7 @@ impl Controller {
         let session = self.monitored.clone();
         self.sessions.push(tokio::task::spawn_local(async move {
             let ends = (out, outbox, orders);
-            telemetry::run(&cluster, &host, access, &session, ends, keeper, counters, health).await;
+            telemetry::run(&cluster, &host, access, &session, ends, keeper, counters, known).await;
         }));
     }
 }

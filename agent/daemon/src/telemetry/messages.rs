@@ -10,7 +10,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use palisade_client::readiness::Readiness;
-use palisade_client::verdict::Verdict;
+use palisade_client::verdict::{Judged, Verdict};
 use palisade_core::health::{LevelReport, ProbeReport};
 use palisade_core::record::Event;
 use palisade_core::status::Status;
@@ -129,7 +129,7 @@ pub(super) struct StateMessage<'a> {
     pub(super) agent: &'static str,
     pub(super) time_ms: u64,
     pub(super) readiness: Readiness,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: &'a Verdict,
     #[serde(flatten)]
     pub(super) status: &'a Status,
 }
@@ -144,8 +144,8 @@ pub(super) struct GoneMessage<'a> {
 }
 
 /// The state as it is told.
-pub(super) fn state(status: &Status, time: SystemTime) -> Vec<u8> {
-    let (time_ms, readiness, verdict) = (since_epoch(time), Readiness::of(status), Verdict::of(status));
+pub(super) fn state(Judged { verdict, status }: &Judged, time: SystemTime) -> Vec<u8> {
+    let (time_ms, readiness) = (since_epoch(time), Readiness::of(status));
     let message = StateMessage { schema: SCHEMA, agent: "running", time_ms, readiness, verdict, status };
     serde_json::to_vec(&message).unwrap_or_default()
 }

@@ -25,7 +25,7 @@ use palisade_proto::message::Mac;
 use tokio::task::JoinHandle;
 
 use super::driver::{Connect, Drive, Driver, Host, Of, StartError};
-use super::{Autostart, Observed};
+use super::{Autostart, CanStart, Observed};
 use crate::identity::boottime_ms;
 use holder::Holder;
 use interfaces::Interface;
@@ -137,8 +137,13 @@ impl Drive for Address {
         Autostart::Off
     }
 
-    fn obstacle(&self) -> Option<String> {
-        interfaces::places_of(&self.configured).err()
+    /// A carrier may be back in the next moment.
+    fn can_start(&self) -> CanStart {
+        match (interfaces::places_of(&self.configured), interfaces::place_of(&self.configured)) {
+            (Err(why), _) => CanStart::No(why),
+            (Ok(_), Err(why)) => CanStart::Unknown(why),
+            (Ok(_), Ok(_)) => CanStart::Yes,
+        }
     }
 }
 
@@ -271,18 +276,15 @@ pub(crate) fn describe(status: &mut Status, run_dir: &Path) {
     }
 }
 
-/// Why this host could not add the address now, since its interface is missing or down, or why clients may not reach it there.
+/// Why clients may not reach the address on its interface.
 pub fn misplaced(address: &part::Address) -> Option<String> {
-    match interfaces::place_of(address) {
-        Err(why) => Some(format!("cannot start on this host, because {why}")),
-        Ok(found) => interfaces::other_networks(address, &found).map(|networks| {
-            format!(
-                "has the address {}/{}, which is outside the network of its interface {} ({networks}). If this is wrong, correct the address \
-                 or `interface` in cluster.toml",
-                address.ip, address.prefix, found.name
-            )
-        }),
-    }
+    let found = interfaces::place_of(address).ok()?;
+    let networks = interfaces::other_networks(address, &found)?;
+    Some(format!(
+        "has the address {}/{}, which is outside the network of its interface {} ({networks}). If this is wrong, correct the address or \
+         `interface` in cluster.toml",
+        address.ip, address.prefix, found.name
+    ))
 }
 
 /// Why the agent must leave the address alone: this host has it, and no agent has added it. It may be the host's own.

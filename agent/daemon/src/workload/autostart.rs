@@ -4,14 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use palisade_core::config::{Cluster, Workload};
+use palisade_core::config::Cluster;
 use palisade_proto::{HostId, WorkloadId};
-
-use palisade_core::action::WorkloadReport;
 
 use super::driver::Host;
 use super::parts::Parts;
-use super::{Options, Report, Spec};
+use super::{CanStart, Options, Report, Spec};
 
 /// Whether the host starts a workload by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,8 +67,6 @@ pub(super) struct AutostartSettings {
     known: BTreeMap<WorkloadId, Option<Obstacle>>,
     /// The workloads whose settings were to be read while another task was under way with them.
     postponed: BTreeSet<WorkloadId>,
-    /// What this host lacks for each workload, as the engine knows it.
-    lacks: BTreeMap<WorkloadId, String>,
     reported_unfit: Option<Vec<String>>,
     reported_absent: Vec<String>,
 }
@@ -79,27 +75,6 @@ impl AutostartSettings {
     /// Drops the workloads that are no longer configured. Of the others, the earlier settings count until they are read again.
     pub(super) fn reload(&mut self, cluster: &Cluster) {
         self.known.retain(|id, _| cluster.workload(*id).is_some());
-        self.lacks.retain(|id, _| cluster.workload(*id).is_some());
-    }
-
-    /// The workloads that this host cannot start. They are read more often, so that a repair counts soon.
-    pub(super) fn lacking(&self) -> Vec<WorkloadId> {
-        self.lacks.keys().copied().collect()
-    }
-
-    /// Takes what this host lacks for a workload. A workload of `start_after` may still provide it.
-    pub(super) fn take_lack(
-        &mut self,
-        cluster: &Cluster,
-        me: HostId,
-        id: WorkloadId,
-        lack: Option<String>,
-    ) -> Option<Report> {
-        let is_certain =
-            cluster.workload(id).is_some_and(|one| one.hosts.contains(&me) && one.start_after.is_empty());
-        let (lack, before) = (lack.filter(|_| is_certain), self.lacks.remove(&id));
-        self.lacks.extend(lack.clone().map(|lack| (id, lack)));
-        (lack != before).then_some(Report::Workload(id, WorkloadReport::Lacks(lack)))
     }
 
     /// The question was interrupted, so it must be asked again.
@@ -166,32 +141,38 @@ fn sorted(obstacles: impl Iterator<Item = Obstacle>) -> (Vec<String>, Vec<String
     (unfit, absent)
 }
 
-/// The workloads that this machine would start without the agent. For operators, before they start the agent with this configuration.
-pub async fn unguarded(cluster: &Cluster, options: Options) -> Vec<String> {
-    let settings = settings(cluster, options).await.into_iter().filter_map(|(workload, autostart)| {
-        let Autostart::On { what } = autostart else { return None };
-        Some(format!("workload `{}` would start by itself: {what}", workload.name))
-    });
-    settings.collect()
+/// What the agent of a host reads about one workload.
+#[derive(Clone, Debug)]
+pub struct Reading {
+    /// Its name.
+    pub workload: String,
+    /// Why the host must not be armed because of it (SAFE-9).
+    pub unfit: Option<String>,
+    /// Whether a unit, a program or a container of it does not exist, although no part mounts a file system before it.
+    pub is_absent: bool,
+    /// Whether the host could start it. `Yes` if the host is not one of its `hosts`.
+    pub can_start: CanStart,
 }
 
-/// The problems that the agent of this host would report about this configuration: why the host is not armed, and which workloads are not
-/// installed.
-pub async fn obstacles(cluster: &Cluster, me: HostId, options: Options) -> (Vec<String>, Vec<String>) {
-    let cluster = Arc::new(cluster.clone()).on_host(me);
-    let settings = settings(&cluster, options).await;
-    sorted(settings.iter().filter_map(|(workload, autostart)| {
-        obstacle(&workload.name, workload.hosts.contains(&me), autostart)
-    }))
-}
-
-async fn settings(cluster: &Cluster, options: Options) -> Vec<(&Workload, Autostart)> {
-    let host = Arc::new(Host::new(options));
-    let mut settings = Vec::new();
+/// Takes the readings that the agent of this host would take with this configuration.
+pub async fn read(cluster: &Cluster, me: HostId, options: Options) -> Vec<Reading> {
+    let (cluster, host) = (Arc::new(cluster.clone()).on_host(me), Arc::new(Host::new(options)));
+    let mut readings = Vec::new();
     for workload in &cluster.workloads {
-        settings.push((workload, Parts::new(&Spec::from(workload), &host).autostart().await.0));
+        let (autostart, can_start) = Parts::new(&Spec::from(workload), &host).autostart().await;
+        let (unfit, is_absent) = match obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
+            Some(Obstacle::Unfit(why)) => (Some(why), false),
+            Some(Obstacle::Absent(_)) => (None, true),
+            None => (None, false),
+        };
+        readings.push(Reading {
+            workload: workload.name.clone(),
+            unfit,
+            is_absent,
+            can_start: can_start.of(workload, me),
+        });
     }
-    settings
+    readings
 }
 
 #[cfg(test)]

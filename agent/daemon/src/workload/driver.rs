@@ -15,7 +15,9 @@ use tokio::task::JoinHandle;
 
 use super::copies::Copies;
 use super::libvirt::{Creation, Keeper, States};
-use super::{Autostart, KILL_BUDGET, Observed, Options, PartSpec, STATUS_TIMEOUT, Spec, TaskError, cgroup};
+use super::{
+    Autostart, CanStart, KILL_BUDGET, Observed, Options, PartSpec, STATUS_TIMEOUT, Spec, TaskError, cgroup,
+};
 use crate::bus::{BusError, JobResult, Systemd};
 
 /// The part of [`KILL_BUDGET`] in which the processes must be gone after SIGKILL.
@@ -195,9 +197,9 @@ pub(super) trait Drive: Any + Send + Sync {
     }
     async fn autostart(&self) -> Autostart;
 
-    /// What keeps this host from starting the part, although it is installed.
-    fn obstacle(&self) -> Option<String> {
-        None
+    /// Whether this host could start the part, if it is installed.
+    fn can_start(&self) -> CanStart {
+        CanStart::Yes
     }
 
     async fn migrate(&self, _to: &str, _progress: Progress<'_>) -> Result<(), MigrateError> {
@@ -372,8 +374,8 @@ impl Driver {
         self.0.autostart().await
     }
 
-    pub(super) fn obstacle(&self) -> Option<String> {
-        self.0.obstacle()
+    pub(super) fn can_start(&self) -> CanStart {
+        self.0.can_start()
     }
 
     pub(super) fn is_open_for_guest(&self) -> bool {

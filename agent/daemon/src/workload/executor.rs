@@ -20,6 +20,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
 use super::autostart::AutostartSettings;
+use super::can_start::Answers;
 use super::driver::{Host, Stops};
 use super::packages::Packages;
 use super::parts::Parts;
@@ -119,8 +120,9 @@ pub(crate) async fn run(
                 if executor.expects_changes() || looked.elapsed() >= POLL_INTERVAL {
                     looked = Instant::now();
                     executor.look_regularly();
+                    executor.answers.doubted().into_iter().for_each(|id| executor.read_autostart_of(id));
                 }
-                executor.autostart.lacking().into_iter().for_each(|id| executor.read_autostart_of(id));
+                executor.answers.lacking().into_iter().for_each(|id| executor.read_autostart_of(id));
                 Vec::new()
             }
             () = copies_ended.notified() => {
@@ -196,6 +198,8 @@ struct Executor {
     host: Arc<Host>,
     entries: BTreeMap<WorkloadId, Entry>,
     autostart: AutostartSettings,
+    /// Whether this host could start each workload.
+    answers: Answers,
     /// Of the workloads that run on this host.
     checks: ServiceChecks,
     guests: Readings,
@@ -225,6 +229,7 @@ impl Executor {
         let mut executor = Self {
             me,
             cluster: cluster.clone(),
+            answers: Answers::new(&host.options.run_dir),
             host,
             entries: BTreeMap::new(),
             autostart: AutostartSettings::default(),
@@ -274,6 +279,7 @@ impl Executor {
         self.guests.await_new(&self.cluster, running);
         self.checks.reload(&cluster);
         self.autostart.reload(&cluster);
+        self.answers.reload(&cluster);
         self.cluster = cluster;
         for id in running.iter() {
             if self.entries.get(&id).is_some_and(|entry| entry.parts.has_removed()) {

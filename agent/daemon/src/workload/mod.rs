@@ -11,6 +11,7 @@
 
 pub mod address;
 mod autostart;
+mod can_start;
 mod cgroup;
 mod command;
 mod copies;
@@ -36,7 +37,9 @@ use palisade_core::config::{Part, PartKind, Workload};
 use palisade_devices::SendDeadline;
 use palisade_proto::WorkloadId;
 
-pub use autostart::{Autostart, obstacles, unguarded};
+pub use autostart::{Autostart, Reading, read};
+pub use can_start::CanStart;
+pub(crate) use can_start::Doubts;
 pub(crate) use executor::{REPORTS_MAX, WORK_MAX, Work, run};
 pub(crate) use report::{Report, not_begun};
 

@@ -16,7 +16,7 @@ use palisade_core::guest::Condition;
 
 use super::autostart::Autostart;
 use super::driver::{Driver, Host, Progress, Stops};
-use super::{Observed, PartSpec, Spec, TaskError};
+use super::{CanStart, Observed, PartSpec, Spec, TaskError};
 use changes::Changes;
 pub(super) use changes::NotAdded;
 
@@ -213,24 +213,25 @@ impl Parts {
         }
     }
 
-    /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed. Also a part that certainly
-    /// cannot start here.
-    pub(crate) async fn autostart(&self) -> (Autostart, Option<String>) {
-        let (mut absent, mut lacks) = (Autostart::Off, None);
+    /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed. Also whether all parts could
+    /// start here.
+    pub(crate) async fn autostart(&self) -> (Autostart, CanStart) {
+        let (mut absent, mut all) = (Autostart::Off, CanStart::Yes);
         for part in &self.parts {
-            let mut obstacle = part.driver.obstacle();
+            let mut can_start = part.driver.can_start();
             match part.driver.autostart().await {
                 Autostart::Off => {}
-                Autostart::Absent { .. } if part.may_be_mounted => {}
                 Autostart::Absent { what } => {
-                    obstacle = Some(format!("{what} does not exist"));
-                    absent = Autostart::Absent { what };
+                    can_start = CanStart::No(format!("{what} does not exist"));
+                    if !part.may_be_mounted {
+                        absent = Autostart::Absent { what };
+                    }
                 }
-                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, lacks),
+                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, all),
             }
-            lacks = lacks.or(obstacle.filter(|_| !part.may_come_later));
+            all = all.and(if part.may_come_later { can_start.in_doubt() } else { can_start });
         }
-        (absent, lacks)
+        (absent, all)
     }
 
     /// The reason for the state of its guests, as it was read last.
@@ -279,7 +280,7 @@ impl Part {
 }
 
 /// Whether a part may mount a file system or make a network interface for the parts after it.
-fn may_provide(kind: &PartKind) -> bool {
+pub(super) fn may_provide(kind: &PartKind) -> bool {
     match kind {
         PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::OwnCopy(_) => true,
         PartKind::Libvirt(_)

@@ -4,7 +4,7 @@ use palisade_client::copies::CopyDetails;
 use palisade_core::action::{CopyReport, RunState, WorkloadAction, WorkloadReport};
 use palisade_proto::WorkloadId;
 
-use super::{Observed, TaskError};
+use super::{Doubts, Observed, TaskError};
 
 /// A report of the executor to the run loop.
 #[derive(Debug)]
@@ -19,6 +19,8 @@ pub(crate) enum Report {
     Details(WorkloadId, Box<CopyDetails>),
     /// The bytes of memory that the guests of this host may use together, for the engine.
     GuestMemory(u64),
+    /// Why a start of a workload may fail on this host, for the status.
+    Doubts(WorkloadId, Doubts),
     /// Why this host must not be armed (SAFE-9), for the engine.
     Unfit(Vec<String>),
     /// Alarms about workloads that may run on this host and are not installed.

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::autostart::Autostart;
 use super::driver::Stops;
 use super::parts::{NotAdded, Parts};
-use super::{Observed, STATUS_TIMEOUT, TaskError};
+use super::{CanStart, Observed, STATUS_TIMEOUT, TaskError};
 
 /// Something to do with a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +86,8 @@ pub(super) enum Outcome {
     Killed(Result<Observed, TaskError>),
     Migrated(Result<Observed, TaskError>),
     Looked(Observed),
-    /// With what this host lacks for a start.
-    Autostart(Autostart, Option<String>),
+    /// With whether this host could start the workload.
+    Autostart(Autostart, CanStart),
     StoppedRemoved(Result<(), TaskError>),
     /// The added parts did not start, and the others run as before.
     NotAdded(String),
@@ -148,8 +148,8 @@ pub(super) async fn carry_out(
         }
         Task::ReadAutostart => {
             let _permit = looks.acquire().await;
-            let (autostart, lacks) = parts.autostart().await;
-            Outcome::Autostart(autostart, lacks)
+            let (autostart, can_start) = parts.autostart().await;
+            Outcome::Autostart(autostart, can_start)
         }
     }
 }

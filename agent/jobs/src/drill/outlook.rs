@@ -188,6 +188,8 @@ impl Facts<'_> {
             Topic::Probe(name) => {
                 is_ignored(name) || name == CHECK_PLANS || Some(name.as_str()) == self.cluster.reminders.job()
             }
+            // The drill has its own forecast, and needs no fence budget.
+            Topic::Uncovered(..) => true,
             Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
         };
         let mut problems: Vec<(&str, String)> = Vec::new();

@@ -75,7 +75,7 @@ fn is_due(notice: &Notice, channel: &Channel, now_ms: u64) -> bool {
     let has_news =
         is_unresolved || changed.max(acknowledged.filter(|_| is_open).unwrap_or(0)) > sent.revision;
     let pause_ms = (PAUSE_MS << sent.count.saturating_sub(1).min(16)).min(PAUSE_MAX_MS);
-    // Alertmanager forgets an alert that is not repeated, and has silences of its own.
+    // Alertmanager forgets its alerts when it restarts, and has silences of its own.
     let forgets =
         channel.webhook().and_then(|webhook| webhook.known_format()) == Some(WebhookFormat::Alertmanager);
     let repeats = is_open

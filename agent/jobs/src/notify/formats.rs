@@ -13,10 +13,9 @@ use super::message::{Message, ReportedProblem, TEXT_MAX, header};
 const CHAT_MAX: usize = 4000;
 /// Teams takes 28 KB, with the JSON around the text.
 const TEAMS_MAX: usize = 12_000;
-/// An alert of Alertmanager that is not repeated ends after so many of its intervals, as one of Prometheus does.
-const LASTS: u64 = 4;
-/// The time after which Alertmanager ends a message, a test, or an alert of a channel that never repeats.
+/// The time after which Alertmanager ends a message or a test.
 const BRIEF_MS: u64 = 300_000;
+/// Alertmanager calls an alert resolved when it ends. So an alert must outlast a mute, and the failure of the whole cluster.
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 /// One POST.
@@ -154,10 +153,11 @@ fn pagerduty(key: &str, message: &Message) -> Vec<Post> {
 
 /// One alert for each problem, because its labels must not change while it lasts.
 fn alert(told: &ReportedProblem, message: &Message) -> Value {
-    let lasts_ms = match () {
-        () if matches!(message.state, NoticeState::Message | NoticeState::Test) => BRIEF_MS,
-        () if told.is_over => 0,
-        () => message.repeat_ms.map_or(YEAR_MS, |ms| ms.saturating_mul(LASTS).min(YEAR_MS)),
+    let ends_ms = match () {
+        () if matches!(message.state, NoticeState::Message | NoticeState::Test) => message.sent_ms + BRIEF_MS,
+        // Alertmanager keeps the later end, unless this one has passed by its own clock.
+        () if told.is_over => message.began_ms.max(message.sent_ms.saturating_sub(BRIEF_MS)),
+        () => message.sent_ms + YEAR_MS,
     };
     let time = |ms| {
         humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms))
@@ -175,7 +175,7 @@ fn alert(told: &ReportedProblem, message: &Message) -> Value {
         "annotations": { "summary": told.what, "description": told.more },
         "generatorURL": message.link.as_deref().unwrap_or_default(),
         "startsAt": time(message.began_ms),
-        "endsAt": time(message.sent_ms + lasts_ms),
+        "endsAt": time(ends_ms),
     })
 }
 

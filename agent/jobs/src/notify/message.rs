@@ -51,9 +51,6 @@ pub(super) struct Message {
     pub(super) began_ms: u64,
     #[serde(skip)]
     pub(super) sent_ms: u64,
-    /// After so long, an open incident is sent again.
-    #[serde(skip)]
-    pub(super) repeat_ms: Option<u64>,
     /// It is the first message, or something has gone down that the channel's earlier messages about this incident have not called down.
     #[serde(skip)]
     pub(super) calls_anew: bool,
@@ -174,7 +171,6 @@ impl Message {
             problems: notice.items.into_iter().map(told).collect(),
             began_ms: notice.began_ms.min(now_ms),
             sent_ms: now_ms,
-            repeat_ms: repeat.map(|repeat| repeat.0),
             calls_anew,
             footer,
         };

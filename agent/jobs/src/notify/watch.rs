@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{JobFiles, ms};
 use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
-use palisade_client::status::{HostHealth, HostState, NoteHead};
-use palisade_client::verdict::{Problem, Topic, Verdict};
+use palisade_client::status::{GapCause, HostHealth, HostState, NoteHead};
+use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Channel, Cluster};
 use palisade_core::record::{AlarmCode, Basis, Event};
@@ -321,8 +321,12 @@ fn without_quorum(status: &Status) -> Duration {
 fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
     let more = [&problem.remedy, &problem.why].into_iter().flatten();
-    let more: Vec<&str> =
-        more.chain(problem.follows.iter().map(|one| &one.what)).map(String::as_str).collect();
+    // The forecast changes with each step of a failover, which is no news.
+    let is_lasting = |one: &&Problem| !matches!(one.topic, Topic::Uncovered(..));
+    let more: Vec<&str> = more
+        .chain(problem.follows.iter().filter(is_lasting).map(|one| &one.what))
+        .map(String::as_str)
+        .collect();
     let (more, host, what) = (more.join(". "), &status.host, &problem.what);
     // The drill tells its result by itself.
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
@@ -407,6 +411,20 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             &of_host(),
             if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
         ),
+        Topic::Uncovered(cause, workloads) => {
+            let hold = match () {
+                // The budget is spent after each fence, which has been told.
+                () if *cause == GapCause::Budget || is_drill => UNDER_WAY * 3,
+                () if has_just_rebooted(status) => UNDER_WAY,
+                () => ALARM_DELAY,
+            };
+            let first = workloads.first().map_or("", String::as_str);
+            one(format!("uncovered {} {first}", serde_json::json!(cause)), NotifyEvent::Alarm, what, hold)
+        }
+        // The start has a time limit, after which the workload is down.
+        Topic::Named(name) if name.starts_with(STARTS) => {
+            one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), UNDER_WAY)
+        }
         Topic::Named(name) => one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
         Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
     }

@@ -132,14 +132,18 @@ impl Steps<'_> {
         }
         // An agent that restarts tells nothing, and an order does no harm then.
         let has_effect = |mut effect: Effect<'_>| {
-            effect.read_status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
+            effect
+                .read_status(Path::new(SOCKET))
+                .is_ok_and(|status| effect.outcome(&status, |host| agent::status_at(host).ok()).is_done())
         };
         Ok(Some(match step {
             Step::Stop(name) => has_effect(Effect::Stopped(name)),
             Step::Resume(name) if !self.plan.ran_on.contains_key(name) && !self.plan.undoes => true,
             Step::Resume(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => true,
-            Step::Start(name) | Step::Resume(name) => has_effect(Effect::Answers(name)),
-            Step::Move(workload, host) => has_effect(Effect::RunsOn { workload, host }),
+            Step::Start(name) | Step::Resume(name) => has_effect(Effect::Runs(name)),
+            // The command waits for the answer, and rejects a move to the workload's present host.
+            Step::Move(workload, host) => agent::status()
+                .is_ok_and(|status| Effect::RunsOn { workload, host }.progress(&status).is_done()),
             Step::Drain(name) | Step::Update(name, UpdateStep::Drain) => has_effect(Effect::Drained(name)),
             Step::Undrain(name) | Step::Update(name, UpdateStep::Undrain) => {
                 has_effect(Effect::Undrained(name))

@@ -69,8 +69,8 @@ impl Updating<'_> {
     /// The result of a step, with words for the run. `None`: a command does the step.
     pub(super) fn carry_out(&self, step: UpdateStep) -> Option<Result<Option<String>, Stopped>> {
         let done = match step {
-            UpdateStep::Check => self.until(SETTLE_TIMEOUT, || self.against_leaving(true)),
-            UpdateStep::Recheck => self.until(SETTLE_TIMEOUT, || self.against_leaving(false)),
+            UpdateStep::Check => self.until(SETTLE_TIMEOUT, || against_leaving(self.host, true)),
+            UpdateStep::Recheck => self.until(SETTLE_TIMEOUT, || against_leaving(self.host, false)),
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
             UpdateStep::Return => self
@@ -111,20 +111,6 @@ impl Updating<'_> {
         }
     }
 
-    fn against_leaving(&self, is_first: bool) -> Result<Vec<Obstacle>, String> {
-        let status = agent::status()?;
-        let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
-        let mut found = obstacles::of_cluster(self.host, &members, is_first);
-        let forecast = predict(Path::new(SOCKET), Going::Host(self.host), Departure::Leave);
-        found.extend(Reboot::of(self.host, forecast).against.into_iter().map(Obstacle::Fault));
-        // A move or a reboot would end a backup.
-        let saving = agent::send(&routes::saving().at(self.host))?.jobs;
-        found.extend(
-            saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {}", self.host))),
-        );
-        Ok(found)
-    }
-
     fn install(&self) -> Result<Option<String>, Stopped> {
         let Steps { cluster, plan, run } = self.steps;
         let system = [SCRIPT, "install"].map(str::to_owned);
@@ -160,7 +146,7 @@ impl Updating<'_> {
             .into());
         }
         // The updates may have taken an hour.
-        self.until(SETTLE_TIMEOUT, || self.against_leaving(false))?;
+        self.until(SETTLE_TIMEOUT, || against_leaving(self.host, false))?;
         run.does(Command::new("systemctl").args(["reboot", "--no-block"]))?;
         self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
     }
@@ -194,6 +180,26 @@ impl Updating<'_> {
         }
         is_ready()
     }
+}
+
+/// What keeps the update of a host from going on. `is_first`: the plan has not drained the host yet.
+fn against_leaving(host: &str, is_first: bool) -> Result<Vec<Obstacle>, String> {
+    let status = agent::status()?;
+    let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
+    let mut found = obstacles::of_cluster(host, &members, is_first);
+    let forecast = predict(Path::new(SOCKET), Going::Host(host), Departure::Leave);
+    found.extend(Reboot::of(host, forecast).against.into_iter().map(Obstacle::Fault));
+    // A move or a reboot would end a backup.
+    let saving = agent::send(&routes::saving().at(host))?.jobs;
+    found.extend(saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {host}"))));
+    Ok(found)
+}
+
+/// What the first step of a host's update would stop at now, a sentence each. Work that the step only waits for is left out.
+#[must_use]
+pub fn against_update(host: &str) -> Vec<String> {
+    let found = against_leaving(host, true).unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
+    found.iter().filter(|one| !matches!(one, Obstacle::Work(_))).map(|one| one.words().to_owned()).collect()
 }
 
 /// Why an effect is not there.

@@ -141,7 +141,10 @@ impl Before {
         if let Effect::Moved { left, .. } = &mut effect {
             *left = self.has_left;
         }
-        let mut progress = effect.progress(status);
+        let mut progress = match effect.outcome(status, |host| newer(host).cloned()) {
+            Progress::Done(lines) => Progress::Done(lines.replace('\n', "; ")),
+            other @ (Progress::Failed(_) | Progress::Pending(_) | Progress::Stuck(_)) => other,
+        };
         self.has_left = matches!(effect, Effect::Moved { left: true, .. });
         if let Progress::Pending(_) = progress
             && let Some(alarm) =

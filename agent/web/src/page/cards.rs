@@ -59,7 +59,9 @@ impl Cards<'_> {
         let has_alarm = self.view.findings.iter().any(|finding| match &finding.problem.topic {
             Topic::Alarm(_, about) if about.host.is_some() => about.host.as_ref() == Some(name),
             Topic::Alarm(..) | Topic::Probe(_) => finding.reported_by == [name],
-            Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
+            Topic::Down(_) | Topic::Missing(_) | Topic::Uncovered(..) | Topic::Named(_) | Topic::Other => {
+                false
+            }
         });
         let is_troubled = |one: &WorkloadStatus| {
             comes_to(one, name) || (one.runs_on() == Some(name) && self.view.outage(one).is_some())

@@ -27,8 +27,9 @@ pub(super) const LISTED_OF_PART: usize = 20;
 
 pub(super) fn page(visit: &Visit) -> Result<Page, Refusal> {
     let orders = order::open(visit);
-    let page =
-        visit.page(Tab::Overview, |view, trouble| Ok((view.title(), content(visit, view, trouble, &orders))));
+    let page = visit.page(Tab::Overview, |view, trouble| {
+        Ok((view.title.clone(), content(visit, view, trouble, &orders)))
+    });
     page.or_else(|refusal| {
         if refusal.reason != Reason::Unavailable {
             return Err(refusal);
@@ -156,7 +157,7 @@ pub(super) fn of_part(
 
 fn headline(view: &View<'_>) -> String {
     match (view.report, view.down.as_slice()) {
-        (_, []) | (None, _) => view.title(),
+        (_, []) | (None, _) => view.title.clone(),
         (Some(report), _) if !report.status().quorate => format!("Host {} has no quorum", report.host),
         (_, [one]) => format!("{one} is down"),
         (_, several) => format!("{} are down", some_of(several)),
@@ -174,7 +175,7 @@ fn reason(view: &View<'_>) -> String {
         status.quorate && status.workloads.iter().any(|one| one.is_down() && one.waits_for.contains(host))
     };
     let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
-    let Some(Finding { problem, .. }) = worst else { return outlook(status, &view.cluster.predictions) };
+    let Some(Finding { problem, .. }) = worst else { return outlook(status) };
     let first = |text: &str| format!("{}.", text.split(". ").next().unwrap_or(text));
     let spared = status.hosts.iter().find_map(|host| Some((&host.name, spared_ms(status, host)?)));
     if let Some((host, left_ms)) = spared.filter(|_| view.state != State::Down) {

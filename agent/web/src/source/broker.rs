@@ -4,6 +4,7 @@
 //! the retained ones.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use miniz_oxide::DataFormat;
@@ -20,7 +21,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::report::Report;
-use crate::{App, locked, random_id};
+use crate::{App, kept, locked, random_id};
 
 /// How often a host reports its state (manual/reference/metrics.md).
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -37,6 +38,10 @@ const HOST_BYTES: usize = 512;
 const RECORDED_MAX: usize = 256;
 /// The records of one cluster that are kept: about two incidents.
 const RECORD_BYTES: usize = 64 * 1024;
+
+/// The hosts that have reported. Some brokers, such as RabbitMQ, send no retained reports for a wildcard, and a cluster that is down must
+/// not vanish with a restart of this program.
+const HOSTS: &str = "hosts.json";
 
 /// A signed order for the hosts of a cluster.
 pub(crate) struct Outgoing {
@@ -76,7 +81,7 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
     };
     tokio::select! {
         () = tidy => {}
-        () = palisade_broker::keep(settings, &session, outbox, Listener::new(app)) => {}
+        () = palisade_broker::keep(settings, &session, outbox, Listener::new(app, Path::new(kept::LASTING))) => {}
         () = watch => {}
     }
 }
@@ -91,6 +96,10 @@ pub(crate) struct Listener<'a> {
     compressor: Box<CompressorOxide>,
     /// The clusters that have records. The one with the newest record comes last.
     recorded: VecDeque<String>,
+    /// The file [`HOSTS`].
+    file: PathBuf,
+    /// When that file was written, and whether the hosts have changed since.
+    written: (Option<Instant>, bool),
 }
 
 #[derive(Clone, Copy, Default)]
@@ -127,16 +136,32 @@ struct EventMessage {
 }
 
 impl<'a> Listener<'a> {
-    pub(crate) fn new(app: &'a App) -> Self {
+    /// The hosts that `folder` remembers are unknown until they report.
+    pub(crate) fn new(app: &'a App, folder: &Path) -> Self {
+        let file = folder.join(HOSTS);
+        let hosts: Vec<(String, String)> = kept::read(&file).unwrap_or_default();
+        for (cluster, _) in &hosts {
+            locked(&app.clusters).all.entry(cluster.clone()).or_default();
+        }
         let mut compressor = Box::<CompressorOxide>::default();
         compressor.set_format_and_level(DataFormat::Raw, 2);
         Self {
             app,
-            hosts: BTreeMap::new(),
-            bytes: 0,
+            bytes: hosts.len() * HOST_BYTES,
+            hosts: hosts.into_iter().map(|key| (key, Known { bytes: HOST_BYTES, time_ms: 0 })).collect(),
             bytes_max: STATE_BYTES,
             compressor,
             recorded: VecDeque::new(),
+            file,
+            written: (None, false),
+        }
+    }
+
+    /// Thousands of hosts arrive at the first start, so the file is not written for each.
+    fn remember_hosts(&mut self) {
+        if matches!(self.written, (at, true) if at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL)) {
+            kept::write(&self.file, &self.hosts.keys().collect::<Vec<_>>());
+            self.written = (Some(Instant::now()), false);
         }
     }
 
@@ -156,6 +181,7 @@ impl<'a> Listener<'a> {
         if publish.payload.is_empty() {
             // An operator has removed the retained report of a host that no longer exists.
             self.bytes -= self.hosts.remove(&key)?.bytes;
+            self.written = (None, true);
             let all = &mut locked(&self.app.clusters).all;
             all.get_mut(cluster)?.reports.remove(host);
             all.retain(|name, _| name != cluster || self.hosts.keys().any(|(known, _)| known == cluster));
@@ -181,7 +207,7 @@ impl<'a> Listener<'a> {
             return None;
         }
         self.bytes = self.bytes - before.bytes + bytes;
-        self.hosts.insert(key, Known { bytes, time_ms: head.time_ms });
+        self.written.1 |= self.hosts.insert(key, Known { bytes, time_ms: head.time_ms }).is_none();
         let mut clusters = locked(&self.app.clusters);
         let reports = &mut clusters.all.entry(cluster.to_owned()).or_default().reports;
         match report {
@@ -270,5 +296,10 @@ impl Talk for Listener<'_> {
             }
             _ => {}
         }
+        self.remember_hosts();
+    }
+
+    fn turned(&mut self) {
+        self.remember_hosts();
     }
 }

@@ -27,7 +27,7 @@ fn publish(listener: &mut Listener<'_>, cluster: &str, host: &str, payload: &str
 #[test]
 fn only_a_recent_report_on_its_own_topic_counts() {
     let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), "/nonexistent".as_ref());
-    let mut listener = Listener::new(&app);
+    let mut listener = Listener::new(&app, "/nonexistent".as_ref());
     let alone = |cluster: &str| Status { view: vec!["a".to_owned()], ..well(cluster, "a") };
     let report = |cluster: &str, age_s| state_message(&alone(cluster), age_s);
     let gone = r#"{"schema":1,"agent":"gone"}"#.to_owned();
@@ -56,12 +56,28 @@ fn only_a_recent_report_on_its_own_topic_counts() {
     }
 }
 
+/// RabbitMQ sends no retained reports to a subscription with a wildcard.
+#[test]
+fn a_cluster_that_reports_no_more_is_unknown_after_a_restart_until_it_is_removed() {
+    let dir = palisade_testing::TempDir::new();
+    let after_restart = |payload: Option<&str>| {
+        let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
+        let mut listener = Listener::new(&app, dir.path());
+        let state = locked(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
+        payload.into_iter().for_each(|payload| publish(&mut listener, "edge", "a", payload, false));
+        state
+    };
+    assert_eq!(after_restart(Some(&state_message(&well("edge", "a"), 0))), None);
+    assert_eq!(after_restart(Some("")), Some(State::Unknown));
+    assert_eq!(after_restart(None), None);
+}
+
 #[test]
 fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
     run(async {
         let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let viewer = server.log_in("viewer").await;
-        let mut listener = Listener::new(&server.app);
+        let mut listener = Listener::new(&server.app, "/nonexistent".as_ref());
         for alarms in [0, 300, 1000] {
             for at in 0..1000 {
                 let name = format!("customer-site-{at:04}");
@@ -84,7 +100,8 @@ fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
 fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
     run(async {
         let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
-        let (viewer, mut listener) = (server.log_in("viewer").await, Listener::new(&server.app));
+        let (viewer, mut listener) =
+            (server.log_in("viewer").await, Listener::new(&server.app, "/nonexistent".as_ref()));
         listener.bytes_max = 16 << 10;
         let alone = |name: &str| Status { view: vec!["a".to_owned()], ..well(name, "a") };
         for name in (0..30).map(|at| format!("site-{at}")) {

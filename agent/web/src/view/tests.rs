@@ -52,12 +52,17 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
     let cases: [(&str, Vec<Aged>, &str, &str); 12] = [
         ("all report", vec![fine("a", 24), fine("b", 0), fine("c", 9)], "All is well", "a"),
         ("all are silent", vec![fine("a", 31), fine("b", 30), fine("c", 99)], "Unknown", "b"),
-        ("a member is silent", vec![fine("a", 1), fine("b", 30), fine("c", 1)], "1 alarm", "a"),
-        ("a member has never reported", vec![fine("a", 1), fine("b", 1)], "1 alarm", "a"),
+        (
+            "a member is silent",
+            vec![fine("a", 1), fine("b", 30), fine("c", 1)],
+            "Alarm: b does not report",
+            "a",
+        ),
+        ("a member has never reported", vec![fine("a", 1), fine("b", 1)], "Alarm: c does not report", "a"),
         (
             "an alarm on another host is told once",
             vec![(attentive, 1), (alarm("b", AlarmCode::JournalFailed), 5), fine("c", 1)],
-            "1 alarm",
+            "Alarm: JournalFailed (b)",
             "a",
         ),
         (
@@ -113,7 +118,7 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
         }
         let view = View::of("edge", &cluster, now);
         assert_eq!(
-            (&*view.title(), &*view.report.unwrap().status().host),
+            (&*view.title, &*view.report.unwrap().status().host),
             (title, seen_by),
             "{case}: {:?}",
             view.findings

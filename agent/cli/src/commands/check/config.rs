@@ -10,8 +10,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::identity;
-use palisade_agent::run::RUN_DIR;
-use palisade_agent::workload::{self, address, unguarded};
+use palisade_agent::workload::{CanStart, Reading, address};
+use palisade_client::all_of;
 use palisade_core::config::part::HandOver;
 use palisade_core::config::{Cluster, OnQuorumLoss, Part, PartKind, Policy, Profile, Workload};
 use palisade_jobs::secrets::SecretFiles;
@@ -19,10 +19,15 @@ use palisade_proto::Duration;
 
 use crate::command::{Ended, Failure, print, table};
 use crate::files::{Checked, configuration};
-use crate::objections;
 use crate::this_host::{parts_here, running};
+use crate::{objections, starts};
+
+/// The configuration is valid, and this host cannot start one of its workloads.
+const CANNOT_START: u8 = 3;
 
 /// Check a configuration and the keys and passwords that it names, and print its time limits.
+///
+/// Exit status 0: it is valid. 2: it is not. 3: it is valid, but this host lacks something for one of its workloads.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -41,7 +46,10 @@ fn check(file: &Path) -> Ended {
     for warning in cluster.warnings() {
         print(&format!("warning: {warning}\n"));
     }
-    let warnings = warnings.into_iter().chain(runs_unguarded(&cluster)).chain(starts_unguarded(&cluster));
+    let readings = starts::read(&cluster)?;
+    let unfit = readings.iter().filter_map(|reading| reading.unfit.clone());
+    let warnings = warnings.into_iter().chain(runs_unguarded(&cluster)).chain(unfit);
+    let warnings = warnings.chain(readings.iter().filter_map(starts::in_words));
     let warnings = warnings.chain(objections::elsewhere(&cluster)).chain(misplaced(&cluster));
     for warning in warnings.chain(guests::told(&cluster)) {
         print(&format!("warning: {warning}\n"));
@@ -50,14 +58,29 @@ fn check(file: &Path) -> Ended {
     for note in notes.iter().chain(&doubts) {
         print(&format!("note: {note}\n"));
     }
-    if faults.is_empty() {
-        print("the configuration is valid\n");
-        return Ok(ExitCode::SUCCESS);
+    if !faults.is_empty() {
+        return Err(Failure::usage(faults.join("\npalisade: ")));
     }
-    Err(Failure::usage(faults.join("\npalisade: ")))
+    let (but, status) = result(&readings);
+    print(&format!("the configuration is valid{but}\n"));
+    Ok(ExitCode::from(status))
 }
 
-/// Addresses that this host could not add now, or that clients may not reach. Interfaces change, so the configuration may be right.
+/// What this host cannot do with a valid configuration, and the exit status. A doubt is no failure.
+fn result(readings: &[Reading]) -> (String, u8) {
+    let those = |is_meant: fn(&CanStart) -> bool| -> Vec<&str> {
+        readings.iter().filter(|one| is_meant(&one.can_start)).map(|one| one.workload.as_str()).collect()
+    };
+    let lacking = those(|answer| matches!(answer, CanStart::No(_)));
+    let doubted = those(|answer| matches!(answer, CanStart::Unknown(_)));
+    match (lacking.is_empty(), doubted.is_empty()) {
+        (false, _) => (format!(", but this host cannot start {}", all_of(&lacking)), CANNOT_START),
+        (true, false) => (format!(", but this host may be unable to start {}", all_of(&doubted)), 0),
+        (true, true) => (String::new(), 0),
+    }
+}
+
+/// Addresses that clients may not reach. Interfaces change, so the configuration may be right.
 fn misplaced(cluster: &Cluster) -> Vec<String> {
     let (me, cluster) = (identity::host_in(cluster).map(|host| host.id), parts_here(cluster));
     let here = cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)));
@@ -87,13 +110,6 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
         )
     });
     runs.collect()
-}
-
-/// The workloads that systemd or libvirt would start at boot, which keeps this host out of the cluster (SAFE-9).
-fn starts_unguarded(cluster: &Cluster) -> Vec<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let (Ok(runtime), Some(_)) = (runtime, identity::host_in(cluster)) else { return Vec::new() };
-    runtime.block_on(unguarded(&parts_here(cluster), workload::Options::new(RUN_DIR.into())))
 }
 
 fn summary(cluster: &Cluster) -> String {

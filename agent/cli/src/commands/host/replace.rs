@@ -17,8 +17,8 @@ use crate::fence_paths::gaps_of;
 use crate::files::written;
 use crate::guests::refill::Refill;
 use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
-use crate::orders;
 use crate::parcel::Made;
+use crate::{orders, tasks};
 
 /// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
 ///
@@ -89,8 +89,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     })?;
     let text = new.written.text().as_bytes();
     let reason = format!("host {name} was replaced");
+    let mut effects = refill.in_words();
+    effects.extend(unable(&hosts, host, &new.written)?.into_iter().map(|why| format!("warning: {why}")));
     push_with(&hosts, new.written.cluster(), text, &made, Some(&reason), &|reports| {
-        change::agree(&before, &new.lines, &refill.in_words(), reports, options.yes)
+        change::agree(&before, &new.lines, &effects, reports, options.yes)
     })?;
     outdated::tell(&hosts);
     if status.is_none() {
@@ -106,7 +108,21 @@ pub(crate) fn run(options: &Options) -> Ended {
             "{name} is still in maintenance. To end the maintenance, run `palisade maintenance off {name}`\n"
         ));
     }
-    Ok(ExitCode::SUCCESS)
+    let mut unable = unable(&hosts, host, &new.written)?;
+    if unable.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    unable.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
+    Err(together(&unable))
+}
+
+/// The workloads that the new machine cannot run, a sentence each.
+fn unable(hosts: &Hosts, host: &Host, written: &Written) -> Result<Vec<String>, Failure> {
+    let unable = hosts.ask(host, &tasks::unable(written.text()))?;
+    Ok(unable
+        .iter()
+        .map(|(workload, why)| format!("{workload} cannot run on {}: {why}", host.name))
+        .collect())
 }
 
 /// Why this machine cannot take the place of the host.

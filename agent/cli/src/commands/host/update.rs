@@ -9,6 +9,7 @@ use palisade_client::forecast::{Going, predict};
 use palisade_client::status::Departure;
 use palisade_client::verdict::Reboot;
 use palisade_core::config::{Reboots, Step, UpdateStep, Verb, update_plan};
+use palisade_jobs::plan::against_update;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG, configuration};
@@ -60,7 +61,7 @@ pub(super) fn run(options: &Options) -> Ended {
             "{host}: {}\n",
             if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
         ));
-        let Reboot { against, notes, .. } = Reboot::of(host, forecast);
+        let (against, notes) = (against_update(host), Reboot::of(host, forecast).notes);
         against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
         notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
         is_safe &= against.is_empty();

@@ -252,7 +252,7 @@ impl<'a> LiveWorkload<'a> {
         }
         let moved = crate::effect::moved(name, Some(here));
         orders::give_to(Verb::Move, name, here, &self.reason)?;
-        Waiting::default().until(moved).map(drop)
+        Waiting::FOR_START.until(moved).map(drop)
     }
 
     /// Starts the workload, and waits until its `check` has passed.
@@ -270,7 +270,7 @@ impl<'a> LiveWorkload<'a> {
         }
         let failed_before = self.state()?.last_failure;
         self.order(Verb::Start)?;
-        Waiting::default().until(Effect::Runs(name))?;
+        Waiting::FOR_START.until(Effect::Runs(name))?;
         self.bring_here()?;
         let started = Instant::now();
         loop {

@@ -12,8 +12,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
-use palisade_client::status::{Prediction, Status, WitnessStatus};
-use palisade_client::verdict::{Condition, Verdict};
+use palisade_client::status::{Status, WitnessStatus};
+use palisade_client::verdict::Judged;
 use palisade_client::{plain, routes};
 use palisade_os::wait;
 
@@ -34,11 +34,9 @@ const REST_OF_SCREEN: &str = "\x1b[J";
 const ROWS_MIN: usize = 6;
 /// The verdict, and the first line about the worst problem.
 const VERDICT_MIN: usize = 2;
-/// How often the forecast is asked. The agent asks every member for it.
-const FORECAST_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The answer of the agent, which a thread of its own asks.
-type Asked = Result<(Box<Status>, Vec<Status>, Vec<Prediction>), String>;
+type Asked = Result<Box<Judged>, String>;
 
 pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
     if !std::io::stdout().is_terminal() {
@@ -60,8 +58,7 @@ pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
         .map_err(failed("signals"))?;
     let (news, answers) = Asking::begin(socket, interval)?;
     let _screen = Screen::enter();
-    let mut watch =
-        Watch { interval, answered: None, others: Vec::new(), predictions: Vec::new(), silent: None };
+    let mut watch = Watch { interval, answered: None, silent: None };
     loop {
         draw(&watch.frame(
             terminal::size().unwrap_or((terminal::COLUMNS, terminal::ROWS)),
@@ -109,12 +106,9 @@ impl Asking {
         let (answer, answers) = mpsc::sync_channel(2);
         let socket: PathBuf = socket.to_owned();
         let thread = std::thread::Builder::new().name("ask".into()).spawn(move || {
-            let mut forecast = None;
             loop {
                 let asked = Instant::now();
-                if answer.send(status(&socket, &mut forecast)).is_err()
-                    || nix::unistd::write(&tell, b"!").is_err()
-                {
+                if answer.send(status(&socket)).is_err() || nix::unistd::write(&tell, b"!").is_err() {
                     return;
                 }
                 wait::pause(interval.saturating_sub(asked.elapsed()));
@@ -125,20 +119,10 @@ impl Asking {
     }
 }
 
-/// `forecast`: the last one, with its time. It is kept only while all is well.
-fn status(socket: &Path, forecast: &mut Option<(Instant, Vec<Prediction>)>) -> Asked {
-    let before = forecast.take().filter(|(asked, _)| asked.elapsed() < FORECAST_INTERVAL);
-    let status = socket::status(socket).map_err(|failure| failure.message)?;
-    if Verdict::of(&status).condition == Condition::Well {
-        *forecast =
-            before.or_else(|| Some((Instant::now(), routes::outlook().send(socket).unwrap_or_default())));
-    }
-    let others = status::ask_ailing(socket, &status);
-    Ok((
-        Box::new(status),
-        others,
-        forecast.as_ref().map(|(_, predictions)| predictions.clone()).unwrap_or_default(),
-    ))
+fn status(socket: &Path) -> Asked {
+    socket::send(socket, &routes::last_verdict())
+        .map(|(judged, _)| Box::new(judged))
+        .map_err(|failure| failure.message)
 }
 
 /// The terminal as this program needs it, given back when dropped.
@@ -198,11 +182,7 @@ fn draw(lines: &[String]) {
 struct Watch {
     interval: Duration,
     /// The last status, and when it came.
-    answered: Option<(Box<Status>, SystemTime)>,
-    /// The reports of the other members that have a problem.
-    others: Vec<Status>,
-    /// The forecast that came with it.
-    predictions: Vec<Prediction>,
+    answered: Option<(Box<Judged>, SystemTime)>,
     /// Since when the agent has not answered, and why.
     silent: Option<(Instant, SystemTime, String)>,
 }
@@ -210,10 +190,7 @@ struct Watch {
 impl Watch {
     fn take(&mut self, asked: Asked, now: Instant, wall: SystemTime) {
         match (asked, &mut self.silent) {
-            (Ok((status, others, predictions)), _) => {
-                (self.answered, self.others, self.predictions) = (Some((status, wall)), others, predictions);
-                self.silent = None;
-            }
+            (Ok(judged), _) => (self.answered, self.silent) = (Some((judged, wall)), None),
             (Err(why), Some((_, _, last))) => *last = why,
             (Err(why), None) => self.silent = Some((now, wall, why)),
         }
@@ -225,21 +202,22 @@ impl Watch {
         let mut lines = Vec::new();
         let foot = self.foot(now, wall);
         match &self.answered {
-            Some((status, _)) => {
+            Some((judged, _)) => {
+                let Judged { verdict, status } = &**judged;
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
-                lines.extend(shortened(
-                    status::verdict(status, &self.others, &self.predictions, wall, most),
-                    most,
-                    "more problems",
-                ));
+                let told = match self.silent {
+                    Some(_) => vec![format!("Unknown. The last verdict was: {}", verdict.title)],
+                    None => status::verdict_lines(status, verdict, wall, most),
+                };
+                lines.extend(shortened(told, most, "more problems"));
                 lines.push(String::new());
                 lines.extend(head(status));
             }
             None => lines.push("waiting for the agent's answer".to_owned()),
         }
         let room = rows.saturating_sub(lines.len() + foot.len());
-        if let Some((status, _)) = &self.answered {
-            lines.extend(body(status, room));
+        if let Some((judged, _)) = &self.answered {
+            lines.extend(body(&judged.status, room));
         }
         lines.truncate(rows.saturating_sub(foot.len()));
         lines.resize(rows.saturating_sub(foot.len()), String::new());
@@ -385,12 +363,11 @@ mod tests {
             "journal": { "ok": true, "error": null },
             "alarms": (0..alarms).map(|at| format!("thing {at} \u{1b}[2J is wrong")).collect::<Vec<_>>(),
         }));
-        let answered = Some((Box::new(status.unwrap()), SystemTime::UNIX_EPOCH));
+        let status: Status = status.unwrap();
+        let judged = Box::new(Judged { verdict: palisade_client::verdict::Verdict::of(&status), status });
         Watch {
             interval: Duration::from_secs(1),
-            answered,
-            others: Vec::new(),
-            predictions: Vec::new(),
+            answered: Some((judged, SystemTime::UNIX_EPOCH)),
             silent: None,
         }
     }
@@ -416,7 +393,7 @@ mod tests {
             }
         }
         let frame = watch(3, 1).frame((80, 24), Instant::now(), SystemTime::UNIX_EPOCH);
-        assert_eq!(frame[0], "1 alarm");
+        assert!(frame[0].starts_with("Alarm: thing 0"), "{frame:?}");
         assert_eq!(
             frame[3],
             "edge-7 seen by hypervisor-0: quorate; coordinator hypervisor-0; witness 300 ms ~"
@@ -453,7 +430,7 @@ mod tests {
         assert!(told.contains("it hangs\n00:01:39 UTC") && told.contains("hypervisor-1"), "{told}");
         let known = watch.answered.take().unwrap().0;
         assert!(frame(&watch, at(99)).starts_with("waiting for the agent's answer"));
-        take(&mut watch, Ok((known, Vec::new(), Vec::new())), at(100));
+        take(&mut watch, Ok(known), at(100));
         assert!(!frame(&watch, at(101)).contains("HAS NOT ANSWERED"));
     }
 }

@@ -11,7 +11,7 @@ use palisade_core::config::{Cluster, Verb};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{self, Effect, Waiting};
+use crate::effect::{self, Waiting};
 use crate::files::{CONFIG, configuration};
 use crate::{backups, orders, socket, terminal};
 
@@ -113,9 +113,5 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
     };
     let moved = effect::moved(name, Some(&home));
     orders::give_to(Verb::Move, name, &home, reason)?;
-    Waiting::default().until(moved)?;
-    match cluster.workload_named(name).is_some_and(|workload| workload.checks().next().is_some()) {
-        true => Waiting::default().until(Effect::Answers(name)).map(drop),
-        false => Ok(()),
-    }
+    Waiting::default().until(moved).map(drop)
 }

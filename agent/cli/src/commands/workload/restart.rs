@@ -1,7 +1,6 @@
 //! `palisade workload restart`: a stop and a start. The start follows also if the stop takes too long, or a signal ends the command.
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -85,9 +84,5 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
         )));
     }
 
-    Waiting::default().until(Effect::Runs(name))?;
-    match cluster.workload_named(name).is_some_and(|workload| workload.checks().next().is_some()) {
-        true => Waiting::default().until(Effect::Answers(name)),
-        false => Ok(ExitCode::SUCCESS),
-    }
+    Waiting::default().until(Effect::Runs(name))
 }

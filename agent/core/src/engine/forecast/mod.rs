@@ -13,7 +13,9 @@ use palisade_proto::{HostId, Incarnation, Time};
 use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
-use crate::status::{Concern, Departure, PredictedQuorum, Prediction, StartRefusal, Status, Votes};
+use crate::status::{
+    Concern, Departure, PredictedQuorum, Prediction, StartRefusal, Status, Votes, WorkloadStatus,
+};
 
 /// The alarms of a host that would not be admitted after a reboot.
 const KEEP_OUT: [AlarmCode; 2] = [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed];
@@ -146,10 +148,17 @@ impl Forecast<'_> {
     }
 
     fn down(&self, orphans: &[&Workload]) -> Vec<Concern> {
+        let is_silent = |workload: &Workload| {
+            let mut reports = self.reports.into_iter().flatten();
+            self.departure.is_planned()
+                && reports.any(|report| {
+                    report.workload_named(&workload.name).is_some_and(WorkloadStatus::is_silent)
+                })
+        };
         let is_down = |workload: &&Workload| {
-            self.is_desired(workload)
-                && !self.engine.runs_somewhere(workload.id)
-                && orphans.iter().all(|orphan| orphan.id != workload.id)
+            let runs_nowhere = !self.engine.runs_somewhere(workload.id)
+                && orphans.iter().all(|orphan| orphan.id != workload.id);
+            self.is_desired(workload) && (runs_nowhere || is_silent(workload))
         };
         let down = self.engine.cluster.workloads.iter().filter(is_down);
         down.map(|workload| Concern::Down(workload.name.clone())).collect()

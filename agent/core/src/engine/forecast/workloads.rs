@@ -9,7 +9,7 @@ use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use super::Forecast;
 use crate::config::Workload;
-use crate::status::{Departure, Fate, Obstacle, PredictedWorkload, StartRefusal};
+use crate::status::{Departure, Fate, LocalState, Obstacle, PredictedWorkload, StartRefusal};
 
 /// The workloads that have been given a new host so far.
 type Placed = Vec<(WorkloadId, Incarnation)>;
@@ -65,6 +65,9 @@ impl<'a> Forecast<'a> {
                         let fate = match self.rival(workload, orphans, delay) {
                             Some(rival) => Fate::Contested(rival.name.clone()),
                             None if !self.has_room(workload, on, &placed) => Fate::LacksMemory,
+                            None if let Some(doubt) = self.doubt(workload, on) => {
+                                Fate::InDoubt(doubt.clone())
+                            }
                             None if loses_writes => Fate::StartsWithLoss(workload.max_loss.0),
                             None => Fate::Starts,
                         };
@@ -207,6 +210,15 @@ impl<'a> Forecast<'a> {
         let loses_writes =
             self.takeover(workload, on, refusals.contains(&StartRefusal::LacksWrites), delay)?;
         Ok(Candidate { on, is_last_resort: is_drained, loses_writes })
+    }
+
+    /// Why a start may fail on this member. That does not count if the workload has started on its present host with the same doubt.
+    fn doubt(&self, workload: &Workload, on: Incarnation) -> Option<&String> {
+        let doubt = self.report(on)?.workload_named(&workload.name)?.doubt.as_ref()?;
+        let mut all = self.reports?.iter().filter_map(|report| report.workload_named(&workload.name));
+        let is_disproved =
+            all.any(|one| one.here == LocalState::Running && one.doubt_before_start.as_ref() == Some(doubt));
+        (!is_disproved).then_some(doubt)
     }
 
     /// The reasons for which a member does not start a workload now. Its heartbeat has only one bit for all of them.

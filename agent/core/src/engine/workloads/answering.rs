@@ -1,12 +1,13 @@
 //! Workloads that run here and do not answer their checks: started again in place, given to another host, or left as they are.
 //!
-//! A restart in place is the first remedy. A host where the service does not come to answer gives it away. If no host has made it answer, it
+//! A restart in place is the first remedy. A host where the service does not come to answer gives it away, also back to a drained host. If no host has made it answer, it
 //! is the service's own fault, and another move would only end it once more: it stays, an alarm tells, and it is tried again from time to time.
 //! Never: anything to a workload that can still answer in time, or on a host that has no quorum (SAFE-3).
 
 use std::collections::BTreeSet;
 
 use palisade_proto::mutant::Mutant;
+use palisade_proto::wire::OWED_VERSION;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 use serde::{Deserialize, Serialize};
 
@@ -133,8 +134,12 @@ impl Engine {
         let stays = self.workloads.services.get(&id).and_then(|service| service.stays.as_ref());
         let due = stays.is_some_and(|stays| self.now >= stays.next);
         let untried = |who: &Incarnation| stays.is_none_or(|stays| !stays.tried.contains(who));
-        let elsewhere = self.destinations(workload).any(|who| untried(&who));
         let failures = self.workloads.failures.get(&id).map_or(0, |(count, _)| *count);
+        // Only once, because the heartbeat of a drained host does not say whether it could take the workload back.
+        let goes_back = !answered
+            && failures < MAX_FAILURES
+            && self.quorum.view().iter().any(|who| untried(who) && self.may_take_back(workload, *who));
+        let elsewhere = goes_back || self.destinations(workload).any(|who| untried(&who));
         match remedy(answered, failures, elsewhere, due) {
             Remedy::Restart => self.restart(workload, from, why, elsewhere),
             Remedy::Move => {
@@ -144,6 +149,18 @@ impl Engine {
             }
             Remedy::Wait => self.leave_as_it_is(id, why),
         }
+    }
+
+    /// Whether this is a drained member that may have given the workload away. It takes back what no other host can run.
+    fn may_take_back(&self, workload: &Workload, who: Incarnation) -> bool {
+        who != self.me
+            && self.is_drained(who.host)
+            && !self.is_in_maintenance(who.host)
+            && workload.hosts.contains(&who.host)
+            && self.kept_home(workload, who.host).is_none()
+            && self.copies_status(workload).is_none_or(|all| all.of(self.name(who.host)).is_some_and(|it| it.complete))
+            // The recordings of earlier releases replay alike.
+            && !self.knows_older_agent(OWED_VERSION)
     }
 
     /// SAFE-5: after the intent is on the disk.

@@ -127,6 +127,7 @@ impl Prediction {
             Some(match &workload.fate {
                 Fate::Starts | Fate::StartsWithLoss(_) => return None,
                 Fate::LacksMemory => format!("workload {name} starts elsewhere, but {why}"),
+                Fate::InDoubt(_) => format!("workload {name} may not start elsewhere, because {why}"),
                 Fate::Waits(_) => {
                     format!("workload {name} stops, and does not start elsewhere, because {why}")
                 }
@@ -165,7 +166,7 @@ impl Prediction {
         format!("until {} is back", one_of(&self.hosts))
     }
 
-    fn quorum_in_words(&self) -> String {
+    pub(in crate::status) fn quorum_in_words(&self) -> String {
         let survivors = all_of(&self.quorum.survivors);
         match &self.quorum.votes {
             Votes::Unaffected => format!("the other hosts do not count on {}", all_of(&self.hosts)),
@@ -215,7 +216,7 @@ impl Prediction {
         }
     }
 
-    fn concern_in_words(&self, concern: &Concern) -> String {
+    pub(in crate::status) fn concern_in_words(&self, concern: &Concern) -> String {
         let until = self.until_back();
         match concern {
             Concern::AlreadyOut(host) => format!("{host} runs no workloads, and the others do not count on it"),
@@ -234,7 +235,7 @@ impl Prediction {
             Concern::GraceTooShort => {
                 "the other hosts may kill their workloads before they have a quorum again. Make `grace` in [timing] longer".to_owned()
             }
-            Concern::Down(workload) => format!("{workload} is down. `palisade status` shows why"),
+            Concern::Down(workload) => format!("{workload} is down or does not answer. `palisade status` shows why"),
             Concern::WritesWait(workload) => format!("writes to {workload} wait {until}, because of `synchronous_strict`"),
             Concern::NeedsDisk(workload) => format!(
                 "{workload} fails {until}, because it uses the disk of {} in place of its own, which has failed",
@@ -268,33 +269,6 @@ impl Prediction {
     }
 }
 
-/// What the crash of any one member would lead to, in one sentence. `predictions` has one for each member.
-#[must_use]
-pub fn outlook(predictions: &[Prediction]) -> Option<String> {
-    if predictions.is_empty() {
-        return None;
-    }
-    if predictions.iter().all(|one| matches!(one.quorum.votes, Votes::TooFew(_))) {
-        return Some(
-            "If one more host is lost, the cluster loses its quorum, and all workloads stop.".to_owned(),
-        );
-    }
-    let worst = predictions.iter().find(|one| one.objections().len() > one.workload_objections().len());
-    if let Some(worst) = worst {
-        return Some(format!(
-            "The loss of {} is not covered: {}.",
-            all_of(&worst.hosts),
-            worst.objections().join(". ")
-        ));
-    }
-    let bound = predictions.iter().flat_map(|one| &one.workloads).filter(|workload| !workload.holds());
-    let except = match bound.map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
-        [] => String::new(),
-        names => format!(", except {}, which no other host can run now", all_of(names)),
-    };
-    Some(format!("If a host is lost now, its workloads start elsewhere{except}."))
-}
-
 impl PredictedWorkload {
     pub(crate) fn new(name: String, starts_on: Option<String>, fate: Fate) -> Self {
         let trouble = match &fate {
@@ -303,6 +277,7 @@ impl PredictedWorkload {
                 "{} has too little memory left for it",
                 starts_on.as_deref().unwrap_or_default()
             )),
+            Fate::InDoubt(doubt) => Some(format!("on {}, {doubt}", starts_on.as_deref().unwrap_or_default())),
             Fate::Contested(rival) => {
                 Some(format!("{rival} has the same `anti_affinity`, and may take its last host"))
             }
@@ -335,7 +310,7 @@ impl PredictedWorkload {
 
 impl PredictedFence {
     /// Whether and how the power devices would confirm the host off.
-    fn in_words(&self) -> String {
+    pub(in crate::status) fn in_words(&self) -> String {
         let (host, by) = (&self.host, self.by.as_deref().unwrap_or("no host"));
         match &self.obstacle {
             None => format!("{by} powers {host} off with {}", all_of(&self.devices)),
@@ -348,7 +323,9 @@ impl PredictedFence {
             }
             Some(FenceObstacle::Shadow) => "fencing is in shadow mode".to_owned(),
             Some(FenceObstacle::Disarmed) => "fencing is disarmed. To arm it, run `palisade arm`".to_owned(),
-            Some(FenceObstacle::Budget) => "the fence budget is spent".to_owned(),
+            Some(FenceObstacle::Budget) => {
+                "the fence budget is spent until `budget_window` has passed".to_owned()
+            }
             Some(FenceObstacle::Journal) => format!("{by} cannot write its audit log, so it fences no host"),
             Some(FenceObstacle::Unreported) => {
                 format!("{by} has not reported whether it reaches the fence devices of {host}")
@@ -379,7 +356,7 @@ impl PredictedFence {
 }
 
 impl Obstacle {
-    fn in_words(&self, host: &str) -> String {
+    pub(in crate::status) fn in_words(&self, host: &str) -> String {
         match self {
             Self::KeptAt(site) => {
                 format!("{host} takes it only after `palisade site away {site}`, because of `other_site`")

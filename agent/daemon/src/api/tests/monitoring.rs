@@ -26,10 +26,13 @@ fn series() -> BTreeSet<String> {
         error: None,
     };
     let drill = NoteHead { name: "drill-1".into(), state: "passed".into(), ..NoteHead::default() };
-    let mut status = Status { fence_paths: vec![path], notes: vec![drill], ..status() };
+    let coverage = Some(palisade_core::status::Coverage::default());
+    let mut status = Status { fence_paths: vec![path], notes: vec![drill], coverage, ..status() };
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
-    let text = super::super::metrics::prometheus(&status, &crate::health::example())
-        + &Counters::default().prometheus();
+    let text = super::super::metrics::prometheus(
+        &super::Members::default().judge(status),
+        &crate::health::example(),
+    ) + &Counters::default().prometheus();
     let name = |line: &str| line.split(['{', ' ']).next().unwrap().to_owned();
     text.lines().filter(|line| !line.starts_with('#')).map(name).collect()
 }

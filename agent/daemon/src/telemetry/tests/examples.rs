@@ -68,7 +68,7 @@ fn the_examples_are_what_is_written() {
     let gap =
         Gap { number: 1, lost: 212, first: Some(teller.id(80_000_001)), last: Some(teller.id(81_000_000)) };
     is_example("gap.json", &teller.gap(&gap, 82_000_000, at));
-    is_example("state.json", &messages::state(&status(), at));
+    is_example("state.json", &messages::state(&crate::api::Members::default().judge(status()), at));
     is_example("gone.json", &messages::gone("edge-a", "a"));
     let answer = palisade_client::order::signed::OrderAnswer {
         schema: messages::SCHEMA,

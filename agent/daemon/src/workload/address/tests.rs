@@ -177,7 +177,9 @@ fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
             }
             own.stop().await.unwrap();
             assert!(!ip("address show").contains("10.0.0.50"));
-            assert!(misplaced(&own.configured).unwrap().contains("this host has no interface own"));
+            assert!(
+                matches!(own.can_start(), CanStart::No(why) if why.contains("this host has no interface own"))
+            );
         });
     });
 }

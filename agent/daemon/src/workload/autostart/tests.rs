@@ -39,8 +39,9 @@ fn on_systemd_an_enabled_unit_is_told_before_the_agent_starts() {
     for (verb, count) in [("enable", 1), ("disable", 0)] {
         let status = std::process::Command::new("systemctl").args([verb, unit]).status().unwrap();
         assert!(status.success());
-        let told = run(unguarded(&cluster, Options::new(dir.path().to_owned())));
+        let told = run(read(&cluster, cluster.hosts[0].id, Options::new(dir.path().to_owned())));
+        let told: Vec<String> = told.into_iter().filter_map(|reading| reading.unfit).collect();
         assert_eq!(told.len(), count, "{told:?}");
-        assert!(told.iter().all(|why| why.starts_with("workload `db` would start by itself: ")), "{told:?}");
+        assert!(told.iter().all(|why| why.starts_with("workload db would start by itself: ")), "{told:?}");
     }
 }

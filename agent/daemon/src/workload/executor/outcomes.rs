@@ -25,9 +25,12 @@ impl Executor {
         }
         let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
         let mut reports = match outcome {
-            Outcome::Autostart(found, lacks) => {
+            Outcome::Autostart(found, can_start) => {
                 let mut reports = self.autostart.take(&self.cluster, self.me, id, &found);
-                reports.extend(self.autostart.take_lack(&self.cluster, self.me, id, lacks));
+                if let Some(workload) = self.cluster.workload(id) {
+                    let runs = self.runs_any(workload.start_after.iter().chain([&id]));
+                    reports.extend(self.answers.take(workload, can_start.of(workload, self.me), runs));
+                }
                 if self.autostart.are_known(&self.cluster)
                     && self.entries.values().any(|entry| !entry.was_read)
                 {
@@ -70,6 +73,17 @@ impl Executor {
             self.begin_if_idle(id, Task::ReadAutostart);
         }
         reports
+    }
+
+    /// Whether one of these workloads runs or starts on this host. `None`: that has not been read yet.
+    fn runs_any<'a>(&self, ids: impl Iterator<Item = &'a WorkloadId>) -> Option<bool> {
+        let entries: Vec<_> = ids.filter_map(|id| self.entries.get(id)).collect();
+        let runs = entries.iter().any(|entry| {
+            entry.was_found
+                || !entry.watcher.is_empty()
+                || entry.task.as_ref().is_some_and(|it| !it.task.only_reads())
+        });
+        (runs || entries.iter().all(|entry| entry.was_read)).then_some(runs)
     }
 
     /// A pause is reported at each look, because the engine may have dropped the last report for an order.

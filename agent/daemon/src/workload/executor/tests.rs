@@ -65,6 +65,7 @@ impl Test {
                 Report::Workload(id, report) => self.reports.push((id, report)),
                 Report::Unfit(reasons) => self.unfit = Some(reasons),
                 Report::Absent(alarms) => assert_eq!(alarms, [""; 0]),
+                Report::Doubts(..) => {}
                 Report::LastWell(..) => panic!("only the executor's loop adds this"),
                 Report::GuestMemory(_) => panic!("no workload here has a guest"),
                 Report::Copy(..) | Report::Details(..) => panic!("no workload here copies data"),

@@ -88,5 +88,6 @@
     dest: /etc/palisade/cluster.toml
     mode: "0644"
     backup: "{{ palisade_facts.is_ours }}"
-    validate: palisade check config %s
+    # Exit status 3: the file is valid, and a workload is not installed yet.
+    validate: sh -c 'palisade check config "$0" || [ $? = 3 ]' %s
   register: palisade_written

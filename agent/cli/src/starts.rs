@@ -1,0 +1,27 @@
+//! Whether this host could start the workloads of a configuration, by the readings that its agent takes too.
+
+use palisade_agent::identity;
+use palisade_agent::run::RUN_DIR;
+use palisade_agent::workload::{self, CanStart, Options, Reading};
+use palisade_core::config::Cluster;
+
+use crate::command::Failure;
+
+/// One reading for each workload. There is none if this machine is not a host of the cluster.
+pub(crate) fn read(cluster: &Cluster) -> Result<Vec<Reading>, Failure> {
+    let Some(me) = identity::host_in(cluster) else { return Ok(Vec::new()) };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::failed(format!("cannot check the workloads: {error}")))?;
+    Ok(runtime.block_on(workload::read(cluster, me.id, Options::new(RUN_DIR.into()))))
+}
+
+/// Why this host cannot start the workload, or may be unable to.
+pub(crate) fn in_words(Reading { workload, can_start, .. }: &Reading) -> Option<String> {
+    match can_start {
+        CanStart::Yes => None,
+        CanStart::Unknown(why) => {
+            Some(format!("workload `{workload}` may be unable to start on this host, because {why}"))
+        }
+        CanStart::No(why) => Some(format!("workload `{workload}` cannot start on this host, because {why}")),
+    }
+}

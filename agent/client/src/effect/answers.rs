@@ -1,0 +1,108 @@
+//! An order that starts or moves workloads is done when they answer. Only the host that runs a workload knows that.
+
+use std::collections::BTreeMap;
+
+use palisade_core::record::AlarmCode;
+
+use super::{Effect, Progress};
+use crate::status::{CheckState, LocalState, Pinned, Status, WorkloadStatus};
+
+impl Effect<'_> {
+    /// How far the order is. `status_at` reads the status of another host. The words of a result have a line for each fact.
+    pub fn outcome(&mut self, status: &Status, status_at: impl Fn(&str) -> Option<Status>) -> Progress {
+        let mut lines = match self.progress(status) {
+            Progress::Done(words) => vec![words],
+            other @ (Progress::Failed(_) | Progress::Pending(_) | Progress::Stuck(_)) => return other,
+        };
+        // A host in maintenance knows nothing of the workloads that it has given away.
+        let needs_member = matches!(self, Self::Out(_)) && !status.quorate;
+        let others = status.hosts.iter().filter(|host| needs_member && host.name != status.host);
+        let member = others.filter_map(|host| status_at(&host.name)).find(|there| there.quorate);
+        if needs_member && member.is_none() {
+            return Progress::Pending("no other host reports where the workloads run".to_owned());
+        }
+        let status = member.as_ref().unwrap_or(status);
+        let mut reports: BTreeMap<&str, Option<Status>> = BTreeMap::new();
+        for workload in status.workloads.iter().filter(|workload| self.has_started(workload, status)) {
+            let name = &workload.name;
+            let Some(host) = workload.runs_on() else { return not_running(name, status) };
+            let there = match host == status.host {
+                true => Some(status),
+                false => reports.entry(host).or_insert_with(|| status_at(host)).as_ref(),
+            };
+            let runs = format!("workload {name} runs on {host}");
+            lines.extend((!lines.contains(&runs)).then_some(runs));
+            let there = there.and_then(|there| there.workload_named(name));
+            let Some(there) = there.filter(|there| there.runs_on() == Some(host)) else {
+                return Progress::Pending(format!("{host} has not reported whether workload {name} answers"));
+            };
+            match answer(there, host) {
+                Ok(has_check) => lines.extend(has_check.then(|| format!("workload {name} answers"))),
+                Err(progress) => return progress,
+            }
+        }
+        Progress::Done(lines.join("\n"))
+    }
+
+    /// Whether the order starts this workload. For a drain, that is each one that has stopped or started since it began.
+    fn has_started(&self, workload: &WorkloadStatus, status: &Status) -> bool {
+        let since_ms = match self {
+            Self::Runs(name) | Self::RunsOn { workload: name, .. } | Self::Moved { workload: name, .. } => {
+                return workload.name == *name;
+            }
+            Self::Drained(name) => status.host_named(name).and_then(|host| host.drained_for_ms),
+            Self::Out(name) => status.host_named(name).and_then(|host| host.maintenance_for_ms),
+            Self::Away(site) => status.hosts_at(site).filter_map(|host| host.drained_for_ms).min(),
+            Self::Stopped(_)
+            | Self::Undrained(_)
+            | Self::Member(_)
+            | Self::Fenced(_)
+            | Self::PoweredOn(_)
+            | Self::Returned(_)
+            | Self::Confirmed { .. }
+            | Self::Armed(_)
+            | Self::Unmanaged(_)
+            | Self::Managed(_)
+            | Self::SiteOpen(_)
+            | Self::MayRunAt { .. } => None,
+        };
+        // A maintenance stops a workload that has no other host, and has warned of that.
+        let stays_down = matches!(self, Self::Out(_)) && workload.pinned_to == Some(Pinned::Host);
+        let changed_ms = workload.running_for_ms.or(workload.down_for_ms);
+        workload.is_wanted()
+            && workload.unmanaged_ms.is_none()
+            && !stays_down
+            && changed_ms.zip(since_ms).is_some_and(|(changed, since)| changed <= since)
+    }
+}
+
+fn not_running(name: &str, status: &Status) -> Progress {
+    let is_nowhere = status.workload_named(name).is_some_and(|workload| workload.on.is_empty());
+    let mut alarms = status.active_alarms().filter(|_| is_nowhere);
+    match alarms.find(|alarm| alarm.code == AlarmCode::RunsNowhere && alarm.is_about_workload(name)) {
+        Some(alarm) => Progress::Stuck(alarm.what.to_owned()),
+        None => Progress::Pending(format!("workload {name} does not run yet")),
+    }
+}
+
+/// Whether a workload that answers has a `check`, by the status of its host.
+fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, Progress> {
+    let name = &workload.name;
+    if workload.here == LocalState::Paused {
+        return Err(Progress::Stuck(format!("workload {name} is paused on {host}. See `palisade status`")));
+    }
+    let Some(check) = &workload.check else { return Ok(false) };
+    let why = check.why.as_deref().unwrap_or("no answer");
+    match check.state {
+        CheckState::Answers => Ok(true),
+        CheckState::Waiting | CheckState::Failing => {
+            Err(Progress::Pending(format!("workload {name} does not answer on {host} yet")))
+        }
+        CheckState::Hangs => {
+            Err(Progress::Stuck(format!("workload {name} runs on {host}, but does not answer: {why}")))
+        }
+        CheckState::Unknown | CheckState::Other(_) => {
+            Err(Progress::Stuck(format!("workload {name} runs on {host}, but cannot be checked: {why}")))
+        }
+    }
+}

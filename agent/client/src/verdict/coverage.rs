@@ -1,0 +1,86 @@
+//! The losses that are not covered, by the agent's forecast, and the problems that explain them.
+
+use palisade_core::config::ClusterProbe;
+use palisade_core::record::AlarmCode;
+
+use super::{Problem, Topic};
+use crate::status::{GapCause, Status};
+use crate::words::all_of;
+
+/// A host without a quorum has no forecast, and neither has an agent before 0.5.0.
+pub(super) fn problems(status: &Status) -> Vec<Problem> {
+    let Some(coverage) = status.coverage.as_ref().filter(|_| status.quorate) else { return Vec::new() };
+    let problem = |cause, workloads, what: String| Problem::about(Topic::Uncovered(cause, workloads), what);
+    if coverage.age_ms.is_none() {
+        let what = "it is not known yet whether the loss of a host is covered".to_owned();
+        return vec![problem(GapCause::Cluster, Vec::new(), what)];
+    }
+    coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), gap.to_string())).collect()
+}
+
+/// Whether the forecast says what this probe says, and more.
+pub(super) fn replaces(status: &Status, probe: ClusterProbe) -> bool {
+    let cause = match probe {
+        ClusterProbe::Fit => GapCause::Room,
+        ClusterProbe::Quorum => GapCause::Quorum,
+        ClusterProbe::FencePaths | ClusterProbe::Witness | ClusterProbe::Configuration => return false,
+    };
+    status.coverage.iter().flat_map(|coverage| &coverage.gaps).any(|gap| gap.cause == cause)
+}
+
+/// Puts each loss that is not covered under the problem that explains it, if there is one.
+pub(super) fn fold(problems: Vec<Problem>) -> Vec<Problem> {
+    let (gaps, mut all): (Vec<_>, Vec<_>) =
+        problems.into_iter().partition(|problem| matches!(problem.topic, Topic::Uncovered(..)));
+    for gap in gaps {
+        match all.iter_mut().find(|cause| explains(&cause.topic, &gap.topic)) {
+            Some(cause) => cause.follows.push(gap),
+            None => all.push(gap),
+        }
+    }
+    all
+}
+
+fn explains(cause: &Topic, gap: &Topic) -> bool {
+    use AlarmCode as Code;
+    let Topic::Uncovered(missing, workloads) = gap else { return false };
+    let codes: &[Code] = match missing {
+        GapCause::Quorum => &[Code::WitnessSilent, Code::WitnessSlow, Code::WitnessBrokerFailed],
+        GapCause::Proof => &[
+            Code::FencingDisarmed,
+            Code::FencingShadowed,
+            Code::FencePathFailed,
+            Code::DeviceIdentity,
+            Code::DeviceContradicts,
+            Code::JournalFailed,
+        ],
+        GapCause::Budget => &[Code::FenceBudgetSpent],
+        GapCause::Workload => &[Code::JournalFailed, Code::HostNotArmed],
+        GapCause::Cluster => &[Code::OtherConfiguration],
+        GapCause::Unreported | GapCause::Room => &[],
+    };
+    let is_about = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
+    match cause {
+        Topic::Alarm(code, about) => codes.contains(code) || about.workload.as_ref().is_some_and(is_about),
+        Topic::Down(names) => names.iter().any(is_about),
+        Topic::Uncovered(GapCause::Unreported, _) => matches!(missing, GapCause::Quorum | GapCause::Proof),
+        Topic::Uncovered(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => false,
+    }
+}
+
+/// What runs in a cluster that is well, and what the loss of a host leads to.
+#[must_use]
+pub fn outlook(status: &Status) -> String {
+    let running = match status.workloads.iter().filter(|workload| workload.is_wanted()).count() {
+        1 => "1 workload runs".to_owned(),
+        count => format!("{count} workloads run"),
+    };
+    let members = status.view.len();
+    let first = format!("{running} on {members} {}.", if members == 1 { "host" } else { "hosts" });
+    let promise = format!("{first} If a host is lost now, its workloads start elsewhere");
+    match status.coverage.as_ref().filter(|_| members > 1).map(|coverage| coverage.limits.as_slice()) {
+        None => first,
+        Some([]) => format!("{promise}."),
+        Some(limits) => format!("{promise}. The configuration does not allow that for {}.", all_of(limits)),
+    }
+}

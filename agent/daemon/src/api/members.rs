@@ -1,0 +1,75 @@
+//! What the other members report, and the regular forecast that follows from it. The verdict needs both.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use palisade_client::verdict::{Judged, Verdict, is_current};
+use palisade_core::status::Status;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::forecast;
+use super::routes::Shared;
+
+/// The pause after a round that news have caused, for each [`MEMBERS_PER_PAUSE`] members. It doubles while nothing happens.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+const MEMBERS_PER_PAUSE: usize = 4;
+/// The longest pause is so many of the shortest.
+const PAUSES_MAX: u32 = 10;
+/// A forecast counts for so many of the longest pauses.
+const ROUNDS_VALID: u32 = 6;
+
+/// The last reports of those other members that had something to add to the verdict.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Members(Arc<Mutex<Vec<Status>>>);
+
+impl Members {
+    /// The verdict on `status`, with the last reports that are still current.
+    pub(crate) fn judge(&self, status: Status) -> Judged {
+        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.retain(|report| is_current(report, &status));
+        Judged { verdict: Verdict::of_members(&status, &reports), status }
+    }
+
+    /// `reports` begins with that of this host.
+    pub(super) fn set(&self, reports: &[Status]) {
+        let migrates = |report: &Status| {
+            report
+                .workloads
+                .iter()
+                .any(|one| one.guest.as_ref().is_some_and(|guest| guest.migration.is_some()))
+        };
+        let adds = |report: &&Status| {
+            report.host_named(&report.host).is_some_and(|itself| itself.needs_attention)
+                || migrates(report)
+                || !Verdict::of_host(report).problems.is_empty()
+        };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
+            reports.iter().skip(1).filter(adds).cloned().collect();
+    }
+}
+
+/// For how long the forecast for so many members counts.
+pub(crate) fn forecast_lasts(members: usize) -> Duration {
+    shortest_pause(members) * PAUSES_MAX * ROUNDS_VALID
+}
+
+fn shortest_pause(members: usize) -> Duration {
+    SHORTEST_PAUSE * u32::try_from(members.div_ceil(MEMBERS_PER_PAUSE).max(1)).unwrap_or(1)
+}
+
+/// Renews the forecast soon after `news`, and regularly. Never ends.
+pub(crate) async fn keep_forecast(shared: Arc<Shared>, news: Arc<Notify>) {
+    let mut pauses = 1;
+    loop {
+        // A busy run loop is asked again in the next round.
+        let reports = forecast::reports_in_turn(&shared).await.unwrap_or_default();
+        let pause = shortest_pause(reports.len());
+        if !reports.is_empty() {
+            drop(forecast::renew(reports, &shared).await);
+        }
+        sleep(pause).await;
+        let has_news = timeout(pause * (pauses - 1), news.notified()).await.is_ok();
+        pauses = if has_news { 1 } else { (pauses * 2).min(PAUSES_MAX) };
+    }
+}

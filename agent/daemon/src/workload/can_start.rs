@@ -1,0 +1,166 @@
+//! Whether this host could start a workload now. The agent reads that regularly, and commands ask the same question.
+//!
+//! Decides: what this host certainly lacks, and what is only in doubt. Never: keeps a start from being tried because of a doubt.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use palisade_core::action::WorkloadReport;
+use palisade_core::config::{Cluster, Workload};
+use palisade_os::file::{self, Access, Survives};
+use palisade_proto::{HostId, WorkloadId};
+
+use super::Report;
+use super::parts::may_provide;
+
+/// The answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum CanStart {
+    /// Nothing is known to be missing.
+    #[default]
+    Yes,
+    /// This is missing, or does not work, and the start may still succeed: an earlier part or workload may provide it.
+    Unknown(String),
+    /// This is missing.
+    No(String),
+}
+
+impl CanStart {
+    /// The answer for two parts together.
+    pub(super) fn and(self, next: Self) -> Self {
+        match (self, next) {
+            (no @ Self::No(_), _) | (_, no @ Self::No(_)) => no,
+            (Self::Unknown(first), Self::Unknown(second)) => Self::Unknown(format!("{first}; {second}")),
+            (Self::Yes, other) | (other, Self::Yes) => other,
+        }
+    }
+
+    /// The answer if something that runs before may provide what is missing.
+    pub(super) fn in_doubt(self) -> Self {
+        match self {
+            Self::No(why) => Self::Unknown(why),
+            Self::Yes | Self::Unknown(_) => self,
+        }
+    }
+
+    /// The answer for a workload, by that for its parts.
+    pub(super) fn of(self, workload: &Workload, me: HostId) -> Self {
+        match () {
+            () if !workload.hosts.contains(&me) => Self::Yes,
+            () if workload.start_after.is_empty() => self,
+            () => self.in_doubt(),
+        }
+    }
+
+    fn lack(&self) -> Option<&String> {
+        if let Self::No(why) = self { Some(why) } else { None }
+    }
+
+    fn doubt(&self) -> Option<&String> {
+        if let Self::Unknown(why) = self { Some(why) } else { None }
+    }
+}
+
+/// The doubts about one workload, for the status.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Doubts {
+    /// By the last reading.
+    pub(crate) now: Option<String>,
+    /// When the workload was last stopped on this host.
+    pub(crate) before_start: Option<String>,
+}
+
+/// The last answer for each workload.
+pub(super) struct Answers {
+    run_dir: PathBuf,
+    each: BTreeMap<WorkloadId, (CanStart, Doubts)>,
+}
+
+impl Answers {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        Self { run_dir: run_dir.to_owned(), each: BTreeMap::new() }
+    }
+
+    pub(super) fn reload(&mut self, cluster: &Cluster) {
+        self.each.retain(|id, _| cluster.workload(*id).is_some());
+    }
+
+    /// The workloads that this host cannot start. They are read more often, so that a repair counts soon.
+    pub(super) fn lacking(&self) -> Vec<WorkloadId> {
+        self.each.iter().filter(|(_, (answer, _))| answer.lack().is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// The workloads that this host may be unable to start. A doubt that has ended must not count as disproved by the next start.
+    pub(super) fn doubted(&self) -> Vec<WorkloadId> {
+        self.each.iter().filter(|(_, (answer, _))| answer.doubt().is_some()).map(|(id, _)| *id).collect()
+    }
+
+    /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
+    /// known.
+    pub(super) fn take(&mut self, workload: &Workload, answer: CanStart, runs: Option<bool>) -> Vec<Report> {
+        // The agent may restart while the workload runs.
+        let (id, path) = (workload.id, self.run_dir.join(format!("doubt-{}", workload.name)));
+        let known = self.each.remove(&id);
+        let is_new = known.is_none();
+        // A file that cannot be read only brings an alarm about the doubts of other hosts.
+        let stored = || Doubts {
+            now: None,
+            before_start: std::fs::read_to_string(&path).ok().filter(|text| !text.is_empty()),
+        };
+        let (before, told) = known.unwrap_or_else(|| (CanStart::Yes, stored()));
+        let now = answer.doubt().cloned();
+        let has_provider =
+            !workload.start_after.is_empty() || workload.parts.iter().any(|part| may_provide(&part.kind));
+        let replaces = if now.is_some() { has_provider && runs != Some(true) } else { runs == Some(false) };
+        let doubts =
+            Doubts { before_start: if replaces { now.clone() } else { told.before_start.clone() }, now };
+        if doubts.before_start != told.before_start {
+            let text = doubts.before_start.as_deref().unwrap_or_default();
+            file::replace(&path, text.as_bytes(), Access::Private, Survives::Crash)
+                .unwrap_or_else(|error| tracing::warn!("{}: {error}", path.display()));
+        }
+        let mut reports = Vec::new();
+        if answer.lack() != before.lack() {
+            reports.push(Report::Workload(id, WorkloadReport::Lacks(answer.lack().cloned())));
+        }
+        if doubts != told || is_new {
+            reports.push(Report::Doubts(id, doubts.clone()));
+        }
+        self.each.insert(id, (answer, doubts));
+        reports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TempDir;
+
+    fn doubts_of(reports: Vec<Report>) -> Option<Doubts> {
+        reports
+            .into_iter()
+            .find_map(|report| if let Report::Doubts(_, doubts) = report { Some(doubts) } else { None })
+    }
+
+    #[test]
+    fn the_doubt_from_before_a_start_outlasts_the_agent_and_ends_when_a_stopped_workload_lacks_nothing() {
+        let text = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
+            machine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:7411\"]\n\
+            [[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"\n";
+        let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
+        let (db, dir, why) = (&cluster.workloads[0], TempDir::new(), "no interface".to_owned());
+        let mut answers = Answers::new(dir.path());
+        let stopped = answers.take(db, CanStart::Unknown(why.clone()), Some(false));
+        assert_eq!(stopped.len(), 1, "a doubt is no lack: {stopped:?}");
+        assert_eq!(doubts_of(stopped).unwrap().now, Some(why.clone()));
+        let mut answers = Answers::new(dir.path());
+        assert_eq!(
+            doubts_of(answers.take(db, CanStart::Yes, None)),
+            Some(Doubts { now: None, before_start: Some(why) })
+        );
+        assert_eq!(doubts_of(answers.take(db, CanStart::Yes, Some(true))), None);
+        assert_eq!(doubts_of(answers.take(db, CanStart::Yes, Some(false))), Some(Doubts::default()));
+        let runs = answers.take(db, CanStart::Unknown("it went away".to_owned()), Some(true));
+        assert_eq!(doubts_of(runs).unwrap().before_start, None);
+    }
+}
