@@ -90,11 +90,14 @@ pub(crate) fn disk(packages: &[&str]) -> Result<PathBuf> {
 }
 
 /// Lays out a host's disk before it has power: its folders, where the lab finds those of any host, and its units.
-pub(crate) fn lay_out(dir: &Path, hardware: &Hardware, systemd: &Systemd) -> Result<()> {
+pub(crate) fn lay_out(dir: &Path, host: &str, hardware: &Hardware, systemd: &Systemd) -> Result<()> {
     let disk = dir.join("disk");
     for (name, place) in [("etc", "etc/palisade"), ("var", "var/lib/palisade")] {
         shell::make_dir(&disk.join(place))?;
-        symlink(disk.join(place), dir.join(name)).during(dir.join(name).display())?;
+        // The script `boot` binds a disk of the host's own there.
+        if name != "var" || !hardware.disk.contains_key(host) {
+            symlink(disk.join(place), dir.join(name)).during(dir.join(name).display())?;
+        }
     }
     let units = disk.join("etc/systemd/system");
     shell::make_dir(&units)?;

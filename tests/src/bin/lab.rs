@@ -13,7 +13,7 @@ use palisade_tests::lab::{
 };
 use palisade_tests::measure::{
     backups, bench, clients, databases, demo, disasters, drills, failures, hangs, host, pacemaker, plans,
-    quiet, scsi, sites, throughput, ups, verdicts,
+    quiet, scsi, sites, throughput, ups, verdicts, year,
 };
 use palisade_tests::scenario::{self, parse};
 use palisade_tests::suite::choice::Choice;
@@ -175,6 +175,24 @@ enum Command {
         #[arg(long, value_delimiter = ',', default_value = "1,2,3,4,5,6,7,8,9,10", value_parser = clap::value_parser!(u8).range(1..=10))]
         steps: Vec<u8>,
     },
+    /// One cluster grows old: an administrator works, faults happen, and judges outside Palisade collect on "All is well".
+    Year {
+        /// How many events.
+        #[arg(long, default_value_t = 60)]
+        events: usize,
+        /// Repeats the events of a run.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Breaks the rule of each judge on purpose instead, and fails if that judge does not notice it.
+        #[arg(long, conflicts_with = "events")]
+        broken: bool,
+        /// Plays the events that the lines of the standard input name instead, and goes on after a failure.
+        #[arg(long, conflicts_with_all = ["events", "broken"])]
+        by_hand: bool,
+        /// Only builds the image of the machines.
+        #[arg(long, exclusive = true)]
+        prepare: bool,
+    },
     /// Plays the disasters of manual/reference/measured.md, and prints their table.
     Disasters {
         /// Only those whose name contains one of these texts.
@@ -317,6 +335,10 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Plans { steps } => {
             plans::interrupted(&steps.into_iter().map(usize::from).collect::<Vec<_>>())?
         }
+        Command::Year { prepare: true, .. } => year::prepare()?,
+        Command::Year { broken: true, seed, .. } => year::broken(seed)?,
+        Command::Year { by_hand: true, seed, .. } => year::by_hand(seed)?,
+        Command::Year { events, seed, .. } => year::run(events, seed)?,
         Command::Disasters { only } => disasters::run(&only)?,
         Command::Bench { recovery: true, deaths, .. } => return bench::run(deaths).map(code),
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),

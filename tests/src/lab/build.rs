@@ -43,6 +43,9 @@ impl Lab {
         for part in [dir.join("hosts"), dir.join("shared"), cgroup.join("infra")] {
             shell::make_dir(&part)?;
         }
+        if hardware.backup_share {
+            disk::mount_backup_share(&dir)?;
+        }
         let network = Network::build(&id, hardware)?;
         let generations = vec![0; hardware.hosts.len()];
         let mut keys = Keys::fresh()?.with_operators(&hardware.operators, &dir)?;
@@ -104,7 +107,7 @@ impl Lab {
         let host_id = self.hardware.id(host)?;
         let dir = self.dir.join("hosts").join(host);
         let image = self.hardware.systemd.as_ref().map(|systemd| {
-            machines::lay_out(&dir, &self.hardware, systemd)?;
+            machines::lay_out(&dir, host, &self.hardware, systemd)?;
             machines::image(systemd, host)
         });
         for part in [dir.join("etc"), dir.join("var"), cgroup.join(host)] {

@@ -130,6 +130,7 @@ fn remove(id: &str) {
     }
     let _ = network::remove(id);
     hosts.iter().for_each(|host| disk::unmount(host));
+    disk::unmount_backup_share(&directory(id));
     let _ = fs::remove_dir_all(directory(id));
 }
 

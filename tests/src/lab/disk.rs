@@ -1,4 +1,4 @@
-//! Disks of a host's own under /var/lib/palisade: one that fills up, one that hangs.
+//! Disks of a host's own under /var/lib/palisade: one that fills up, one that hangs or fails.
 
 use std::fs::File;
 use std::io::Write;
@@ -18,6 +18,8 @@ const OWN_BYTES: u64 = 1 << 30;
 const LARGE_BYTES: u64 = 16 << 30;
 /// The file that fills a small disk.
 const BALLAST: &str = "ballast";
+/// In the folder of a lab.
+const BACKUP_SHARE: &str = "shared/backup";
 
 /// Mounts a disk of this kind on a host's `var`.
 ///
@@ -41,6 +43,21 @@ pub fn mount(host_dir: &Path, kind: Disk) -> Result<()> {
             shell::run("mount", &["-o", "loop", &image, &var]).map(drop)
         }
     }
+}
+
+/// Mounts a file system in memory below the folder that the hosts share. Palisade refuses a backup on the disk that it saves.
+///
+/// # Errors
+/// The mount failed.
+pub fn mount_backup_share(lab_dir: &Path) -> Result<()> {
+    let share = lab_dir.join(BACKUP_SHARE);
+    shell::make_dir(&share)?;
+    nix::mount::mount(Some("tmpfs"), &share, Some("tmpfs"), MsFlags::empty(), Some("mode=755")).during("the share for backups")
+}
+
+/// Unmounts the share for backups, if there is one.
+pub fn unmount_backup_share(lab_dir: &Path) {
+    let _ = umount2(&lab_dir.join(BACKUP_SHARE), MntFlags::MNT_DETACH);
 }
 
 /// Writes until the disk says no.
@@ -75,6 +92,32 @@ pub fn hang(host_dir: &Path) -> Result<()> {
 /// The disk goes on; nothing happens to one that does not hang.
 pub fn release(host_dir: &Path) {
     let _ = shell::call("fsfreeze", &["--unfreeze", &host_dir.join("var").display().to_string()]);
+}
+
+/// From now on every write fails, as in an ext4 after an I/O error.
+///
+/// # Errors
+/// It is not a disk of kind `own`.
+pub fn fail(host_dir: &Path) -> Result<()> {
+    let var = host_dir.join("var").display().to_string();
+    shell::run("findmnt", &["--types", "ext4", "--mountpoint", &var])?;
+    shell::run("mount", &["-o", "remount,errors=remount-ro", &var])?;
+    shell::run("mount", &["-o", "remount,abort", &var]).map(drop)
+}
+
+/// Gives a host that is off a new disk with the content of the one that has failed.
+///
+/// # Errors
+/// It is not a disk of kind `own`.
+pub fn replace(host_dir: &Path) -> Result<()> {
+    let [image, new, var] = ["disk.img", "disk.new", "var"].map(|name| host_dir.join(name).display().to_string());
+    // The mount namespaces of other hosts keep the old file system alive, so the same file cannot be mounted anew.
+    shell::run("cp", &["--sparse=always", &image, &new])?;
+    unmount(host_dir);
+    std::fs::rename(&new, &image).during(&image)?;
+    // Its status is not 0 after a repair. The mount fails if the repair has.
+    shell::call("e2fsck", &["-fy", &image])?;
+    shell::run("mount", &["-o", "loop", &image, &var]).map(drop)
 }
 
 /// Unmounts a disk, if there is one.

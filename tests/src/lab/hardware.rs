@@ -87,6 +87,9 @@ pub struct Hardware {
     /// Hosts whose /var/lib/palisade is a disk of its own.
     #[serde(default)]
     pub disk: BTreeMap<String, Disk>,
+    /// Whether /srv/backup, which all hosts share, is on another file system than the rest of /srv.
+    #[serde(default)]
+    pub backup_share: bool,
     /// Folders of which each host has its own, empty at first, on a disk that outlives a loss of power.
     #[serde(default)]
     pub folders: Vec<String>,
@@ -293,6 +296,7 @@ impl Hardware {
             test: None,
             hosts,
             addresses: Vec::new(),
+            backup_share: false,
             folders: Vec::new(),
             off: Vec::new(),
             later: Vec::new(),
@@ -358,9 +362,9 @@ impl Hardware {
         if self.sites.is_some() && (self.links > 1 || !self.witness) {
             return Err(Trouble::new("[sites]: write `witness = true`, and no `links`"));
         }
-        let without = !self.disk.is_empty() || self.switch.is_some() || self.telemetry;
+        let without = self.switch.is_some() || self.telemetry;
         if self.systemd.is_some() && without {
-            return Err(Trouble::new("[systemd]: its machines know no `disk`, `switch` or `telemetry`"));
+            return Err(Trouble::new("[systemd]: its machines know no `switch` or `telemetry`"));
         }
         if self.systemd.is_none()
             && self.workload.iter().any(|workload| workload.unit || workload.service.is_some())

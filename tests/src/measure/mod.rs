@@ -18,6 +18,7 @@ pub mod sites;
 pub mod throughput;
 pub mod ups;
 pub mod verdicts;
+pub mod year;
 
 use std::time::Duration;
 

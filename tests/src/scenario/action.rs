@@ -140,6 +140,8 @@ fn disturb(host_dir: &Path, act: DiskAct) -> Result<()> {
         DiskAct::Fill => disk::fill(host_dir),
         DiskAct::Free => disk::free(host_dir),
         DiskAct::Hang => disk::hang(host_dir),
+        DiskAct::Fail => disk::fail(host_dir),
+        DiskAct::Replace => disk::replace(host_dir),
         DiskAct::GoOn => {
             disk::release(host_dir);
             Ok(())

@@ -115,7 +115,7 @@ pub fn play_text(lab: &mut Lab, text: &str) -> Result<()> {
         .try_for_each(|step| play_step(lab, &folder(), &mut mark, step).during(&step.text))
 }
 
-fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<()> {
+pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<()> {
     match &step.kind {
         Kind::Do(Action::Mark) => *mark = Mark::now(lab)?,
         Kind::Do(action) => action::perform(lab, dir, action)?,

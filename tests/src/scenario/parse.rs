@@ -144,7 +144,9 @@ fn disk_act(word: &str) -> Result<DiskAct> {
         "is-freed" => DiskAct::Free,
         "hangs" => DiskAct::Hang,
         "goes-on" => DiskAct::GoOn,
-        _ => return Err(Trouble::new("disk: fills, is-freed, hangs or goes-on")),
+        "fails" => DiskAct::Fail,
+        "is-replaced" => DiskAct::Replace,
+        _ => return Err(Trouble::new("disk: fills, is-freed, hangs, goes-on, fails or is-replaced")),
     })
 }
 

@@ -135,6 +135,10 @@ pub enum DiskAct {
     Hang,
     /// Writes come through again.
     GoOn,
+    /// Every write fails.
+    Fail,
+    /// A new disk has the content of the one that has failed.
+    Replace,
 }
 
 /// What happens to an agent's process.

@@ -1,0 +1,102 @@
+//! When each judge is asked. What a judge looks at is in `tests/year/judge.py`, which runs on the machines.
+
+use std::fmt::{self, Display};
+
+use serde::Deserialize;
+
+use super::HOSTS;
+use super::story::{Played, Story};
+use crate::lab::random::Random;
+
+/// A step belongs to the judge that the comment at its end names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub(super) enum Judge {
+    Promise,
+    Data,
+    #[serde(rename = "No harm")]
+    NoHarm,
+    Done,
+    Calm,
+}
+
+impl Judge {
+    pub(super) const ALL: [Self; 5] = [Self::Promise, Self::Data, Self::NoHarm, Self::Done, Self::Calm];
+
+    pub(super) fn of(step: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|judge| step.ends_with(&format!("# {judge}")))
+    }
+}
+
+impl Display for Judge {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Promise => "Promise",
+            Self::Data => "Data",
+            Self::NoHarm => "No harm",
+            Self::Done => "Done",
+            Self::Calm => "Calm",
+        })
+    }
+}
+
+/// Crashes a host at the first moment at which some host says "All is well". A verdict that comes too early is wrong only briefly.
+pub(super) fn promise(story: &mut Story, random: &mut Random) -> Played {
+    let (asked, victim) = (random.one_of(&HOSTS)?, random.one_of(&HOSTS)?);
+    story.play(&format!("wait {asked} succeeds \"judge becomes-well\" within 45s # Calm"))?;
+    crash(story, victim, random)
+}
+
+/// After damage to the spare host, either the verdict changes, or the spare host takes over.
+pub(super) fn promise_despite_damage(story: &mut Story, random: &mut Random) -> Played {
+    if story.attempt("expect {host} succeeds \"judge stays-well\"") {
+        return crash(story, "{host}", random);
+    }
+    println!("    the verdict has changed");
+    Ok(())
+}
+
+fn crash(story: &mut Story, victim: &str, random: &mut Random) -> Played {
+    let how = random.one_of(&["kill", "freeze"])?;
+    println!("    all is well: {how} {}", story.names.fill(victim));
+    story.play(&format!(
+        "mark
+        {how} {victim}
+        wait witness succeeds \"judge answers web shop erp\" within 30s # Promise
+        wait {victim} fenced within 30s # Promise
+        boot {victim}"
+    ))
+}
+
+pub(super) fn remember(story: &mut Story) -> Played {
+    story.play("mark")?;
+    on_each_host(story, "on HOST run \"judge remember\"")
+}
+
+/// Waits for the verdict first, because a fence may only have been put off.
+pub(super) fn no_harm(story: &mut Story) -> Played {
+    on_each_host(story, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
+    story.play("expect a b not fenced # No harm")?;
+    on_each_host(story, "expect HOST succeeds \"judge unharmed\" # No harm")
+}
+
+pub(super) fn calm(story: &mut Story) -> Played {
+    on_each_host(story, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
+    story.play("wait witness succeeds \"judge answers web shop erp\" within 5s # Calm")?;
+    on_each_host(story, "expect HOST succeeds \"judge no-piles\" # Calm")
+}
+
+pub(super) fn data(story: &mut Story) -> Played {
+    story.play("expect witness succeeds \"judge data\" # Data")
+}
+
+/// Restores every backup that is still listed.
+pub(super) fn last_day(story: &mut Story) -> Played {
+    ["web", "shop", "erp"].into_iter().try_for_each(|name| {
+        let host = story.host_of(name)?;
+        story.play(&format!("expect {host} succeeds \"judge all-backups {name}\" # Data"))
+    })
+}
+
+fn on_each_host(story: &mut Story, step: &str) -> Played {
+    HOSTS.iter().try_for_each(|host| story.play(&step.replace("HOST", host)))
+}
