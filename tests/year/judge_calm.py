@@ -63,9 +63,11 @@ def becomes_well():
 
 def end_link_flaps(status):
     """The disturbances of a year come within an hour, and so they are rightly an alarm. A restart of the agent stands for the end of that hour."""
-    if "link" in status and any(alarm["code"] == "link_flaps" for alarm in (report("status") or {}).get("alarm_codes", [])):
-        remark("the agent restarts, to end the alarm link_flaps")
-        subprocess.run(["systemctl", "kill", "--signal=USR2", "--kill-whom=main", "palisade"], check=True)
+    for host in ("a", "b") if "link_flaps" in status else ():
+        own = subprocess.run(["ssh", host, "palisade status --json"], capture_output=True)
+        if own.returncode == 0 and any(alarm["code"] == "link_flaps" for alarm in json.loads(own.stdout).get("alarm_codes", [])):
+            remark(f"the agent of {host} restarts, to end the alarm link_flaps")
+            subprocess.run(["ssh", host, "systemctl kill --signal=USR2 --kill-whom=main palisade"], check=True)
 
 
 def calm():

@@ -52,7 +52,8 @@ pub fn mount(host_dir: &Path, kind: Disk) -> Result<()> {
 pub fn mount_backup_share(lab_dir: &Path) -> Result<()> {
     let share = lab_dir.join(BACKUP_SHARE);
     shell::make_dir(&share)?;
-    nix::mount::mount(Some("tmpfs"), &share, Some("tmpfs"), MsFlags::empty(), Some("mode=755")).during("the share for backups")
+    nix::mount::mount(Some("tmpfs"), &share, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
+        .during("the share for backups")
 }
 
 /// Unmounts the share for backups, if there is one.
@@ -110,7 +111,8 @@ pub fn fail(host_dir: &Path) -> Result<()> {
 /// # Errors
 /// It is not a disk of kind `own`.
 pub fn replace(host_dir: &Path) -> Result<()> {
-    let [image, new, var] = ["disk.img", "disk.new", "var"].map(|name| host_dir.join(name).display().to_string());
+    let [image, new, var] =
+        ["disk.img", "disk.new", "var"].map(|name| host_dir.join(name).display().to_string());
     // The mount namespaces of other hosts keep the old file system alive, so the same file cannot be mounted anew.
     shell::run("cp", &["--sparse=always", &image, &new])?;
     unmount(host_dir);

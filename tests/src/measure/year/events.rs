@@ -39,7 +39,8 @@ impl Table {
         let (folder, mut all) = (folder().join("events"), BTreeMap::new());
         for file in fs::read_dir(&folder).during(folder.display())? {
             let path = file.during(folder.display())?.path();
-            let events: BTreeMap<String, Event> = toml::from_str(&shell::read(&path)?).during(path.display())?;
+            let events: BTreeMap<String, Event> =
+                toml::from_str(&shell::read(&path)?).during(path.display())?;
             for (name, event) in events {
                 if all.insert(name.clone(), event).is_some() {
                     return Err(Trouble::new(format!("two events have the name {name}. Rename one")));
@@ -76,7 +77,11 @@ impl Table {
 
 impl Event {
     /// `host` is the host of the chosen `workload`, or any host if the event names no workload.
-    pub(super) fn choose(&self, random: &mut Random, host_of: impl Fn(&str) -> Result<&'static str>) -> Result<Names> {
+    pub(super) fn choose(
+        &self,
+        random: &mut Random,
+        host_of: impl Fn(&str) -> Result<&'static str>,
+    ) -> Result<Names> {
         let mut names = BTreeMap::new();
         for (name, values) in &self.choose {
             names.insert(name.clone(), random.one_of(values)?.clone());
@@ -93,13 +98,16 @@ impl Event {
 
 impl Names {
     pub(super) fn fill(&self, steps: &str) -> String {
-        self.0.iter().fold(steps.to_owned(), |steps, (name, value)| steps.replace(&format!("{{{name}}}"), value))
+        self.0
+            .iter()
+            .fold(steps.to_owned(), |steps, (name, value)| steps.replace(&format!("{{{name}}}"), value))
     }
 }
 
 impl Display for Names {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let told = self.0.iter().filter(|(name, _)| *name != "other").map(|(name, value)| format!("{name} {value}"));
+        let told =
+            self.0.iter().filter(|(name, _)| *name != "other").map(|(name, value)| format!("{name} {value}"));
         out.write_str(&told.collect::<Vec<_>>().join(", "))
     }
 }

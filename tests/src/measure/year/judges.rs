@@ -41,27 +41,30 @@ impl Display for Judge {
 
 /// Crashes a host at the first moment at which some host says "All is well". A verdict that comes too early is wrong only briefly.
 pub(super) fn promise(story: &mut Story, random: &mut Random) -> Played {
-    let (asked, victim) = (random.one_of(&HOSTS)?, random.one_of(&HOSTS)?);
+    let asked = random.one_of(&HOSTS)?;
+    let (victim, survivor) = *random.one_of(&[("{host}", "{other}"), ("{other}", "{host}")])?;
     story.play(&format!("wait {asked} succeeds \"judge becomes-well\" within 45s # Calm"))?;
-    crash(story, victim, random)
+    crash(story, victim, survivor, random)
 }
 
 /// After damage to the spare host, either the verdict changes, or the spare host takes over.
 pub(super) fn promise_despite_damage(story: &mut Story, random: &mut Random) -> Played {
     if story.attempt("expect {host} succeeds \"judge stays-well\"") {
-        return crash(story, "{host}", random);
+        return crash(story, "{host}", "{other}", random);
     }
     println!("    the verdict has changed");
     Ok(())
 }
 
-fn crash(story: &mut Story, victim: &str, random: &mut Random) -> Played {
+/// A fenced host boots again. It must not be the one that answers, because a real one may be broken for good.
+fn crash(story: &mut Story, victim: &str, survivor: &str, random: &mut Random) -> Played {
     let how = random.one_of(&["kill", "freeze"])?;
     println!("    all is well: {how} {}", story.names.fill(victim));
     story.play(&format!(
         "mark
         {how} {victim}
         wait witness succeeds \"judge answers web shop erp\" within 30s # Promise
+        expect {survivor} succeeds \"runs web && runs shop && runs erp\" # Promise
         wait {victim} fenced within 30s # Promise
         boot {victim}"
     ))

@@ -44,14 +44,18 @@ impl Story {
     pub(super) fn begin(seed: u64) -> Result<Self> {
         let scenario = crate::kept().join(format!("year-{seed}-{}", std::process::id()));
         shell::make_dir(&scenario)?;
-        shell::run("sh", &["-c", GATHER, "sh", &folder().display().to_string(), &scenario.display().to_string()])?;
+        shell::run(
+            "sh",
+            &["-c", GATHER, "sh", &folder().display().to_string(), &scenario.display().to_string()],
+        )?;
         let begun = Instant::now();
         let lab = Lab::build(&Hardware::read(&scenario.join("hardware.toml"))?)?;
         println!("seed {seed}, in {}", lab.dir.display());
         let (names, mark, steps) = Default::default();
         let mut story = Self { names, lab, mark, seed, begun, scenario, steps };
         story.chapter("the first day");
-        let played = story.play(&shell::read(&folder().join("first-day"))?).and_then(|()| judges::calm(&mut story));
+        let played =
+            story.play(&shell::read(&folder().join("first-day"))?).and_then(|()| judges::calm(&mut story));
         played.map_err(|failure| story.report(&failure))?;
         Ok(story)
     }
@@ -91,8 +95,12 @@ impl Story {
 
     pub(super) fn report(&self, failure: &Failure) -> Trouble {
         let mut states = String::new();
-        for host in HOSTS.into_iter().filter(|host| self.lab.machine(host).is_ok_and(|host| !host.is_frozen())) {
-            let told = self.lab.told(host, "palisade status; journalctl --quiet --no-pager --lines 40 --unit 'palisade*'");
+        for host in
+            HOSTS.into_iter().filter(|host| self.lab.machine(host).is_ok_and(|host| !host.is_frozen()))
+        {
+            let told = self
+                .lab
+                .told(host, "palisade status; journalctl --quiet --no-pager --lines 40 --unit 'palisade*'");
             let text = told.map_or_else(|trouble| trouble.to_string(), |told| told.text);
             states.push_str(&format!("--- {host}: status and log\n{text}\n"));
         }
