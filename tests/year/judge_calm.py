@@ -13,7 +13,7 @@ import ledger
 NOTICE_S = 60
 # The administrator runs a command that the status has named for this long, unless it gives up data or vouches for a host.
 PATIENCE_S = 20
-ADVICE = re.compile(r"`(palisade (?:notify ack|unfence \w+|workload start \w+|backup (?:run|test|verify) \w+|replica reload \w+))`")
+ADVICE = re.compile(r"`(palisade (?:notify ack|unfence \w+|workload start \w+|backup (?:run|test|verify) \w+|replica reload \w+))`(?: on ([ab])\b)?")
 FOLDERS = ["/run/palisade", "/var/lib/palisade", "/var/lib/palisade-scratch", "/etc/palisade", "/tmp", "/var/tmp", "/srv/images"]
 FIRST_DAY = Path("/root/first-day.json")
 # Each measure may grow by so much. A host that was the spare on the first day has work of its own later.
@@ -55,8 +55,9 @@ def becomes_well():
         advice = set(ADVICE.findall(status))
         named = advice if named is None else named & advice
         if time.monotonic() > end:
-            for command in sorted(named):
-                remark(f"the status names `{command}`, which ends with {palisade(*command.split()[1:]).returncode}")
+            for command, host in sorted(named):
+                done = subprocess.run(["ssh", host or socket.gethostname(), command], capture_output=True)
+                remark(f"the status names `{command}`, which ends with {done.returncode}")
             return status
         time.sleep(0.7)
 

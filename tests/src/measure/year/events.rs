@@ -133,9 +133,9 @@ mod tests {
     }
 
     #[test]
-    fn a_year_of_sixty_events_has_each_usual_one_and_no_other() {
+    fn a_long_year_has_each_usual_event_and_no_other() {
         let table = Table::read().unwrap();
-        let dealt = table.deal(60, &mut Random::new(1)).unwrap();
+        let dealt = table.deal(2 * table.0.len(), &mut Random::new(1)).unwrap();
         let dealt: BTreeSet<&String> = dealt.into_iter().map(|(name, _)| name).collect();
         for (name, event) in &table.0 {
             assert_eq!(dealt.contains(name), event.fails.is_none() && event.waits_for.is_none(), "{name}");
