@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import ledger
-from judge_backups import all_backups, newest_backup, restored, restores_to
+from judge_backups import all_backups, gave_up_writes, newest_backup, restored, restores_to
 from judge_calm import becomes_well, calm, no_piles, stays_well
 
 # A workload that answers does so in this time, also on a busy machine.
@@ -26,8 +26,7 @@ def answers(*workloads):
 def data():
     """The database has each row that it has acknowledged, and the guest's disk each number."""
     owed = ledger.owed_rows(time.time())
-    rows = subprocess.check_output([*ledger.PSQL, ledger.SHOP, "-c", "select number from written"], text=True)
-    if missing := owed - set(rows.split()):
+    if missing := owed - ledger.stored_rows():
         return f"{len(missing)} of {len(owed)} acknowledged rows are missing, the first is {min(missing)}"
     numbers, restores = ledger.answers("erp"), ledger.restores("erp")
     for before, after in zip(numbers, numbers[1:]):
@@ -52,7 +51,8 @@ def unharmed():
         return f"the processes were {before}Now they are {now}"
 
 
-VERBS = [answers, data, remember, unharmed, becomes_well, stays_well, calm, no_piles, newest_backup, all_backups, restores_to, restored]
+VERBS = [answers, data, remember, unharmed, becomes_well, stays_well, calm, no_piles]
+VERBS += [newest_backup, all_backups, restores_to, restored, gave_up_writes]
 
 if __name__ == "__main__":
     sys.exit({verb.__name__.replace("_", "-"): verb for verb in VERBS}[sys.argv[1]](*sys.argv[2:]))

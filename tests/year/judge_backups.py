@@ -99,7 +99,7 @@ def restored(name):
     at = float(ledger.lines(f"{name}.wanted")[-1])
     answers = ledger.answers(name)
     if name == "shop":
-        rows = set(output(*ledger.PSQL, ledger.SHOP, "-c", "select number from written").split())
+        rows = ledger.stored_rows()
         later = [one for one in answers if one.asked > at]
         if later[0].value in rows:
             return "the database still has the first row that was written after the time of the restore"
@@ -113,3 +113,13 @@ def restored(name):
         ledger.append("erp.restores", falls[-1].answered, falls[-1].answered)
     elif answers[-1].value != (wanted := [one.value for one in answers if one.answered < at + 1][-1]):
         return f"the clients get {answers[-1].value!r}, and got {wanted!r} at the time of the backup"
+
+
+def gave_up_writes():
+    """The database lacks writes from after `restores_to`, which an operator has given up. They are no longer owed."""
+    at = float(ledger.lines("shop.wanted")[-1])
+    later = [one for one in ledger.answers("shop") if one.answered > at]
+    rows = ledger.stored_rows()
+    if not (lost := [one for one in later if one.value not in rows]):
+        return "the database lacks no write"
+    ledger.append("shop.restores", at, lost[-1].answered)

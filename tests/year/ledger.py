@@ -1,4 +1,5 @@
 """What the clients were told. All machines share these files, and one clock."""
+import subprocess
 import time
 from collections import namedtuple
 from pathlib import Path
@@ -41,3 +42,8 @@ def owed_rows(at):
     gaps = [restore for restore in restores("shop") if restore.ended <= at]
     kept = (row for row in answers("shop") if row.answered < at and not any(gap.to <= row.answered <= gap.ended for gap in gaps))
     return {row.value for row in kept}
+
+
+def stored_rows():
+    """The rows that the database has now."""
+    return set(subprocess.check_output([*PSQL, SHOP, "-c", "select number from written"], text=True).split())
