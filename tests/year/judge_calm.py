@@ -13,7 +13,8 @@ import ledger
 NOTICE_S = 60
 # The administrator runs a command that the status has named for this long, unless it gives up data or vouches for a host.
 PATIENCE_S = 20
-ADVICE = re.compile(r"`(palisade (?:notify ack|unfence \w+|workload start \w+|backup (?:run|test|verify) \w+|replica reload \w+))`(?: on ([ab])\b)?")
+HARMLESS = r"notify ack|unfence \w+|workload start \w+|backup (?:run|test|verify) \w+|replica reload \w+"
+ADVICE = re.compile(rf"`(palisade (?:{HARMLESS}))`(?: on ([ab])\b)?")
 FOLDERS = ["/run/palisade", "/var/lib/palisade", "/var/lib/palisade-scratch", "/etc/palisade", "/tmp", "/var/tmp", "/srv/images"]
 FIRST_DAY = Path("/root/first-day.json")
 # Each measure may grow by so much. A host that was the spare on the first day has work of its own later.
@@ -63,7 +64,7 @@ def becomes_well():
 
 
 def end_link_flaps(status):
-    """The disturbances of a year come within an hour, and so they are rightly an alarm. A restart of the agent stands for the end of that hour."""
+    """The disturbances of a year come within an hour, which is rightly an alarm. A restart of the agent stands for the hour's end."""
     for host in ("a", "b") if "link_flaps" in status else ():
         own = subprocess.run(["ssh", host, "palisade status --json"], capture_output=True)
         if own.returncode == 0 and any(alarm["code"] == "link_flaps" for alarm in json.loads(own.stdout).get("alarm_codes", [])):
@@ -99,7 +100,7 @@ def no_piles():
     if not FIRST_DAY.exists():
         FIRST_DAY.write_text(json.dumps(measures()))
     first, end = json.loads(FIRST_DAY.read_text()), time.monotonic() + NOTICE_S
-    while piles := [f"{name}: {first[name]} on the first day, {now} now" for name, now in measures().items() if now > first[name] + GROWTH[name.split()[0]]]:
+    while grown := {name: now for name, now in measures().items() if now > first[name] + GROWTH[name.split()[0]]}:
         if time.monotonic() > end:
-            return "; ".join(piles)
+            return "; ".join(f"{name}: {first[name]} on the first day, {now} now" for name, now in grown.items())
         time.sleep(2)
