@@ -26,6 +26,11 @@ pub enum Autostart {
         /// The missing unit, program or domain.
         what: String,
     },
+    /// Nothing can start the workload on this host, not even the agent.
+    Barred {
+        /// The setting that bars it, and how to change it.
+        why: String,
+    },
     /// The setting cannot be read.
     Unknown {
         /// The reason.
@@ -45,7 +50,7 @@ pub(super) enum Obstacle {
 /// The obstacle that the autostart setting of a workload causes.
 pub(crate) fn obstacle(name: &str, may_run_here: bool, autostart: &Autostart) -> Option<Obstacle> {
     match autostart {
-        Autostart::Off => None,
+        Autostart::Off | Autostart::Barred { .. } => None,
         // SAFE-9: a guarded workload starts through the agent alone, also on hosts where it may not run.
         Autostart::On { what } => {
             Some(Obstacle::Unfit(format!("workload {name} would start by itself: {what}")))

@@ -221,6 +221,7 @@ impl Parts {
             let mut can_start = part.driver.can_start();
             match part.driver.autostart().await {
                 Autostart::Off => {}
+                Autostart::Barred { why } => can_start = CanStart::No(why),
                 Autostart::Absent { what } => {
                     can_start = CanStart::No(format!("{what} does not exist"));
                     if !part.may_be_mounted {

@@ -153,7 +153,7 @@ impl Drive for Container {
             let known = found.iter().flat_map(|found| [usual(&found.id), found.unit.clone()]);
             for unit in std::iter::once(usual(&self.name)).chain(known).filter(|unit| !unit.is_empty()) {
                 match Unit::new(self.host.clone(), &unit, None, None).autostart().await {
-                    Autostart::Off | Autostart::Absent { .. } => {}
+                    Autostart::Off | Autostart::Absent { .. } | Autostart::Barred { .. } => {}
                     started @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return started,
                 }
             }

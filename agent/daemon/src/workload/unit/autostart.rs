@@ -21,7 +21,12 @@ pub(crate) fn autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Aut
                 "{unit} is enabled until the next boot. Run `systemctl disable --runtime {unit}`, so that only the agent starts it"
             ),
         },
-        UnitFileState::Masked | UnitFileState::MaskedRuntime => Autostart::Off,
+        UnitFileState::Masked => {
+            Autostart::Barred { why: format!("{unit} is masked. Run `systemctl unmask {unit}`") }
+        }
+        UnitFileState::MaskedRuntime => {
+            Autostart::Barred { why: format!("{unit} is masked. Run `systemctl unmask --runtime {unit}`") }
+        }
         // `generated`: by a generator at each boot, as Podman's Quadlet does; it starts by itself only if something wants it.
         UnitFileState::Disabled
         | UnitFileState::Static
@@ -127,6 +132,9 @@ mod tests {
                 "{found:?}"
             );
         }
-        assert_eq!(autostart("x.service", &"masked".into(), &by), Autostart::Off, "nothing can start it");
+        for state in ["masked", "masked-runtime"] {
+            let found = autostart("x.service", &state.into(), &by);
+            assert!(matches!(&found, Autostart::Barred { .. }), "nothing can start it: {found:?}");
+        }
     }
 }
