@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::forecast;
 use super::routes::Shared;
 
-/// The pause after a round that news have caused, for each [`MEMBERS_PER_PAUSE`] members. It doubles while nothing happens.
+/// The pause between two forecasts after a change, for each [`MEMBERS_PER_PAUSE`] members. It doubles while nothing happens.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 const MEMBERS_PER_PAUSE: usize = 4;
 /// The longest pause is so many of the shortest.

@@ -51,7 +51,7 @@ pub struct Options {
     pub(crate) total_bytes: u64,
     /// See [`STALL`].
     pub(crate) stall: Duration,
-    /// See [`TEST_INTERVAL`]. A test may take as long, because a busy disk is no fault while no record waits.
+    /// See [`TEST_INTERVAL`]. A test may take as long, because a busy disk does no harm while no record waits.
     pub(crate) test_interval: Duration,
 }
 

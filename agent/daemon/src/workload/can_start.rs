@@ -151,7 +151,7 @@ mod tests {
         let (db, dir, why) = (&cluster.workloads[0], TempDir::new(), "no interface".to_owned());
         let mut answers = Answers::new(dir.path());
         let stopped = answers.take(db, CanStart::Unknown(why.clone()), Some(false));
-        assert_eq!(stopped.len(), 1, "a doubt is no lack: {stopped:?}");
+        assert_eq!(stopped.len(), 1, "a doubt must not be reported as a missing part: {stopped:?}");
         assert_eq!(doubts_of(stopped).unwrap().now, Some(why.clone()));
         let mut answers = Answers::new(dir.path());
         assert_eq!(

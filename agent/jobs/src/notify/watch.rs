@@ -321,7 +321,7 @@ fn without_quorum(status: &Status) -> Duration {
 fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
     let more = [&problem.remedy, &problem.why].into_iter().flatten();
-    // The forecast changes with each step of a failover, which is no news.
+    // The forecast changes with each step of a failover. Such a change must not cause another message.
     let is_lasting = |one: &&Problem| !matches!(one.topic, Topic::Uncovered(..));
     let more: Vec<&str> = more
         .chain(problem.follows.iter().filter(is_lasting).map(|one| &one.what))

@@ -23,7 +23,7 @@ pub(super) type Played = std::result::Result<(), Failure>;
 
 /// A step that has failed.
 pub(super) struct Failure {
-    /// `None`: the step was no judge's, such as a command of the administrator that was refused.
+    /// `None`: the step does not belong to a judge. An example is a command of the administrator that was refused.
     pub(super) judge: Option<Judge>,
     trouble: Trouble,
 }

@@ -66,7 +66,7 @@ fn check(file: &Path) -> Ended {
     Ok(ExitCode::from(status))
 }
 
-/// What this host cannot do with a valid configuration, and the exit status. A doubt is no failure.
+/// What this host cannot do with a valid configuration, and the exit status. With only a doubt, the status is 0.
 fn result(readings: &[Reading]) -> (String, u8) {
     let those = |is_meant: fn(&CanStart) -> bool| -> Vec<&str> {
         readings.iter().filter(|one| is_meant(&one.can_start)).map(|one| one.workload.as_str()).collect()
