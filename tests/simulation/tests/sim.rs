@@ -52,7 +52,7 @@ fn seeds_with_a_delay_bear_what_is_promised() {
 /// I7: an order is repeated, its sender reboots, leaves or stands still, or no quorum is left.
 #[test]
 fn seeds_with_owed_power_end_with_all_hosts_on() {
-    for seed in [447, 785, 870, 1929, 2368, 15_991, 17_297, 38_271] {
+    for seed in [447, 785, 870, 1929, 2368, 15_991, 17_297, 38_271, 117_545, 149_690, 159_291] {
         assert_eq!(sim::run(seed, false).failure, None, "seed {seed}");
     }
 }

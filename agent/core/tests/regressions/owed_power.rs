@@ -50,11 +50,28 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     assert!(bench.is_dead(c) && bench.ons().is_empty());
     live(&mut bench, 4_000, &[b], Reading::Off, |_| ());
     assert_eq!(bench.ons(), [2]);
-    live(&mut bench, 2_000, &[b], Reading::On, |_| ());
+    live(&mut bench, 35_000, &[b], Reading::On, |_| ());
     assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state_in_words(), "rebooting");
     // A technician switches it off again.
     live(&mut bench, 60_000, &[b], Reading::Off, |_| ());
     assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![2], vec![]));
+}
+
+#[test]
+fn an_order_that_takes_effect_again_after_the_power_is_back_is_undone_once() {
+    let (mut bench, b, _) = ordered_off();
+    while bench.ons().is_empty() {
+        live(&mut bench, 50, &[b], Reading::Off, |_| ());
+    }
+    live(&mut bench, 2_000, &[b], Reading::On, |_| ());
+    let end = bench.now + 35_000;
+    while bench.ons() == [2] && bench.now < end {
+        live(&mut bench, 50, &[b], Reading::Off, |_| ());
+    }
+    live(&mut bench, 2_000, &[b], Reading::On, |_| ());
+    // No order can take effect any more, so a person has switched it off.
+    live(&mut bench, 60_000, &[b], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2, 2]);
 }
 
 #[test]

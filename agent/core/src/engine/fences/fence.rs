@@ -29,6 +29,7 @@ impl Engine {
         self.run_delays();
         self.give_up_unwanted();
         self.run_offs();
+        self.watch_late_offs();
         self.read_ahead();
         self.return_owed_power();
         self.end_power_failure();

@@ -5,6 +5,7 @@ mod delay;
 mod doubt;
 mod fence;
 mod isolation;
+mod late_offs;
 mod manual;
 mod offs;
 mod orders;

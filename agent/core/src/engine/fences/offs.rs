@@ -46,6 +46,7 @@ impl Engine {
             may_expect,
             is_expected: is_expected || before.is_some_and(|before| before.is_expected),
         });
+        self.expect_late_off(victim.host, reads != Some(Reading::Off));
         self.dirty = true;
         before
     }
@@ -73,6 +74,7 @@ impl Engine {
             Ok(_) => Some(OwnOff { until, is_expected: off.is_expected || off.may_expect, ..off }),
             Err(_) => Some(OwnOff { until, ..off }),
         });
+        self.expect_late_off(off.victim.host, false);
         self.dirty = true;
     }
 

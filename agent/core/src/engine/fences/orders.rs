@@ -132,6 +132,9 @@ impl Engine {
             && self.effect_of(order.device) == Effect::Power
             && !self.replays_older_fences;
         let earlier_off = cuts_power.then(|| self.note_off_sent(purpose, order.device)).flatten();
+        if order.command == Command::On && self.effect_of(order.device) == Effect::Power {
+            self.note_on_sent(purpose.host());
+        }
         if cuts_power || matches!((purpose, order.command), (Purpose::Fence(_), Command::Off)) {
             // SAFE-8: the fence counts also if this process does not live to see its result.
             self.save();

@@ -172,6 +172,7 @@ impl Engine {
         running.into_iter().for_each(|who| self.abandon(who));
         self.leave_unpaid(host, "an operator may be working on the host", Hindrance::Dead);
         self.fences.offs.heard.iter_mut().for_each(|heard| heard.offs.owed &= !bit(host));
+        self.fences.offs.late.remove(&host);
         self.note_off_proven(host, Time(u64::MAX));
     }
 
@@ -221,6 +222,7 @@ impl Engine {
         let was_member = running.is_none_or(|running| running.authority != Authority::OperatorOfOutsider);
         running.is_some_and(|running| running.power.has_cut())
             || self.lost.owed_from(who.host).is_some()
+            || self.may_be_struck_late(who.host)
             || (was_member
                 && (self.has_spent_budget(who) || self.is_exempt(who) || self.may_be_fenced_by_another(who)))
     }
