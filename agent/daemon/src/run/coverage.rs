@@ -1,5 +1,6 @@
 //! The last forecast of each crash, which every status carries for as long as it counts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palisade_core::status::{Coverage, Prediction, Status};
@@ -10,9 +11,33 @@ use crate::api::forecast_lasts;
 
 pub(super) struct LastForecast {
     coverage: Coverage,
+    premises: Premises,
+    made: Time,
+}
+
+/// What a forecast has relied on, and each status can tell at once.
+struct Premises {
     /// The members that were asked for it.
     view: Vec<String>,
-    made: Time,
+    /// Each replica that was in sync, by its workload and its host.
+    in_sync: BTreeSet<(String, String)>,
+}
+
+impl Premises {
+    fn of(status: &Status) -> Self {
+        let mut in_sync = BTreeSet::new();
+        for workload in &status.workloads {
+            let replicas = workload.copies.iter().flat_map(|copies| &copies.hosts);
+            in_sync
+                .extend(replicas.filter(|it| it.complete).map(|it| (workload.name.clone(), it.host.clone())));
+        }
+        Self { view: status.view.clone(), in_sync }
+    }
+
+    fn hold_in(&self, status: &Status) -> bool {
+        let now = Self::of(status);
+        status.quorate && self.view == now.view && self.in_sync.is_subset(&now.in_sync)
+    }
 }
 
 impl Agent {
@@ -22,7 +47,7 @@ impl Agent {
         let own = reports.first().filter(|own| own.quorate && self.engine.is_quorate(now));
         self.last_forecast = own.map(|own| LastForecast {
             coverage: Coverage::of(&predictions, reports),
-            view: own.view.clone(),
+            premises: Premises::of(own),
             made: now,
         });
         predictions
@@ -37,11 +62,32 @@ impl Agent {
         }
         let counts = |last: &&LastForecast| {
             let age = Duration::from_millis(now.since(last.made).0);
-            status.quorate && last.view == status.view && age < forecast_lasts(last.view.len())
+            last.premises.hold_in(status) && age < forecast_lasts(status.view.len())
         };
         let last = self.last_forecast.as_ref().filter(counts);
         let aged =
             |last: &LastForecast| Coverage { age_ms: Some(now.since(last.made).0), ..last.coverage.clone() };
         status.coverage = Some(last.map(aged).unwrap_or_default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_core::status::{CopiesStatus, CopyStatus, WorkloadStatus};
+
+    use super::*;
+
+    #[test]
+    fn a_forecast_ends_with_a_replica_that_it_has_counted_on() {
+        let status = |is_in_sync| {
+            let hosts =
+                vec![CopyStatus { host: "b".to_owned(), complete: is_in_sync, ..CopyStatus::default() }];
+            let copies = Some(CopiesStatus { hosts, ..CopiesStatus::default() });
+            let workloads = vec![WorkloadStatus { copies, ..WorkloadStatus::default() }];
+            Status { quorate: true, workloads, ..Status::default() }
+        };
+        for (before, now, holds) in [(true, true, true), (true, false, false), (false, true, true)] {
+            assert_eq!(Premises::of(&status(before)).hold_in(&status(now)), holds, "{before}, then {now}");
+        }
     }
 }
