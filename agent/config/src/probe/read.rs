@@ -156,7 +156,11 @@ impl Source<'_> {
             probes.push(self.probe(raw, label, health, hosts, has)?);
         }
         for kind in KINDS.iter().flat_map(|entry| (entry.usual)(has)) {
-            let usual = Probe::usual(kind.usual_name(), None, kind, health, hosts);
+            let mut usual = Probe::usual(kind.usual_name(), None, kind, health, hosts);
+            // Further looks would only read the same result of the same run.
+            if matches!(usual.kind, ProbeKind::Job(_)) {
+                usual.back = 1;
+            }
             let of = |probe: &Probe| (probe.kind.name(), probe.kind.usual_name());
             let same = |probe: &Probe| of(probe) == of(&usual);
             if !probes.iter().any(same) {

@@ -29,6 +29,8 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
     let jobs = |cluster: &Cluster| crate::backup::jobs(&cluster.backups).join(" ");
     assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop ready-for-backups clean-up");
+    let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
+    assert_eq!(probe.back, 1, "one good run ends the alarm");
     let plain = with("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
     assert_eq!(jobs(&plain), "backup-shop ready-for-backups clean-up");
     let two = with("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();

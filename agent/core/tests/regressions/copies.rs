@@ -8,7 +8,7 @@ use palisade_core::action::{
 use palisade_core::persisted::{Saved, SavedState};
 use palisade_core::record::Event;
 use palisade_proto::copies::{CopyMigration, CopyNotice, CopyState, NoticeAge, Successors, SyncSet};
-use palisade_proto::message::{Grant, Presence};
+use palisade_proto::message::{Grant, HealthClass, Presence};
 use palisade_proto::wire::{HEARTBEAT_VERSION, MACS_VERSION, encode_heartbeat};
 use palisade_proto::{Founding, HostId, Incarnation, Time, WorkloadId};
 
@@ -618,4 +618,20 @@ fn a_takeover_is_said_to_wait_while_the_agent_of_the_primary_restarts() {
     bench.hear(word);
     live_without_b(&mut bench, 500);
     assert_eq!(wait_ms(&bench), Some(bench.cluster.timing.restart_hold.0 - 500));
+}
+
+/// A restore has replaced the data there, and its own load may be what degrades the host.
+#[test]
+fn a_stopped_database_starts_on_its_last_primary_although_that_is_degraded() {
+    let (mut bench, b, c) = (bench("", true), life(1, 1), life(2, 1));
+    let both = sync_set(3, 0, b, &[bench.me(), b]);
+    found(&mut bench, &both);
+    live(&mut bench, 3_000, &both, true);
+    crate::orders_under_way::live(&mut bench, 1_000, &[b, c], palisade_ladder::Reading::On, |word| {
+        if word.from == b {
+            word.copies = [notice(&both, false)].into_iter().collect();
+            word.health = HealthClass::Degraded;
+        }
+    });
+    assert_eq!(bench.told().place.iter().map(|place| place.on).collect::<Vec<_>>(), [b]);
 }

@@ -277,8 +277,8 @@ impl Engine {
         })
     }
 
-    /// The lowest value wins: the healthiest of the hosts that have room, or if none has, of all of them. Too little memory is better
-    /// than no service. Among equals the last primary, whose copy of the data can stay as it is, and then the one named first. Before
+    /// The lowest value wins. Hosts with room come first, but too little memory is better than no service. Among them the last primary
+    /// wins, because only its replica has the data after a restore. Then the healthiest host wins, and then the one named first. Before
     /// all else, a host `is_avoided` where a reader would use the primary, or where the workload would be apart from its `affinity`.
     pub(in crate::engine) fn preference(
         &self,
@@ -286,9 +286,9 @@ impl Engine {
         on: Incarnation,
         is_avoided: bool,
         has_room: bool,
-    ) -> (bool, bool, HealthClass, bool, Option<usize>) {
+    ) -> (bool, bool, bool, HealthClass, Option<usize>) {
         let rank = workload.hosts.iter().position(|host| *host == on.host);
         let is_avoided = is_avoided || self.may_be_rolled_back(workload, on);
-        (is_avoided, !has_room, self.health_of(on), self.last_primary(workload.id) != Some(on.host), rank)
+        (is_avoided, !has_room, self.last_primary(workload.id) != Some(on.host), self.health_of(on), rank)
     }
 }
