@@ -57,13 +57,36 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     assert_eq!((bench.ons(), owed_by_the_journal(&bench)), (vec![2], vec![]));
 }
 
-#[test]
-fn an_order_that_takes_effect_again_after_the_power_is_back_is_undone_once() {
-    let (mut bench, b, _) = ordered_off();
+/// Host a of three, which has just powered c off and on again.
+fn powered_on_again() -> (Bench, Incarnation, Incarnation) {
+    let (mut bench, b, c) = ordered_off();
     while bench.ons().is_empty() {
         live(&mut bench, 50, &[b], Reading::Off, |_| ());
     }
     live(&mut bench, 2_000, &[b], Reading::On, |_| ());
+    (bench, b, c)
+}
+
+/// A technician pulls its cords, and plugs them in again.
+#[test]
+fn a_host_that_is_found_off_long_after_the_order_stays_off() {
+    let (mut bench, b, _) = powered_on_again();
+    live(&mut bench, 70_000, &[b], Reading::Unknown, |_| ());
+    live(&mut bench, 10_000, &[b], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2]);
+}
+
+#[test]
+fn a_host_that_is_confirmed_off_right_after_its_fence_stays_off() {
+    let (mut bench, b, c) = powered_on_again();
+    bench.confirm_with(c.host.number(), Ok(None)).unwrap();
+    live(&mut bench, 70_000, &[b], Reading::Off, |_| ());
+    assert_eq!(bench.ons(), [2]);
+}
+
+#[test]
+fn an_order_that_takes_effect_again_after_the_power_is_back_is_undone_once() {
+    let (mut bench, b, _) = powered_on_again();
     let end = bench.now + 35_000;
     while bench.ons() == [2] && bench.now < end {
         live(&mut bench, 50, &[b], Reading::Off, |_| ());

@@ -1,11 +1,11 @@
 //! An order to power off that takes effect after the host has been powered on again (PROTOCOL, "Owed power", rule 5).
 //!
-//! Decides: that the power is then owed once more. Never: powers on a host that goes off after the order's time.
+//! Decides: that the power is then owed once more. Never: powers on a host that is first found off more than `power_timeout` after the
+//! order's time, because a person may have switched it off by then.
 
 use palisade_ladder::Reading;
 use palisade_proto::HostId;
 
-use super::restore::BACK_WITHIN;
 use crate::engine::Engine;
 use crate::engine::cold::CONFIRMING;
 use crate::persisted::LateOff;
@@ -56,14 +56,17 @@ impl Engine {
         if was_shut_down
             || has_spoken(until.after(self.timing().suspect))
             || self.cluster.host(host).is_none()
-            || self.now >= until.after(BACK_WITHIN)
         {
             return true;
         }
         // A fence reads the power by itself, and so does the payment of a debt.
-        let is_heard = self.accepted(host).is_some_and(|last| self.hears(last.heartbeat.from).is_some());
-        let is_fenced = self.fences.running.keys().any(|who| who.host == host);
-        if is_heard || is_fenced || self.owed_power().contains_key(&host) {
+        if self.fences.running.keys().any(|who| who.host == host) || self.owed_power().contains_key(&host) {
+            return false;
+        }
+        if self.now >= until.after(self.power_timeout(host)) {
+            return true;
+        }
+        if self.accepted(host).is_some_and(|last| self.hears(last.heartbeat.from).is_some()) {
             return false;
         }
         if self.reads_off(host, until, CONFIRMING) {

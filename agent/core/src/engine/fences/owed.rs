@@ -212,6 +212,7 @@ impl Engine {
     /// Whether this host or another member is going to power a host on.
     pub(in crate::engine) fn is_owed_by_any(&self, host: HostId) -> bool {
         self.owed_power().contains_key(&host)
+            || self.may_be_struck_late(host)
             || self.fences.offs.heard.iter().any(|heard| heard.offs.owed & bit(host) != 0)
     }
 
