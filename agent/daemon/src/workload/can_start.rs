@@ -95,6 +95,12 @@ impl Answers {
         self.each.iter().filter(|(_, (answer, _))| answer.doubt().is_some()).map(|(id, _)| *id).collect()
     }
 
+    /// Whether a start would disprove a doubt. An earlier workload may have provided what is in doubt, so no later reading says anything.
+    pub(super) fn is_tested_by_start(&self, workload: &Workload) -> bool {
+        let doubts = self.each.get(&workload.id).map(|(_, doubts)| doubts);
+        workload.start_after.is_empty() && doubts.is_some_and(|doubts| doubts.before_start.is_some())
+    }
+
     /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
     /// known.
     pub(super) fn take(&mut self, workload: &Workload, answer: CanStart, runs: Option<bool>) -> Vec<Report> {

@@ -192,8 +192,14 @@ impl Drive for Command {
 
     async fn autostart(&self) -> Autostart {
         let [start, ..] = &self.argv;
+        let program = start.first().cloned().unwrap_or_default();
         if self.start_is_missing().await {
-            return Autostart::Absent { what: start.first().cloned().unwrap_or_default() };
+            return Autostart::Absent { what: program };
+        }
+        if self.host.cannot_execute(program.clone().into()).await {
+            return Autostart::Barred {
+                why: format!("{program} is not executable: run `chmod +x {program}`"),
+            };
         }
         // No other program than the agent starts these programs.
         Autostart::Off

@@ -3,6 +3,8 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -122,14 +124,25 @@ impl Host {
         creations.entry(domain.to_owned()).or_default().clone()
     }
 
-    /// Whether this program is known not to exist. While a look hangs, no second one is begun, and nothing is known.
+    /// Whether this program is known not to exist.
     pub(super) async fn lacks(&self, program: PathBuf) -> bool {
+        self.is_known(program, |found| found.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound))
+            .await
+    }
+
+    /// Whether this program exists, and not even root may execute it.
+    pub(super) async fn cannot_execute(&self, program: PathBuf) -> bool {
+        self.is_known(program, |found| found.is_ok_and(|file| !file.is_file() || file.mode() & 0o111 == 0))
+            .await
+    }
+
+    /// While a look hangs, no second one is begun, and nothing is known.
+    async fn is_known(&self, program: PathBuf, holds: fn(std::io::Result<Metadata>) -> bool) -> bool {
         let mut looking = self.looking.lock().await;
         if looking.as_ref().is_some_and(|before| !before.is_finished()) {
             return false;
         }
-        let gone = |error: std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
-        let look = tokio::task::spawn_blocking(move || std::fs::metadata(program).is_err_and(gone));
+        let look = tokio::task::spawn_blocking(move || holds(std::fs::metadata(program)));
         let look = looking.insert(look);
         tokio::time::timeout(SWEEP, look).await.is_ok_and(|looked| looked.unwrap_or(false))
     }

@@ -20,7 +20,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
 use super::autostart::AutostartSettings;
-use super::can_start::Answers;
+use super::can_start::{Answers, CanStart};
 use super::driver::{Host, Stops};
 use super::packages::Packages;
 use super::parts::Parts;
@@ -47,6 +47,8 @@ const EARLY: Duration = Duration::from_secs(20);
 const AUTOSTART: Duration = Duration::from_secs(30);
 /// Looks at the same time. Each may start a process, and 256 processes at once would slow down the host.
 const LOOKS_AT_ONCE: usize = 8;
+/// A reading of what is in doubt delays a start by no more than this.
+const READING_BEFORE_START: Duration = Duration::from_secs(1);
 
 /// A message of the run loop to the executor.
 #[derive(Debug)]
@@ -190,6 +192,8 @@ struct Ended {
     id: WorkloadId,
     number: u64,
     outcome: Outcome,
+    /// The reading right before a start. Only a doubt that has lasted until then is disproved by it.
+    before_start: Option<CanStart>,
 }
 
 struct Executor {
@@ -408,16 +412,23 @@ impl Executor {
         let (parts, interrupted) = (entry.parts.clone(), entry.interrupted.take());
         let (cluster, looks) = (self.cluster.clone(), self.looks.clone());
         let (ended, reports) = (self.ended.clone(), self.reports.clone());
+        let tests_doubt = task == Task::Order(WorkloadAction::Start)
+            && cluster.workload(id).is_some_and(|workload| self.answers.is_tested_by_start(workload));
         let handle = tokio::spawn(async move {
             if let Some(interrupted) = interrupted {
                 // A start that was interrupted must not start a process after the kill has ended all processes.
                 drop(interrupted.await);
             }
+            let mut before_start = None;
+            if tests_doubt {
+                let reading = tokio::time::timeout(READING_BEFORE_START, parts.autostart()).await;
+                before_start = Some(reading.map_or(CanStart::Yes, |(_, can_start)| can_start));
+            }
             // Only operators read this, so nothing waits until there is room for it.
             let tell = |report| drop(reports.try_send(Report::Workload(id, report)));
             let outcome = carry_out((id, task), &parts, &cluster, &looks, &tell, awaits).await;
             // The executor is gone only when the agent ends.
-            drop(ended.send(Ended { id, number, outcome }).await);
+            drop(ended.send(Ended { id, number, outcome, before_start }).await);
         });
         entry.task = Some(Running { number, task, stops, handle });
     }

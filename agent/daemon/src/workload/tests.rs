@@ -252,6 +252,20 @@ fn a_start_reads_as_running_once_it_does_and_as_it_reads_if_it_never_does() {
 }
 
 #[test]
+fn a_start_program_that_is_not_executable_cannot_start() {
+    use std::os::unix::fs::PermissionsExt;
+    let bench = Bench::in_session();
+    let spec = bench.spec(SERVICE);
+    run(async {
+        let workload = Parts::new(&spec, &bench.host());
+        assert_eq!(workload.autostart().await.1, CanStart::Yes);
+        fs::set_permissions(bench.dir.path().join("service"), fs::Permissions::from_mode(0o644)).unwrap();
+        let answer = workload.autostart().await.1;
+        assert!(matches!(&answer, CanStart::No(why) if why.contains("is not executable")), "{answer:?}");
+    });
+}
+
+#[test]
 #[ignore = "needs root"]
 fn a_program_that_is_missing_is_named() {
     let bench = Bench::in_cgroup();

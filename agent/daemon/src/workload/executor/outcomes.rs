@@ -12,7 +12,7 @@ use crate::workload::{Observed, TaskError};
 
 impl Executor {
     /// Takes the result of a task, and begins what has waited for its end.
-    pub(super) fn ended(&mut self, Ended { id, number, outcome }: Ended) -> Vec<Report> {
+    pub(super) fn ended(&mut self, Ended { id, number, outcome, before_start }: Ended) -> Vec<Report> {
         // No report about a workload that is gone from the configuration, nor about a task that was interrupted just after its end. The
         // task that has interrupted it reports.
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
@@ -67,6 +67,9 @@ impl Executor {
                 left.into_iter().chain([Report::Workload(id, migrated(result))]).collect()
             }
         };
+        if let Some((workload, answer)) = self.cluster.workload(id).zip(before_start) {
+            reports.extend(self.answers.take(workload, answer.of(workload, self.me), Some(false)));
+        }
         if let Some(act) = waiting {
             reports.extend(self.order(id, act));
         } else if self.autostart.is_outdated(id, has_stopped) {
