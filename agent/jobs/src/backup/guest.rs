@@ -75,9 +75,15 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
         return Ok(Vec::new());
     }
     let mut images = Vec::new();
-    for domain in answer(&mut virsh(&["list", "--uuid"]))?.split_whitespace().filter_map(DomainRef::by_uuid) {
-        // The guest may have ended since it was listed.
-        let Ok(xml) = answer(&mut virsh(&domain.command(&["dumpxml"]))) else { continue };
+    let running = || answer(&mut virsh(&["list", "--uuid"]));
+    for uuid in running()?.split_whitespace() {
+        let Some(domain) = DomainRef::by_uuid(uuid) else { continue };
+        let xml = match answer(&mut virsh(&domain.command(&["dumpxml"]))) {
+            Ok(xml) => xml,
+            // The guest has ended since it was listed.
+            Err(_) if !running()?.contains(uuid) => continue,
+            Err(why) => return Err(why),
+        };
         let disks = description::disks_by(&xml, export::path_of)?.0;
         images.extend(disks.into_iter().filter_map(|disk| disk.file.canonicalize().ok()));
     }

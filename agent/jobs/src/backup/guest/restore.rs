@@ -105,7 +105,10 @@ pub(crate) fn check_is_used(domain: &str, disk: &WrittenDisk, gets_state: bool) 
         // A pool is not asked, since it may be stopped together with the guest.
         Source::Volume { .. } | Source::Network(_) | Source::Empty => Ok(disk.file.clone()),
     };
-    let disks = description::disks_by(&xml.unwrap_or_default(), path).unwrap_or_default().0;
+    let Some(xml) = xml.filter(|xml| !xml.is_empty()) else { return Ok(()) };
+    let unreadable =
+        |why| format!("{whose} cannot be read: {why}. Correct that first, or restore with `--as`");
+    let disks = description::disks_by(&xml, path).map_err(unreadable)?.0;
     match disks.iter().find(|one| one.target == disk.target) {
         Some(used) if (&used.file, &used.format) != (&disk.file, &disk.format) => Err(format!(
             "the backup has disk {} as the {} image {}, but {whose} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that first, or restore with `--as`",
