@@ -91,6 +91,7 @@ def restores_to(name):
     """Notes the time to which the next restore is to go back, and prints it: now for the database, and else that of the newest backup."""
     at = time.time() if name == "shop" else listed(name)[-1][0]
     ledger.append(f"{name}.wanted", at)
+    ledger.append(f"{name}.asked", time.time())
     print(datetime.fromtimestamp(at if name == "shop" else at + 1))
 
 
@@ -106,7 +107,8 @@ def restored(name):
         # From the first row that the restored database has taken, all are owed again.
         ledger.append("shop.restores", at, next(one.asked for one in later if one.value in rows))
     elif name == "erp":
-        falls = [after for before, after in zip(answers, answers[1:]) if int(after.value) <= int(before.value) and after.answered > at]
+        asked = float(ledger.lines("erp.asked")[-1])
+        falls = [after for before, after in zip(answers, answers[1:]) if int(after.value) <= int(before.value) and after.answered > asked]
         printed = list(map(int, around(name, at)))
         if not falls or not min(printed) <= int(falls[-1].value) <= max(printed) + 2:
             return f"the guest has gone back to {falls}, and it printed {min(printed)} to {max(printed)} at the time of the backup"

@@ -11,6 +11,8 @@ import ledger
 
 # Palisade may take this long to notice damage. Until then, "All is well" is not held against it.
 NOTICE_S = 60
+# An agent renews its forecast more often.
+LASTS_S = 12
 # The administrator runs a command that the status has named for this long, unless it gives up data or vouches for a host.
 PATIENCE_S = 20
 HARMLESS = r"notify ack|unfence \w+|workload start \w+|backup (?:run|test|verify) \w+|replica reload \w+"
@@ -41,12 +43,15 @@ def remark(text):
 
 
 def stays_well():
-    end = time.monotonic() + NOTICE_S
-    while not (status := complaint()) and time.monotonic() < end:
+    """A verdict that changes only for a moment has not noticed the damage."""
+    well = begun = time.monotonic()
+    while well < begun + NOTICE_S:
+        if not (status := complaint()):
+            well = time.monotonic()
+        elif time.monotonic() > well + LASTS_S:
+            remark(" / ".join(status.splitlines()[:3]))
+            return status
         time.sleep(2)
-    if status:
-        remark(" / ".join(status.splitlines()[:3]))
-    return status
 
 
 def becomes_well():

@@ -87,6 +87,19 @@ fn remote_orders_are_taken_where_the_file_says_so() {
 }
 
 #[test]
+fn a_dot_in_the_name_of_a_cluster_with_telemetry_is_warned_of() {
+    let warns = |name: &str, more: &str| {
+        let text = SOUND.replacen("name = \"", name, 1).replacen("[fencing]", &format!("{more}[fencing]"), 1);
+        Cluster::parse(&text, "f").unwrap().warnings().iter().any(|warning| warning.contains("RabbitMQ"))
+    };
+    let (dotted, telemetry) = ("name = \"north.", "[telemetry]\nbroker = \"mqtt://10.0.0.8\"\n");
+    assert_eq!(
+        [warns(dotted, telemetry), warns(dotted, ""), warns("name = \"", telemetry)],
+        [true, false, false]
+    );
+}
+
+#[test]
 fn the_spool_has_a_size() {
     let with = |spool: &str| {
         let telemetry = format!("[telemetry]\nbroker = \"mqtt://10.0.0.8\"\n{spool}\n[fencing]");

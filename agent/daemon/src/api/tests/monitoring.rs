@@ -63,6 +63,8 @@ fn rules_and_dashboard_name_metrics_that_exist() {
             assert!(x < 24 && taken.insert((x, y)), "{} lies over another panel", panel["title"]);
         }
         for target in panel["targets"].as_array().unwrap() {
+            // Over a range, a tile goes on showing the last value of a cluster that is dead.
+            assert!(panel["type"] == "timeseries" || target["instant"] == true, "{}", panel["title"]);
             let named = named(target["expr"].as_str().unwrap());
             let unknown: Vec<_> = named.difference(&series).collect();
             assert!(!named.is_empty() && unknown.is_empty(), "{}: {unknown:?}", panel["title"]);
