@@ -2,6 +2,7 @@
 
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::notes::JOBS_SOCKET;
+use palisade_core::config::BackupTask;
 use palisade_core::config::sample::JobSample;
 
 use super::sampler::{Duration, Look, ProbeContext, Sample, probe};
@@ -12,11 +13,12 @@ const STARTING: Duration = Duration::from_secs(120);
 impl Look for probe::Job {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
         let job = self.job.clone();
-        context.guard.look(timeout, move || look(&job)).await
+        let host = context.host.clone();
+        context.guard.look(timeout, move || look(&job, &host)).await
     }
 }
 
-fn look(job: &str) -> Sample {
+fn look(job: &str, host: &str) -> Sample {
     let is_scheduled = has_scheduler();
     match JobFiles(job).status() {
         Err(error) => Sample::Untaken(error.to_string()),
@@ -32,11 +34,42 @@ fn look(job: &str) -> Sample {
                 ),
             }
         }
-        Ok(job) => Sample::Job(JobSample { is_scheduled, job: Box::new(job) }),
+        Ok(mut job) => {
+            job.failure = job.failure.take().map(|failure| with_command(failure, &job.name, host));
+            Sample::Job(JobSample { is_scheduled, job: Box::new(job) })
+        }
+    }
+}
+
+/// The scheduler repeats a failed run only after a pause. So a failure that names no command gets the one which repeats the run at once.
+fn with_command(failure: String, job: &str, host: &str) -> String {
+    let verbs = [(BackupTask::Save, "run"), (BackupTask::Prove, "test"), (BackupTask::Verify, "verify")];
+    match verbs.into_iter().find_map(|(task, verb)| Some((verb, job.strip_prefix(&task.job(""))?))) {
+        Some((verb, backup)) if !failure.contains("`palisade ") => {
+            let failure = failure.trim_end_matches('.');
+            format!("{failure}. To try again now, run `palisade backup {verb} {backup}` on {host}")
+        }
+        Some(_) | None => failure,
     }
 }
 
 /// The scheduler makes its socket when it starts.
 fn scheduler_age() -> Option<Duration> {
     std::fs::metadata(JOBS_SOCKET).ok()?.modified().ok()?.elapsed().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_job_of_a_backup_names_one_command() {
+        for (job, failure, added) in [
+            ("prove-erp", "interrupted", ". To try again now, run `palisade backup test erp` on a"),
+            ("backup-erp", "run `palisade backup run erp --init`", ""),
+            ("notify-mail", "interrupted", ""),
+        ] {
+            assert_eq!(with_command(failure.to_owned(), job, "a"), format!("{failure}{added}"));
+        }
+    }
 }
