@@ -87,16 +87,14 @@ fn remote_orders_are_taken_where_the_file_says_so() {
 }
 
 #[test]
-fn a_dot_in_the_name_of_a_cluster_with_telemetry_is_warned_of() {
-    let warns = |name: &str, more: &str| {
-        let text = SOUND.replacen("name = \"", name, 1).replacen("[fencing]", &format!("{more}[fencing]"), 1);
-        Cluster::parse(&text, "f").unwrap().warnings().iter().any(|warning| warning.contains("RabbitMQ"))
-    };
-    let (dotted, telemetry) = ("name = \"north.", "[telemetry]\nbroker = \"mqtt://10.0.0.8\"\n");
-    assert_eq!(
-        [warns(dotted, telemetry), warns(dotted, ""), warns("name = \"", telemetry)],
-        [true, false, false]
-    );
+fn a_dot_in_the_name_of_a_host_with_telemetry_is_warned_of() {
+    let telemetry = "[telemetry]\nbroker = \"mqtt://10.0.0.8\"\n";
+    for (name, more, warns) in [("b.lan", telemetry, true), ("b.lan", "", false), ("b", telemetry, false)] {
+        let text = SOUND.replace("\"b\"", &format!("\"{name}\""));
+        let cluster =
+            Cluster::parse(&text.replacen("[fencing]", &format!("{more}[fencing]"), 1), "f").unwrap();
+        assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("RabbitMQ")), warns, "{name}");
+    }
 }
 
 #[test]
