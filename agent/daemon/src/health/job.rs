@@ -43,14 +43,15 @@ fn look(job: &str, host: &str) -> Sample {
 
 /// The scheduler repeats a failed run only after a pause. So a failure that names no command gets the one which repeats the run at once.
 fn with_command(failure: String, job: &str, host: &str) -> String {
-    let verbs = [(BackupTask::Save, "run"), (BackupTask::Prove, "test"), (BackupTask::Verify, "verify")];
-    match verbs.into_iter().find_map(|(task, verb)| Some((verb, job.strip_prefix(&task.job(""))?))) {
-        Some((verb, backup)) if !failure.contains("`palisade ") => {
-            let failure = failure.trim_end_matches('.');
-            format!("{failure}. To try again now, run `palisade backup {verb} {backup}` on {host}")
-        }
-        Some(_) | None => failure,
-    }
+    let of = |task: BackupTask| job.strip_prefix(&task.job(""));
+    let command = match () {
+        () if failure.contains('`') => return failure,
+        () if let Some(name) = of(BackupTask::Save) => format!("`palisade backup run {name}`"),
+        () if let Some(name) = of(BackupTask::Prove) => format!("`palisade backup test {name}`"),
+        () if let Some(name) = of(BackupTask::Verify) => format!("`palisade backup verify {name}`"),
+        () => return failure,
+    };
+    format!("{}. To try again now, run {command} on {host}", failure.trim_end_matches('.'))
 }
 
 /// The scheduler makes its socket when it starts.
