@@ -10,7 +10,7 @@ AutoReqProv: no
 Requires: systemd
 Requires(post): coreutils, systemd
 Requires(preun): systemd
-Recommends: iputils, iproute, iproute-tc, curl
+Recommends: iputils, iproute, iproute-tc, curl, smartmontools
 Suggests: palisade-witness, fence-agents-all, restic, pgbackrest, libvirt-client, podman, nftables, openssh-clients
 
 %description

@@ -24,6 +24,7 @@ case $kernel in
             watchdog i6300esb lpc_ich iTCO_wdt softdog pretimeout_panic pretimeout_noop
             nvme-tcp nvmet nvmet-tcp
             dm-mod dm-thin-pool nfsd nfsv4 drbd
+            raid1 bonding bridge veth tun dm-multipath dm-round-robin nvme
             ipmi_msghandler ipmi_si ipmi_devintf"
         ;;
     backport) modules="virtio_pci virtio_net brd nvmet nvmet-tcp" ;;
@@ -88,6 +89,7 @@ END
 esac
 unpack ../busybox busybox-static
 unpack ../drbd-utils drbd-utils
+unpack ../drive-tools mdadm smartmontools
 # Debian 13 has it below /usr.
 [ -e ../busybox/bin ] || ln -s usr/bin ../busybox/bin
 busybox=$(cd ../busybox && pwd)/bin/busybox

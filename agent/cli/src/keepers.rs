@@ -1,5 +1,5 @@
-//! `palisade keep-copy STEP KIND NAME SOCKET` and `palisade keep-guests`, which only the agent starts. They stay in memory, so they do not load
-//! the parser of all other commands.
+//! `palisade keep-copy STEP KIND NAME SOCKET`, `palisade keep-guests` and `palisade read-health`, which only the agent starts. They stay in
+//! memory or run often, so they do not load the parser of all other commands.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -12,6 +12,7 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
     let words: Vec<&str> = arguments.iter().map(|word| word.to_str()).collect::<Option<_>>()?;
     match words[..] {
         ["keep-guests"] => Some(palisade_guests::run().map(|()| ExitCode::SUCCESS)),
+        ["read-health"] => Some(crate::host_checks::run().map(|()| ExitCode::SUCCESS)),
         ["keep-copy", step, kind, name, socket] => {
             let verb = match step {
                 "start" => Verb::Start,

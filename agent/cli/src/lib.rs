@@ -15,6 +15,7 @@ mod generated_config;
 mod guests;
 mod hand_back;
 mod help;
+mod host_checks;
 mod hosts;
 mod keepers;
 mod losses;

@@ -21,7 +21,12 @@ pub(crate) fn give(
 
 /// Has the agent read its configuration again, and returns its answer. `reason` is for its journal.
 pub(crate) fn reload(socket: &Path, reason: Option<&str>) -> Result<String, Failure> {
-    accepted(send(socket, &routes::reload(reason))?, |_, _| Failure::unreadable("unexpected content"))
+    carry_out(socket, &routes::reload(reason))
+}
+
+/// The agent's words about a request that it has carried out.
+pub(crate) fn carry_out(socket: &Path, request: &Request<Outcome>) -> Result<String, Failure> {
+    accepted(send(socket, request)?, |_, _| Failure::unreadable("unexpected content"))
 }
 
 /// The state of the cluster, as the agent sees it.

@@ -31,7 +31,7 @@ const GUESSES: [(&str, &str); 18] = [
         "edit /etc/palisade/cluster.toml, then run `palisade check config` and `palisade push`",
     ),
     (
-        "alarm,alarms,alerts,health,state,show,cluster,quorum,witness,host status,workload status",
+        "alarm,alarms,alerts,state,show,cluster,quorum,witness,host status,workload status",
         "`palisade status` shows the cluster and its alarms",
     ),
     (

@@ -23,6 +23,8 @@ pub struct Usage {
     pub values: BTreeMap<String, f64>,
     /// All probes.
     pub probes: Vec<ProbeReport>,
+    /// The parts of the host. Versions before 0.5 do not check them.
+    pub parts: Vec<crate::health::Row>,
 }
 
 /// A part of a whole.

@@ -12,6 +12,7 @@ pub mod failback;
 pub mod forecast;
 pub mod format;
 pub mod guests;
+pub mod health;
 pub mod home;
 pub mod inventory;
 pub mod jobs;

@@ -101,6 +101,11 @@ pub fn usage() -> Request<crate::inventory::Usage> {
     Request::get(crate::inventory::USAGE.to_owned())
 }
 
+/// Accepts what a host has found at one of its parts, until that changes.
+pub fn accept_finding(request: &crate::health::Acceptance) -> Request<Outcome> {
+    Request::post(crate::health::ACCEPT.to_owned(), request)
+}
+
 /// What the hosts and the workloads consist of.
 pub fn inventory() -> Request<crate::inventory::Inventory> {
     Request::get(crate::inventory::INVENTORY.to_owned())

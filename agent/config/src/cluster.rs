@@ -14,7 +14,7 @@ use crate::drills::Drills;
 use crate::error::ConfigError;
 use crate::fencing::{AfterOff, Fencing, FencingMode};
 use crate::hazard::Hazard;
-use crate::health::Health;
+use crate::health::{Health, HostChecks};
 use crate::host::Host;
 use crate::machine::MachineId;
 use crate::notify::Channel;
@@ -132,6 +132,8 @@ pub struct Cluster {
     /// Whether remote orders are taken, and how.
     pub orders: Option<Orders>,
     pub(crate) health: Health,
+    /// How each host checks its own parts.
+    pub host_checks: HostChecks,
     /// The probes of the file, then those that every host has.
     pub probes: Vec<Probe>,
     /// Everything of the kind, in the order of the file.
@@ -181,6 +183,7 @@ impl Cluster {
             operators: Vec::new(),
             orders: None,
             health: Health::default(),
+            host_checks: HostChecks::default(),
             probes: Vec::new(),
             hazards: Vec::new(),
         })

@@ -250,6 +250,7 @@ impl Cluster {
             reminders,
             operators,
             orders: orders.transpose()?,
+            host_checks: source.host_checks(&raw.health, &health)?,
             health,
             probes,
             hazards,

@@ -9,7 +9,7 @@ use crate::source::{Number, Source, Text};
 
 pub(crate) const TABLE: Table = Table::new(
     "[health]",
-    "Defaults of all probes, by their level.",
+    "Defaults of all probes, by their level, and the checks of each host's hardware.",
     &[
         Setting::new("after", "1 to 100", "3", "3").means("how many failures in a row make a probe fail"),
         Setting::new("back", "1 to 100", "3", "3")
@@ -30,6 +30,11 @@ pub(crate) const TABLE: Table = Table::new(
             .means("what happens when a probe of level 3 fails, such as `capacity`"),
         Setting::new("on_l4", "report, drain or fence", "report", "\"drain\"")
             .means("what happens when a probe of level 4 fails, such as `clock`"),
+        Setting::new("on_failing_hardware", "report or drain", "report", "\"drain\"").means(
+            "with `drain`, workloads move to healthier hosts when a host is about to fail, such as by uncorrectable memory errors. `palisade init` writes `drain`",
+        ),
+        Setting::new("remote_bmc", "true or false", "true", "false")
+            .means("whether a host without /dev/ipmi0 reads its sensors through its fence device"),
     ],
 );
 
@@ -103,6 +108,24 @@ impl Default for Health {
     }
 }
 
+/// The settings of the checks that each host runs on its own parts. Hosts need not agree on them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostChecks {
+    /// Whether workloads leave a host that is about to fail.
+    pub drains: bool,
+    /// Whether a host without a local interface to its BMC uses its fence device.
+    pub remote_bmc: bool,
+    /// The interval of the checks of capacity.
+    pub capacity_every: Duration,
+    /// The interval of the other checks.
+    pub every: Duration,
+    /// So many readings in a row confirm a finding.
+    pub after: u32,
+    /// So many end it.
+    pub back: u32,
+}
+
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct RawHealth {
@@ -116,6 +139,8 @@ pub(crate) struct RawHealth {
     on_l2: Option<Text>,
     on_l3: Option<Text>,
     on_l4: Option<Text>,
+    on_failing_hardware: Option<Text>,
+    remote_bmc: Option<bool>,
 }
 
 impl Source<'_> {
@@ -140,6 +165,20 @@ impl Source<'_> {
             }
         }
         Ok(health)
+    }
+
+    pub(crate) fn host_checks(&self, raw: &RawHealth, health: &Health) -> Result<HostChecks, ConfigError> {
+        let drains = raw.on_failing_hardware.as_ref().map_or(Ok(false), |text| {
+            self.choice(text, "`on_failing_hardware`", &[("report", false), ("drain", true)])
+        })?;
+        Ok(HostChecks {
+            drains,
+            remote_bmc: raw.remote_bmc.unwrap_or(true),
+            capacity_every: Level::L3.of(health.every),
+            every: Level::L2.of(health.every),
+            after: health.after,
+            back: health.back,
+        })
     }
 
     pub(crate) fn interval(&self, text: &Text) -> Result<Duration, ConfigError> {

@@ -25,6 +25,7 @@ mod unit;
 mod upsc;
 
 pub(crate) use check::CHECK;
+pub use http::HttpServer;
 use palisade_proto::{Duration, HostId};
 use read::At;
 pub(crate) use read::{Has, PROBES_MAX, RawProbe, SETTINGS, TABLE};
@@ -316,6 +317,17 @@ impl Probe {
         let by_program =
             || matches!(sample, Sample::Exit { .. }) && self.judge(sample).grade == Verdict::Unknown;
         matches!(sample, Sample::Untaken(_)) || by_program()
+    }
+}
+
+impl crate::Cluster {
+    /// Adds the probe `bmc` that each host had before version 0.5.0, which their recordings name.
+    pub(crate) fn add_former_probes(&mut self) {
+        if self.probes.iter().all(|probe| !matches!(probe.kind, ProbeKind::Bmc(_))) {
+            let probe =
+                Probe::usual(Bmc::NAME.to_owned(), None, ProbeKind::Bmc(Bmc), &self.health, &self.hosts);
+            self.probes.push(probe);
+        }
     }
 }
 

@@ -62,7 +62,8 @@ impl Finding {
     }
 
     /// As bad as the worst of what was found.
-    pub(crate) fn worst(mut failed: Vec<String>, degraded: Vec<String>) -> Self {
+    #[must_use]
+    pub fn worst(mut failed: Vec<String>, degraded: Vec<String>) -> Self {
         if failed.is_empty() {
             return if degraded.is_empty() { Self::healthy() } else { Self::degraded(degraded.join(", ")) };
         }
@@ -118,12 +119,10 @@ pub enum Sample {
         /// The most that it may be off.
         error_us: u64,
     },
-    /// The state of this host's own BMC.
-    Bmc(Bmc),
+    /// What the host's own checks have found at its BMC.
+    Bmc(Finding),
     /// The state of a job of `palisade-jobs`.
     Job(JobSample),
-    /// This host has nothing of the kind, and need not have.
-    Nothing,
     /// The answer of the engine to a question about the cluster.
     Cluster(Finding),
     /// The look itself has not come back; no second one was begun.
@@ -156,7 +155,7 @@ impl Sample {
             Self::Untaken(why) => Finding::unknown(why),
             // A host that waits for this answer would wait for ever, so it counts as a failure.
             Self::Hung { for_ms } => Finding::failed(format!("the check has not finished after {for_ms} ms")),
-            Self::Answered { .. } | Self::Written { .. } | Self::Nothing => Finding::healthy(),
+            Self::Answered { .. } | Self::Written { .. } => Finding::healthy(),
             Self::Http { status: 200..=299, .. } => Finding::healthy(),
             Self::Http { status, .. } => {
                 Finding::failed(format!("the server answers with HTTP status {status}"))
@@ -165,8 +164,8 @@ impl Sample {
             Self::Processes(_) => Finding::healthy(),
             Self::Unit { state } => unit(state),
             Self::Exit { code, said, .. } => exit(*code, said),
-            Self::Cluster(finding) => finding.clone(),
-            Self::Capacity(_) | Self::Clock { .. } | Self::Bmc(_) | Self::Job(_) => {
+            Self::Cluster(finding) | Self::Bmc(finding) => finding.clone(),
+            Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) => {
                 Finding::unknown("the agent got the result of another kind of probe")
             }
         }
@@ -202,54 +201,6 @@ pub type Metric = String;
 
 /// The metric of [`Capacity::corrected_memory_errors`].
 pub const MEMORY_ERRORS: &str = "corrected memory errors";
-
-/// The state of a BMC, as it reports it (IPMI 2.0).
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Bmc {
-    /// It runs as it should, and is neither starting nor being updated (20.1, "Device available").
-    pub available: bool,
-    /// Its event log (31.2), if it keeps one.
-    pub log: Option<BmcLog>,
-    /// The sensors by name: those that have thresholds, and a value now.
-    pub sensors: BTreeMap<String, Sensor>,
-}
-
-/// How full an event log is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BmcLog {
-    /// Entries, of 16 bytes each.
-    pub entries: u16,
-    /// Bytes that are free; 0xffff: this or more.
-    pub free: u16,
-    /// Events were lost because it was full.
-    pub overflow: bool,
-}
-
-/// The value of a sensor.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Sensor {
-    /// In its unit, if that is a number.
-    pub value: Option<f64>,
-    /// `°C`, `V`, `rpm`, ...; empty: another.
-    pub unit: &'static str,
-    /// From where on its maker calls it critical.
-    pub critical: Option<f64>,
-    /// The worst threshold that it has crossed, upwards or downwards, by the BMC's own comparison.
-    pub crossed: Threshold,
-}
-
-/// A sensor's thresholds (IPMI 2.0, 35.14).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Threshold {
-    /// None is crossed.
-    None,
-    /// Beyond the usual.
-    NonCritical,
-    /// Beyond what its maker allows.
-    Critical,
-    /// Beyond what it can take.
-    NonRecoverable,
-}
 
 /// How full a host is. What could not be read is absent.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -62,6 +62,13 @@ impl Written {
         parts.map_or_else(|| self.text.to_string(), |(before, after)| format!("{before}\"enforce\"{after}"))
     }
 
+    /// This configuration with the probes that each host had before version 0.5.0.
+    #[must_use]
+    pub fn with_former_probes(mut self) -> Self {
+        Arc::make_mut(&mut self.cluster).add_former_probes();
+        self
+    }
+
     /// This configuration with other times. Its text stays.
     ///
     /// # Errors

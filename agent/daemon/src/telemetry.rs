@@ -140,7 +140,7 @@ impl Telling {
 
     /// Tells of each level that has changed, but for the ages of its samples.
     fn tell_health(&mut self, client: &AsyncClient) {
-        let levels = self.health.board().levels(Health::now());
+        let levels = self.health.levels();
         for (at, level) in levels.into_iter().enumerate() {
             if self.told_health.get(at).is_some_and(|told| messages::is_same(told, &level)) {
                 continue;

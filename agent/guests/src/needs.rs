@@ -97,6 +97,7 @@ impl Host {
     /// All that this host lacks of what a trial start leaves out, the disks first. If the guest `gets_disks_later`, an earlier part may also
     /// provide files and interfaces.
     pub(crate) fn obstacle(&self, guest: &Definition, gets_disks_later: bool) -> Option<Obstacle> {
+        note_interfaces(guest);
         let gets_devices_later = gets_disks_later
             || HOOKS.iter().any(|hook| {
                 // A hook is a file or a folder of files. One that cannot be read may provide devices too.
@@ -202,6 +203,18 @@ fn has_usb_device(vendor: u64, product: u64) -> bool {
         let id = |name| u64::from_str_radix(fs::read_to_string(device.join(name)).ok()?.trim(), 16).ok();
         (id("idVendor"), id("idProduct")) == (Some(vendor), Some(product))
     })
+}
+
+/// Tells the host's checks which links the guest needs. If that fails, they find its bridges once it runs.
+fn note_interfaces(guest: &Definition) {
+    let names = guest
+        .needs
+        .iter()
+        .filter_map(|need| if let Need::Interface(name) = need { Some(format!("{name}\n")) } else { None });
+    let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(&guest.name));
+    if file::text_or_empty(&path).is_ok_and(|known| known != names) {
+        drop(file::replace(&path, names.as_bytes(), file::Access::Private, file::Survives::Crash));
+    }
 }
 
 #[cfg(test)]

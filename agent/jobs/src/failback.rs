@@ -4,9 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::Status;
 use palisade_client::failback::{Watch, waiting};
+use palisade_client::health::Row;
 use palisade_client::jobs::ms;
+use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
 
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
@@ -52,8 +53,11 @@ impl Job for Failback {
             if waiting(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
                 return Ok("no workload waits for its failback".to_owned().into());
             }
-            if let Some(name) = watch.due(&cluster, &status, ms(begun.elapsed()), time::local(time::now_ms()))
-            {
+            let due = watch.due(&cluster, &status, ms(begun.elapsed()), time::local(time::now_ms()));
+            if let Some(name) = due.as_ref().filter(|name| is_home_failing(&cluster, name)) {
+                // It waits its whole time again.
+                watch.moved(name, true);
+            } else if let Some(name) = due {
                 run.step(&format!("{name} fails back"));
                 let mut command = crate::palisade()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
@@ -68,4 +72,12 @@ impl Job for Failback {
             run.pause(POLL_INTERVAL)?;
         }
     }
+}
+
+/// Whether the workload's home is about to fail, or was lately. A home that does not answer may be.
+fn is_home_failing(cluster: &Cluster, name: &str) -> bool {
+    let Some(home) = cluster.workload_named(name).and_then(|workload| cluster.home_host(workload)) else {
+        return false;
+    };
+    agent::send(&routes::usage().at(&home.name)).map_or(true, |usage| usage.parts.iter().any(Row::repels))
 }

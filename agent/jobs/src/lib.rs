@@ -9,6 +9,7 @@ mod clean_up;
 mod disks;
 pub mod drill;
 mod due;
+mod evacuate;
 mod failback;
 mod job;
 mod layout;
@@ -50,6 +51,7 @@ const KINDS: &[JobsOfKind] = &[
     drill::jobs,
     plan::jobs,
     failback::jobs,
+    evacuate::jobs,
     old_secrets::jobs,
     clean_up::jobs,
     outdated_hosts::jobs,

@@ -42,6 +42,10 @@ pub struct Mount {
     pub point: PathBuf,
     /// Such as `ext4` or `autofs`.
     pub kind: String,
+    /// Whether this mount was made read-only.
+    pub is_read_only: bool,
+    /// Whether the file system takes no writes at any of its mounts. The kernel also does this after an error.
+    pub refuses_writes: bool,
 }
 
 /// A text that is different after each reboot.
@@ -122,10 +126,18 @@ pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
         let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
         let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
         let (root, point) = (unescaped(fields.next()?), unescaped(fields.next()?));
-        let kind = String::from_utf8_lossy(fields.skip_while(|field| *field != b"-").nth(1)?).into_owned();
-        Some(Mount { id, device, root, point, kind })
+        let is_read_only = has_read_only(fields.next()?);
+        let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+        let kind = String::from_utf8_lossy(fields.next()?).into_owned();
+        let refuses_writes = fields.nth(1).is_some_and(has_read_only);
+        Some(Mount { id, device, root, point, kind, is_read_only, refuses_writes })
     };
     text.split(|byte| *byte == b'\n').filter_map(mount).collect()
+}
+
+/// Since Linux 6.15, ext4 has an option of its own for what an error has done.
+fn has_read_only(options: &[u8]) -> bool {
+    options.split(|byte| *byte == b',').any(|option| option == b"ro" || option == b"emergency_ro")
 }
 
 /// A space, a tab, a newline and a backslash are written as three octal digits.
@@ -148,7 +160,7 @@ mod tests {
     #[test]
     fn a_mount_point_may_have_any_name() {
         let mounts = parse_mounts(
-            b"36 35 98:0 /part /mnt/a\\040b\\134c rw master:1 shared:2 - ext4 /dev/root rw\nnonsense\n",
+            b"36 35 98:0 /part /mnt/a\\040b\\134c rw master:1 shared:2 - ext4 /dev/root ro,errors=remount-ro\nnonsense\n",
         );
         assert_eq!(
             mounts,
@@ -157,7 +169,9 @@ mod tests {
                 device: "98:0".to_owned(),
                 root: "/part".into(),
                 point: "/mnt/a b\\c".into(),
-                kind: "ext4".to_owned()
+                kind: "ext4".to_owned(),
+                is_read_only: false,
+                refuses_writes: true
             }]
         );
     }

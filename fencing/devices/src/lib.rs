@@ -26,11 +26,13 @@ pub mod redfish;
 pub mod route;
 pub mod scsi;
 mod secret;
+pub mod sensors;
 pub mod ssh;
 pub mod survey;
 pub mod switch;
 mod tcp;
 mod text;
+pub mod unverified;
 mod warrant;
 
 use std::future::Future;

@@ -65,7 +65,7 @@ fn source(folder: &Path) -> String {
 #[test]
 fn what_is_explained_is_what_agents_say() {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../agent");
-    let folders = ["core/src/engine", "core/src/record", "daemon/src"];
+    let folders = ["core/src/engine", "core/src/record", "daemon/src", "client/src/health"];
     let source = folders.map(|folder| source(&agent.join(folder))).concat();
     let unsaid: Vec<&str> =
         explained().into_iter().flatten().filter(|words| !source.contains(words)).collect();

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::Rack;
 use super::process::Process;
-use crate::lab::shell;
 use crate::lab::trouble::Result;
 use crate::lab::wait;
+use crate::lab::{sensors, shell};
 
 /// The name to log in with.
 pub const USER: &str = "admin";
@@ -102,9 +102,10 @@ impl Bmc {
             "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02 persist_sdr\nsel_enable 0x20 1000 0x0a\n\
              sensor_add 0x20 0 7 1 1 poll 100 file \"{}\"\nsensor_set_threshold 0x20 0 7 settable 111111 230 210 190 0 0 0\n\
              sensor_set_event_support 0x20 0 7 enable scanning per-state {every} {every} {every} {every}\n\
-             main_sdr_add 0x20 {}\nmc_enable 0x20\n",
+             main_sdr_add 0x20 {}\n{}mc_enable 0x20\n",
             sensor.display(),
             described.join(" "),
+            sensors::install(&dir)?,
             every = "000111111111111",
         );
         shell::write(&dir.join("sim.emu"), &emu, 0o644)?;
@@ -131,12 +132,20 @@ impl Bmc {
         self.lan.port()
     }
 
-    /// Lets its one sensor, `CPU Temp`, read this raw value: in °C half of it, less ten; critical from 95 °C on.
+    /// Lets its sensor `CPU Temp` read this raw value: in °C half of it, less ten; critical from 95 °C on.
     ///
     /// # Errors
     /// The file that it reads cannot be written.
     pub fn read(&self, raw: u8) -> Result<()> {
         shell::write(&self.dir.join(SENSOR), &format!("{raw}\n"), 0o644)
+    }
+
+    /// Lets one of its [`sensors`] have the states of these bits.
+    ///
+    /// # Errors
+    /// The file that it reads cannot be written.
+    pub fn sense(&self, sensor: &str, bits: u16) -> Result<()> {
+        shell::write(&self.dir.join(sensor), &format!("{bits}\n"), 0o644)
     }
 
     /// Tells the fake chassis whether its guest runs.

@@ -43,6 +43,7 @@ impl Bmc {
         machine: &Machine,
         host_id: usize,
         guid_of: usize,
+        has_sensors: bool,
         netns: &str,
         cgroup: &Path,
     ) -> Result<Self> {
@@ -64,9 +65,12 @@ impl Bmc {
             password = password(&machine.name),
         );
         shell::write(&dir.join("lan.conf"), &lan, 0o600)?;
-        let emu = "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02 persist_sdr\n\
-                   sel_enable 0x20 1000 0x0a\nmc_enable 0x20\n";
-        shell::write(&dir.join("sim.emu"), emu, 0o644)?;
+        let sensors = if has_sensors { super::sensors::install(&dir)? } else { String::new() };
+        let emu = format!(
+            "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02 persist_sdr\n\
+             sel_enable 0x20 1000 0x0a\n{sensors}mc_enable 0x20\n"
+        );
+        shell::write(&dir.join("sim.emu"), &emu, 0o644)?;
         Ok(Self { machine: machine.clone(), netns: netns.into(), cgroup: cgroup.into(), process: None })
     }
 

@@ -150,8 +150,14 @@ impl Lab {
         machine.save()?;
         let settings = self.hardware.bmc.get(host).cloned().unwrap_or_default();
         let guid_of = self.hardware.id(settings.guid_of.as_deref().unwrap_or(host))?;
-        let mut bmc =
-            Bmc::install(&machine, host_id, guid_of, &self.network.netns("bmc"), &cgroup.join("infra"))?;
+        let mut bmc = Bmc::install(
+            &machine,
+            host_id,
+            guid_of,
+            settings.sensors,
+            &self.network.netns("bmc"),
+            &cgroup.join("infra"),
+        )?;
         if settings.delay_s > 0 {
             bmc.knob("delay", Some(&settings.delay_s.to_string()))?;
         }

@@ -142,6 +142,9 @@ pub struct Bmc {
     /// Accepts orders and does nothing.
     #[serde(default)]
     pub lies: bool,
+    /// It has [sensors](super::sensors).
+    #[serde(default)]
+    pub sensors: bool,
     /// The fence agent through which the hosts reach it, instead of speaking IPMI themselves.
     pub by: Option<String>,
     /// Copied into its device's table.

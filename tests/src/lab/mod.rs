@@ -21,6 +21,7 @@ pub mod port;
 pub mod postgres;
 pub mod power;
 pub(crate) mod random;
+pub mod sensors;
 pub mod services;
 pub mod shell;
 pub mod snmp;

@@ -86,7 +86,7 @@ fn resident(init: i32) -> Result<Vec<(String, i32)>> {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         let mut words = line.split('\0');
         let (program, verb) = (words.next()?.rsplit('/').next()?, words.next().unwrap_or_default());
-        let passes = verb == "run" || words.next() == Some("status");
+        let passes = ["run", "read-health"].contains(&verb) || words.next() == Some("status");
         (program.starts_with("palisade") && !passes).then(|| (format!("{program} {verb}"), pid))
     };
     let all = fs::read_dir("/proc").during("/proc")?.flatten();

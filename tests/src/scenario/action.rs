@@ -84,6 +84,7 @@ fn turn(lab: &mut Lab, host: &str, knob: &BmcKnob) -> Result<()> {
         BmcKnob::Delay(time) => lab.bmc(host)?.knob("delay", Some(&time.as_secs().to_string())),
         BmcKnob::SwitchesAfter(time) => lab.bmc(host)?.knob("switch", Some(&time.as_secs().to_string())),
         BmcKnob::ReadsOff(count) => lab.bmc(host)?.knob("wrong", Some(&count.to_string())),
+        BmcKnob::Senses(sensor, bits) => lab.bmc(host)?.knob(sensor, Some(&format!("{bits}\n"))),
         BmcKnob::Lie => lab.bmc(host)?.knob("lie", Some("")),
         BmcKnob::Fail => lab.bmc(host)?.knob("fail", Some("")),
         BmcKnob::Honest => {

@@ -110,6 +110,13 @@ fn bmc_knob(words: &[&str]) -> Result<BmcKnob> {
         ["switches", "after", time] => BmcKnob::SwitchesAfter(duration(time)?),
         ["reads", "off", "once"] => BmcKnob::ReadsOff(1),
         ["reads", "off"] => BmcKnob::ReadsOff(u32::MAX),
+        ["senses", sensor, bits] => {
+            let bits = u16::from_str_radix(bits.trim_start_matches("0x"), 16);
+            BmcKnob::Senses(
+                (*sensor).to_owned(),
+                bits.map_err(|_| Trouble::new("bmc: write the states as 0x42"))?,
+            )
+        }
         ["lies"] => BmcKnob::Lie,
         ["fails"] => BmcKnob::Fail,
         ["honest"] => BmcKnob::Honest,
@@ -119,7 +126,7 @@ fn bmc_knob(words: &[&str]) -> Result<BmcKnob> {
         ["new-password"] => BmcKnob::NewPassword,
         _ => {
             return Err(Trouble::new(
-                "bmc: delay TIME, switches after TIME, reads off, reads off once, lies, fails, honest, unplug, plug-in, unreachable or new-password",
+                "bmc: delay TIME, switches after TIME, reads off, reads off once, senses SENSOR BITS, lies, fails, honest, unplug, plug-in, unreachable or new-password",
             ));
         }
     })

@@ -108,6 +108,8 @@ pub enum BmcKnob {
     SwitchesAfter(Duration),
     /// Its next readings say `off`, whatever is so.
     ReadsOff(u32),
+    /// The sensor of this name has the states of these bits.
+    Senses(String, u16),
     /// Accepts orders, does nothing.
     Lie,
     /// Fails orders.

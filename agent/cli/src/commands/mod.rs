@@ -18,6 +18,7 @@ commands! {
     Fence(fence),
     Unfence(unfence),
     Confirm(confirm),
+    Health(health),
     Report(report),
     Init(init),
     Start(start),

@@ -1,5 +1,6 @@
 //! `http`: an HTTP resource answers with 2xx.
 
+use core::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use super::{At, ConfigError, Kind, Setting, digest};
@@ -7,22 +8,65 @@ use crate::source::{Text, shown};
 
 /// The longest path of a URL.
 const URL_PATH_MAX: usize = 512;
+/// The longest host name, and the longest label in it (RFC 1035, 2.3.4).
+const NAME_MAX: usize = 253;
+const LABEL_MAX: usize = 63;
 
-/// `http://ADDRESS[:PORT]/PATH`, with a numeric address, answers with 2xx.
+/// `http[s]://SERVER[:PORT]/PATH` answers with 2xx.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Http {
+    /// Whether the URL begins with `https`.
+    pub is_tls: bool,
     /// Where.
-    pub address: SocketAddr,
+    pub server: HttpServer,
     /// The path of the request, from the first slash.
     pub path: String,
+}
+
+/// The server of a URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HttpServer {
+    /// A numeric address.
+    Address(SocketAddr),
+    /// A host name in lower case, and a port.
+    Name(String, u16),
+}
+
+impl fmt::Display for HttpServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => write!(f, "{address}"),
+            Self::Name(name, port) => write!(f, "{name}:{port}"),
+        }
+    }
+}
+
+impl Http {
+    /// The header `Host`. A name has no port there if that is the usual one, as in a browser's request.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        match &self.server {
+            HttpServer::Name(name, port) if *port == usual_port(self.is_tls) => name.clone(),
+            HttpServer::Name(..) | HttpServer::Address(_) => self.server.to_string(),
+        }
+    }
+
+    /// Its address, if a request needs neither a name server nor TLS.
+    #[must_use]
+    pub fn plain_address(&self) -> Option<SocketAddr> {
+        match self.server {
+            HttpServer::Address(address) if !self.is_tls => Some(address),
+            HttpServer::Address(_) | HttpServer::Name(..) => None,
+        }
+    }
 }
 
 impl Kind for Http {
     const NAME: &'static str = "http";
     const CHECK: Option<&'static str> = Some("url");
     const SETTINGS: &'static [Setting] =
-        &[Setting::needed("url", "http:// URL", "\"http://127.0.0.1:8080/healthz\"")
-            .means("the URL that must answer with a status of 2xx")];
+        &[Setting::needed("url", "http:// or https:// URL", "\"http://127.0.0.1:8080/healthz\"")
+            .means("the URL that must answer with a status of 2xx. The server's certificate is not checked")];
 
     fn check(at: &At<'_>) -> Result<Self, ConfigError> {
         let url: Text = at.needed("url")?;
@@ -30,31 +74,84 @@ impl Kind for Http {
             let written = url.get_ref().trim();
             let what = format!("`{}` is not a valid URL for a probe", shown(written));
             let (scheme, rest) = written.split_once("://").unwrap_or(("http", written));
-            let plain = format!("http://{rest}");
-            let help = if scheme.eq_ignore_ascii_case("https") {
-                "a probe cannot use https. Write an http:// URL of the service, or use `tcp` to see whether its port accepts connections, or `command` with a program such as curl".to_owned()
-            } else if scheme.eq_ignore_ascii_case("http") && read(&plain).is_some() {
-                format!("write \"{}\"", shown(&plain))
+            let corrected = format!("{}://{rest}", scheme.to_ascii_lowercase());
+            let help = if read(&corrected).is_some() {
+                format!("write \"{}\"", shown(&corrected))
             } else {
-                "write a URL such as \"http://127.0.0.1:8080/healthz\", with a numeric address and without user or password".to_owned()
+                "write a URL such as \"http://127.0.0.1:8080/healthz\", without user or password".to_owned()
             };
             at.error(url.span(), what, help)
         })
     }
 
     fn digest(&self) -> String {
-        let Self { address, path } = self;
-        format!("Http(HttpProbe {{ address: {address}, path: {} }})", digest::text(path))
+        let Self { is_tls, server, path } = self;
+        let name = if *is_tls { "Https" } else { "Http" };
+        format!("{name}(HttpProbe {{ address: {server}, path: {} }})", digest::text(path))
     }
 }
 
+fn usual_port(is_tls: bool) -> u16 {
+    if is_tls { 443 } else { 80 }
+}
+
 fn read(url: &str) -> Option<Http> {
-    let rest = url.strip_prefix("http://")?;
+    let (is_tls, rest) = match url.split_once("://")? {
+        ("http", rest) => (false, rest),
+        ("https", rest) => (true, rest),
+        _ => return None,
+    };
     let (authority, path) = rest.split_at_checked(rest.find('/').unwrap_or(rest.len()))?;
     let path = if path.is_empty() { "/" } else { path };
-    let address = authority
-        .parse()
-        .or_else(|_| authority.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| (ip, 80).into()));
-    let is_sound = path.len() <= URL_PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic());
-    is_sound.then_some(Http { address: address.ok()?, path: path.to_owned() })
+    if path.len() > URL_PATH_MAX || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return None;
+    }
+    Some(Http { is_tls, server: server(authority, usual_port(is_tls))?, path: path.to_owned() })
+}
+
+fn server(authority: &str, usual_port: u16) -> Option<HttpServer> {
+    let without_port =
+        || authority.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| (ip, usual_port).into());
+    if let Ok(address) = authority.parse().or_else(|_| without_port()) {
+        return Some(HttpServer::Address(address));
+    }
+    let (name, port) = match authority.split_once(':') {
+        Some((name, port)) => (name, port.parse().ok().filter(|port| *port > 0)?),
+        None => (authority, usual_port),
+    };
+    let is_label = |label: &str| {
+        (1..=LABEL_MAX).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    let mut labels = name.strip_suffix('.').unwrap_or(name).rsplit('.');
+    // A last label of digits is a mistyped address.
+    let is_name = labels.clone().all(is_label) && !labels.next()?.bytes().all(|byte| byte.is_ascii_digit());
+    (is_name && name.len() <= NAME_MAX).then(|| HttpServer::Name(name.to_ascii_lowercase(), port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_has_a_name_or_an_address() {
+        for (url, server, authority) in [
+            ("https://Shop.example.org/x", "shop.example.org:443", "shop.example.org"),
+            ("http://localhost:8080", "localhost:8080", "localhost:8080"),
+            ("http://shop.lan.:443/", "shop.lan.:443", "shop.lan.:443"),
+            ("https://10.0.0.50", "10.0.0.50:443", "10.0.0.50:443"),
+            ("https://[fd00::1]:8443/", "[fd00::1]:8443", "[fd00::1]:8443"),
+        ] {
+            let http = read(url).unwrap();
+            assert_eq!((http.server.to_string().as_str(), http.authority().as_str()), (server, authority));
+        }
+        for server in
+            ["", "10.0.0", "10.0.0.300", "u:p@shop", "shop:0", "shop:x", "a..b", "-a", "sh op", "shop?x"]
+        {
+            assert_eq!(read(&format!("https://{server}/")), None, "{server}");
+        }
+        assert_eq!(read("ftp://shop/"), None);
+    }
 }

@@ -82,7 +82,7 @@ fn a_check_that_says_too_little_or_too_much_is_refused() {
         ("check = \"http://10.0.0.50\"", "`check` must be a table"),
         ("check = { every = \"2s\" }", "`check` needs exactly one of `tcp`, `http`, `postgres`, `command`"),
         ("check = { tcp = \"10.0.0.50:80\", http = \"http://10.0.0.50\" }", "`check` needs exactly one of"),
-        ("check = { http = \"https://10.0.0.50\" }", "`https://10.0.0.50` is not a valid URL"),
+        ("check = { http = \"https://10.0.0.500\" }", "`https://10.0.0.500` is not a valid URL"),
         ("check = { tcp = \"10.0.0.50\" }", "`10.0.0.50` is not a valid"),
         ("check = { tcp = \"10.0.0.50:80\", evry = \"2s\" }", "did you mean `every`?"),
         (

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::sample::{Bmc, BmcLog, Capacity, Finding, Sample, Sensor, Threshold, Verdict};
+use crate::sample::{Capacity, Finding, Sample, Verdict};
 
 /// A probe of each kind, by its name.
 fn probes() -> BTreeMap<String, Probe> {
@@ -131,41 +131,4 @@ fn what_is_short_is_told_together() {
     let why = "cpu is at 95 °C, which is critical according to the manufacturer".to_owned();
     assert_eq!(grade("capacity", &Sample::Capacity(hot)), (Verdict::Failed, why));
     assert_eq!(grade("capacity", &Sample::Capacity(Capacity::default())).0, Verdict::Healthy);
-}
-
-#[test]
-fn a_bmc_says_by_itself_what_is_critical() {
-    let sensor = |value: f64, crossed| Sensor { value: Some(value), unit: "°C", critical: None, crossed };
-    let told = |crossed: &[(&str, f64, Threshold)], available, log| {
-        let sensors =
-            crossed.iter().map(|(name, value, crossed)| ((*name).to_owned(), sensor(*value, *crossed)));
-        Sample::Bmc(Bmc { available, log, sensors: sensors.collect() })
-    };
-    let log = |entries, free, overflow| Some(BmcLog { entries, free, overflow });
-    let (cpu, fan) = (("CPU", 97.5, Threshold::Critical), ("FAN", 12.0, Threshold::NonCritical));
-    for (sample, verdict, why) in [
-        (told(&[("CPU", 40.0, Threshold::None)], true, log(10, 16_000, false)), Verdict::Healthy, ""),
-        (told(&[fan], true, None), Verdict::Degraded, "FAN is outside its normal range at 12.0 °C"),
-        (
-            told(&[cpu, fan], true, None),
-            Verdict::Failed,
-            "CPU is critical at 97.5 °C, FAN is outside its normal range at 12.0 °C",
-        ),
-        (
-            told(&[("V", 1.0, Threshold::NonRecoverable)], true, None),
-            Verdict::Failed,
-            "V is beyond recovery at 1.0 °C",
-        ),
-        (told(&[], false, None), Verdict::Degraded, "the BMC is starting or being updated"),
-        (
-            told(&[], true, log(90, 160, false)),
-            Verdict::Degraded,
-            "the BMC's event log is 90 % full: clear the event log",
-        ),
-        (told(&[], true, log(89, 176, false)), Verdict::Healthy, ""),
-        (told(&[], true, log(0, 0, true)), Verdict::Degraded, "the BMC's event log is full and loses events"),
-        (Sample::Nothing, Verdict::Healthy, ""),
-    ] {
-        assert_eq!(grade("bmc", &sample), (verdict, why.to_owned()));
-    }
 }

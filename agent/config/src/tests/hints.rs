@@ -79,7 +79,7 @@ fn a_hint_leads_to_what_was_meant() {
         (BACKUP, "second = { repository = \"/x\", every = \"1h\" }", "directly below [[backup]]"),
         (BACKUP, "[backup.prove]\nkeep = { last = 1 }", "directly below [[backup]]"),
         (WORKLOAD, "check = { url = \"http://10.0.0.1/\" }", "write `http`"),
-        (WORKLOAD, "check = { http = \"https://10.0.0.1/\" }", "cannot use https"),
+        (WORKLOAD, "check = { http = \"HTTPS://10.0.0.1/\" }", "write \"https://10.0.0.1/\""),
         (WORKLOAD, "check = { http = \"10.0.0.1/x\" }", "write \"http://10.0.0.1/x\""),
         (WORKLOAD, "check = { tcp = \"10.0.0.1:1\", every = \"5\" }", "such as \"5s\""),
         (PLAN, "steps = [\"stop db\"]", "write { stop = \"db\" }"),

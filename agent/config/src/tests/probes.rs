@@ -25,7 +25,6 @@ fn what_every_host_looks_at() {
     let mut expected: Vec<_> =
         storages.iter().map(|name| (name.as_str(), Level::L2, drain, thirty, ten)).collect();
     expected.push(("capacity", Level::L3, report, Duration::secs(60), ten));
-    expected.push(("bmc", Level::L2, report, thirty, ten));
     expected.push(("clock", Level::L4, report, Duration::secs(300), ten));
     expected.push(("fit", Level::L3, report, Duration::secs(60), ten));
     let of_cluster = ["quorum", "fence-paths", "witness", "configuration"];
@@ -212,7 +211,7 @@ fn each_mistake_is_named() {
             "`unit` cannot be used with a probe of kind `tcp`",
         ),
         (probe("kind = \"process\"\nprocess = \"a-name-that-is-too-long\""), "is not a valid process name"),
-        (probe("kind = \"http\"\nurl = \"https://10.0.0.1/\""), "is not a valid URL for a probe"),
+        (probe("kind = \"http\"\nurl = \"ftp://10.0.0.1/\""), "is not a valid URL for a probe"),
         (probe("kind = \"http\"\nurl = \"http://u:p@10.0.0.1/\""), "is not a valid URL for a probe"),
         (probe("kind = \"http\"\nurl = \"http://10.0.0.1/a b\""), "is not a valid URL for a probe"),
         (probe("kind = \"command\""), "probe `x`: a probe of kind `command` needs `command`"),
@@ -288,7 +287,7 @@ fn questions_about_the_cluster_lead_to_reports() {
         [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:2\"]\n";
     let bare = Cluster::parse(bare, "t").unwrap();
     let names: Vec<&str> = bare.probes.iter().map(|probe| probe.name.as_str()).collect();
-    assert_eq!(names, ["capacity", "bmc", "clock", "quorum", "configuration"]);
+    assert_eq!(names, ["capacity", "clock", "quorum", "configuration"]);
 }
 
 /// Memory is written in whole units. Without a value, it is not counted.

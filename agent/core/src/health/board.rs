@@ -6,7 +6,7 @@ use palisade_proto::{Duration, HostId, Time};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Anomaly, Baseline, Bmc, Finding, Hysteresis, MemoryErrors, Metric, Sample, Trend, UnhealthyProbe, Verdict,
+    Anomaly, Baseline, Finding, Hysteresis, MemoryErrors, Metric, Sample, Trend, UnhealthyProbe, Verdict,
 };
 use crate::config::sample::MEMORY_ERRORS;
 use crate::config::{Cluster, Level, Policy, Probe, ProbeId};
@@ -38,7 +38,8 @@ struct Watched {
 
 #[derive(Debug)]
 struct Usual {
-    by: ProbeId,
+    /// `None`: a check of the host's parts has measured it.
+    by: Option<ProbeId>,
     at: Time,
     value: f64,
     baseline: Baseline,
@@ -85,7 +86,7 @@ impl Board {
             (id, before.unwrap_or_else(|| Watched::new(probe.clone())))
         });
         self.watched = watched.collect();
-        self.metrics.retain(|_, usual| self.watched.contains_key(&usual.by));
+        self.metrics.retain(|_, usual| usual.by.is_none_or(|by| self.watched.contains_key(&by)));
         self
     }
 
@@ -106,47 +107,34 @@ impl Board {
         let took = sample.took_us().map(|took| (format!("{} took ms", watched.probe.name), took));
         if let Some((metric, took)) = took {
             // The cast is exact below 2^53 us.
-            self.measure(id, metric, took as f64 / 1000.0, None, now);
+            self.measure(Some(id), metric, took as f64 / 1000.0, None, now);
         }
         if let Sample::Capacity(capacity) = sample {
             let errors = capacity.corrected_memory_errors;
             self.memory_wears = errors.and_then(|errors| self.memory.see(now, errors));
             for (metric, value) in capacity.metrics() {
-                let limit = match metric.split_once(' ') {
-                    Some(("disk", _)) => Some(100.0),
-                    Some(("temperature", sensor)) => {
-                        let critical =
-                            capacity.temperature_millicelsius.get(sensor).and_then(|(_, critical)| *critical);
-                        // The cast is exact below 2^53 m°C.
-                        Some(critical.map_or(HOT, |critical| critical as f64 / 1000.0))
-                    }
-                    Some(_) | None => None,
-                };
-                self.measure(id, metric, value, limit, now);
+                let sensor = metric
+                    .strip_prefix("temperature ")
+                    .and_then(|name| capacity.temperature_millicelsius.get(name));
+                // The cast is exact below 2^53 m°C.
+                let critical =
+                    sensor.and_then(|(_, critical)| *critical).map(|critical| critical as f64 / 1000.0);
+                let limit = limit_of(&metric, critical);
+                self.measure(Some(id), metric, value, limit, now);
             }
         }
-        if let Sample::Bmc(bmc) = sample {
-            self.measure_bmc(id, bmc, now);
-        }
-        self.metrics.retain(|_, usual| usual.by != id || now.since(usual.at) <= FORGOTTEN);
+        self.metrics
+            .retain(|_, usual| usual.by.is_some_and(|by| by != id) || now.since(usual.at) <= FORGOTTEN);
         changed
     }
 
-    fn measure_bmc(&mut self, id: ProbeId, bmc: &Bmc, now: Time) {
-        for (name, sensor) in &bmc.sensors {
-            let Some(value) = sensor.value else { continue };
-            let (metric, limit) = match sensor.unit {
-                "°C" => (format!("temperature {name}"), Some(sensor.critical.unwrap_or(HOT))),
-                unit => (format!("bmc {name} {unit}").trim_end().to_owned(), None),
-            };
-            self.measure(id, metric, value, limit, now);
-        }
-        if let Some(log) = bmc.log {
-            self.measure(id, "bmc event log entries".to_owned(), log.entries.into(), None, now);
-        }
+    /// Takes a number that a check of the host's parts has measured. `critical` is the maker's limit for a temperature.
+    pub fn take_value(&mut self, metric: Metric, value: f64, critical: Option<f64>, now: Time) {
+        let limit = limit_of(&metric, critical);
+        self.measure(None, metric, value, limit, now);
     }
 
-    fn measure(&mut self, by: ProbeId, metric: Metric, value: f64, limit: Option<f64>, now: Time) {
+    fn measure(&mut self, by: Option<ProbeId>, metric: Metric, value: f64, limit: Option<f64>, now: Time) {
         if self.metrics.len() >= METRICS_MAX && !self.metrics.contains_key(&metric) {
             return;
         }
@@ -154,8 +142,7 @@ impl Board {
         usual.at = now;
         usual.value = value;
         usual.anomaly = usual.baseline.see(value);
-        usual.reached_in =
-            limit.and_then(|limit| usual.trend.see(now, value, limit)).map(|warning| warning.reached_in);
+        usual.reached_in = limit.and_then(|limit| usual.trend.see(now, value, limit));
     }
 
     /// The verdict of one probe of this host.
@@ -236,8 +223,17 @@ impl Board {
     }
 }
 
+/// The value at which a disk is full, or a sensor too hot.
+fn limit_of(metric: &str, critical: Option<f64>) -> Option<f64> {
+    match metric.split_once(' ')? {
+        ("disk", _) => Some(100.0),
+        ("temperature", _) => Some(critical.unwrap_or(HOT)),
+        _ => None,
+    }
+}
+
 impl Usual {
-    fn new(by: ProbeId) -> Self {
+    fn new(by: Option<ProbeId>) -> Self {
         let (baseline, trend) = (Baseline::default(), Trend::default());
         Self { by, at: Time(0), value: 0.0, baseline, trend, anomaly: None, reached_in: None }
     }
@@ -324,7 +320,7 @@ mod tests {
             verdicts,
             [(Level::L1, healthy), (Level::L2, Verdict::Failed), (Level::L3, unknown), (Level::L4, unknown)]
         );
-        let gateway = &board.levels(Time(9))[1].probes[1];
+        let gateway = &board.levels(Time(9))[1].probes[0];
         assert_eq!(
             (gateway.name.as_str(), gateway.sampled_ms, gateway.policy),
             ("gateway", Some(7), Policy::Drain)
@@ -341,8 +337,8 @@ mod tests {
         let board = board.arranged(&cluster(more), HostId::new(0).unwrap());
         let verdicts: Vec<Verdict> =
             board.levels(Time(9))[1].probes.iter().map(|probe| probe.verdict).collect();
-        // `bmc`, which every host has, `disk` and `gateway`.
-        assert_eq!(verdicts, [Verdict::Unknown, Verdict::Unknown, Verdict::Failed]);
+        // `disk` and `gateway`.
+        assert_eq!(verdicts, [Verdict::Unknown, Verdict::Failed]);
         let slower = cluster("[health]\nafter = 5\n");
         let board = board.arranged(&slower, HostId::new(0).unwrap());
         assert_eq!(board.levels(Time(9))[1].verdict, Verdict::Unknown, "it asks for more now");
@@ -357,10 +353,10 @@ mod tests {
             Sample::Capacity(Capacity { disk_permille, load_permille: Some(100), ..Capacity::default() })
         };
         for at in 0..60 {
-            board.take(id, &disk(500 + u32::try_from(at).unwrap()), Time(at * 60_000));
+            board.take(id, &disk(800 + u32::try_from(at).unwrap()), Time(at * 60_000));
         }
         let warnings: Vec<_> = board.warnings().collect();
-        assert_eq!(warnings, [("disk /", "the disk at / will be full in about 7 h: make room".to_owned())]);
+        assert_eq!(warnings, [("disk /", "the disk at / will be full in about 2 h: make room".to_owned())]);
         assert_eq!(board.anomalies().count(), 0);
         let busy = Capacity { load_permille: Some(900), ..Capacity::default() };
         board.take(id, &Sample::Capacity(busy), Time(61 * 60_000));
@@ -384,7 +380,7 @@ mod tests {
         let mut board = board("");
         let id = ProbeId::of("capacity");
         let full = |disks: &[&str], at: u64| {
-            let disk_permille = disks.iter().map(|disk| ((*disk).to_owned(), 500 + at as u32)).collect();
+            let disk_permille = disks.iter().map(|disk| ((*disk).to_owned(), 800 + at as u32)).collect();
             Sample::Capacity(Capacity { disk_permille, ..Capacity::default() })
         };
         for at in 0..60 {

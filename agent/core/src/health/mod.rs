@@ -17,12 +17,12 @@ pub use check::{Checks, Look};
 pub use cluster::NOT_A_MEMBER;
 pub use hysteresis::Hysteresis;
 pub use memory::MemoryErrors;
-pub use trend::{Trend, Warning};
+pub use trend::Trend;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::ProbeId;
-pub use crate::config::sample::{Bmc, BmcLog, Capacity, Finding, Metric, Sample, Sensor, Threshold, Verdict};
+pub use crate::config::sample::{Capacity, Finding, Metric, Sample, Verdict};
 
 /// A probe of this host that is not plainly healthy, as the engine is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

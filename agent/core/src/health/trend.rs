@@ -1,79 +1,46 @@
-//! Where a number is going: a straight line through its recent past, in fixed memory. It reports and nothing else.
+//! When a number that grows steadily will reach its limit. One step, such as a copied file, is not a trend.
 
+use heapless::Deque;
 use palisade_proto::{Duration, Time};
 
-/// Points of the line: two hours at one a minute, thinned out from there.
-const POINTS: usize = 120;
-/// Fewer say nothing.
-const ENOUGH: usize = 10;
-/// Nobody is told of what lies further ahead.
-const HORIZON: Duration = Duration::secs(48 * 3600);
-/// How well the line must fit: the share of the movement that it explains.
-const FIT: f64 = 0.8;
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+/// A number must have grown in so many periods in a row.
+const PERIODS: usize = 3;
+/// The lengths of periods, and how far ahead each may look, in seconds. The longest one sees what grows once a night.
+const SCALES: [(u64, u64); 5] = [
+    (MINUTE, 20 * MINUTE),
+    (10 * MINUTE, 4 * HOUR),
+    (30 * MINUTE, 12 * HOUR),
+    (2 * HOUR, 48 * HOUR),
+    (24 * HOUR, 48 * HOUR),
+];
 
-/// A number's recent past.
+/// A number's recent past: for each scale, its values at the ends of the last periods.
 #[derive(Clone, Debug, Default)]
-pub struct Trend {
-    points: Vec<(Time, f64)>,
-    /// Every so many samples become a point; it doubles when the points are full.
-    every: u32,
-    skipped: u32,
-}
-
-/// A number that reaches its limit.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Warning {
-    /// When, from now, if it goes on so.
-    pub reached_in: Duration,
-}
+pub struct Trend([Deque<(Time, f64), { PERIODS + 1 }>; SCALES.len()]);
 
 impl Trend {
-    /// Takes a number in; when it reaches `limit` if it goes on as it does, and that is soon.
-    pub fn see(&mut self, now: Time, value: f64, limit: f64) -> Option<Warning> {
+    /// Takes a value. Returns the time until it reaches `limit` at the pace of its slowest period, if that is soon.
+    pub fn see(&mut self, now: Time, value: f64, limit: f64) -> Option<Duration> {
         if !value.is_finite() {
             return None;
         }
-        self.skipped += 1;
-        if self.skipped >= self.every.max(1) {
-            self.skipped = 0;
-            self.points.push((now, value));
-            if self.points.len() >= POINTS {
-                // The older half is thinned out; what is left reaches back twice as far.
-                let mut at = 0;
-                self.points.retain(|_| {
-                    at += 1;
-                    at % 2 == 0
-                });
-                self.every = self.every.max(1).saturating_mul(2);
+        let forecasts = self.0.iter_mut().zip(SCALES).filter_map(|(points, (period, horizon))| {
+            if points.back().is_none_or(|(last, _)| now.since(*last) >= Duration::secs(period)) {
+                if points.is_full() {
+                    points.pop_front();
+                }
+                points.push_back((now, value)).ok()?;
             }
-        }
-        let slope = self.slope()?;
-        if slope <= 0.0 || value >= limit {
-            return None;
-        }
-        let ms = (limit - value) / slope;
-        // The cast saturates.
-        (ms <= HORIZON.0 as f64).then_some(Warning { reached_in: Duration(ms as u64) })
-    }
-
-    /// By least squares, for each ms; none if the points do not lie on a line.
-    fn slope(&self) -> Option<f64> {
-        let (first, _) = *self.points.first()?;
-        if self.points.len() < ENOUGH {
-            return None;
-        }
-        let count = self.points.len() as f64;
-        let x = |at: Time| at.since(first).0 as f64;
-        let mean_x = self.points.iter().map(|(at, _)| x(*at)).sum::<f64>() / count;
-        let mean_y = self.points.iter().map(|(_, value)| value).sum::<f64>() / count;
-        let (mut xx, mut xy, mut yy) = (0.0, 0.0, 0.0);
-        for (at, value) in &self.points {
-            let (dx, dy) = (x(*at) - mean_x, value - mean_y);
-            xx += dx * dx;
-            xy += dx * dy;
-            yy += dy * dy;
-        }
-        (xx > 0.0 && yy > 0.0 && xy * xy >= FIT * xx * yy).then_some(xy / xx)
+            let periods = points.iter().zip(points.iter().skip(1));
+            // The casts are exact below 2^53 ms, and the last one saturates.
+            let paces =
+                periods.map(|((from, before), (to, after))| (after - before) / to.since(*from).0 as f64);
+            let pace = paces.reduce(f64::min).filter(|pace| points.is_full() && *pace > 0.0)?;
+            Some(Duration(((limit - value) / pace) as u64)).filter(|left| *left <= Duration::secs(horizon))
+        });
+        forecasts.min().filter(|_| value < limit)
     }
 }
 
@@ -81,45 +48,38 @@ impl Trend {
 mod tests {
     use super::*;
 
-    fn minutes(at: u64) -> Time {
-        Time(at * 60_000)
-    }
-
-    #[test]
-    fn a_disk_that_fills_is_told_hours_ahead() {
+    /// The first minute with a forecast, and the hours that it names.
+    fn first_forecast(percent: fn(f64) -> f64) -> Option<(u32, u64)> {
         let mut trend = Trend::default();
-        let mut last = None;
-        for at in 0..60 {
-            last = trend.see(minutes(at), 50.0 + at as f64 * 0.1, 100.0);
-        }
-        // 44.1 % to go at 6 % an hour.
-        let hours = last.unwrap().reached_in.0 as f64 / 3_600_000.0;
-        assert!((7.3..7.4).contains(&hours), "{hours}");
+        (0..20 * 1440).find_map(|minute| {
+            let left = trend.see(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
+            Some((minute, left.0.div_ceil(3_600_000)))
+        })
     }
 
     #[test]
-    fn what_stands_swings_falls_or_creeps_is_not_told() {
-        let grows: [fn(u64) -> f64; 4] = [
+    fn steady_growth_is_told_in_time() {
+        assert_eq!(first_forecast(|minute| 80.0 + minute), Some((3, 1)));
+        assert_eq!(first_forecast(|minute| 50.0 + minute / 10.0), Some((90, 7)));
+        assert_eq!(first_forecast(|minute| 60.0 + minute / 128.0), Some((2240, 48)));
+        // Each night adds 4 %.
+        assert_eq!(first_forecast(|minute| 53.0 + 4.0 * (minute / 1440.0).floor()), Some((10 * 1440, 42)));
+        // After ten quiet days.
+        assert_eq!(first_forecast(|minute| 80.0 + (minute - 14_400.0).max(0.0) / 10.0), Some((14_430, 3)));
+    }
+
+    #[test]
+    fn a_copy_a_swing_and_slow_growth_are_not_told() {
+        let harmless: [fn(f64) -> f64; 5] = [
             |_| 50.0,
-            |at| if at % 2 == 0 { 40.0 } else { 60.0 },
-            |at| 90.0 - at as f64 * 0.1,
-            |at| 50.0 + at as f64 * 0.001,
+            |minute| 40.0 + 20.0 * (minute % 2.0),
+            |minute| 90.0 - minute / 1000.0,
+            |minute| 50.0 + minute / 1000.0,
+            // An hour of copying takes 5 %.
+            |minute| 60.0 + minute / 10_000.0 + (minute - 3000.0).clamp(0.0, 60.0) / 12.0,
         ];
-        for (which, value) in grows.into_iter().enumerate() {
-            let mut trend = Trend::default();
-            for at in 0..300 {
-                assert_eq!(trend.see(minutes(at), value(at), 100.0), None, "{which} at {at}");
-            }
+        for (which, percent) in harmless.into_iter().enumerate() {
+            assert_eq!(first_forecast(percent), None, "{which}");
         }
-    }
-
-    #[test]
-    fn its_memory_is_bounded_and_reaches_back() {
-        let mut trend = Trend::default();
-        (0..10_000).for_each(|at| {
-            trend.see(minutes(at), at as f64, 1e9);
-        });
-        assert!(trend.points.len() <= POINTS && trend.points.capacity() <= 2 * POINTS);
-        assert!(trend.points.last().unwrap().0.since(trend.points[0].0) > Duration::secs(5000 * 60));
     }
 }

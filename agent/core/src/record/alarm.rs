@@ -168,13 +168,17 @@ pub enum AlarmCode {
     WatchdogUntested,
     /// By the forecast, the loss of a host would not be followed by a failover.
     LossNotCovered,
+    /// A part of this host has a fault, or runs out.
+    PartFaulty,
+    /// A part of this host shows that the host is about to fail.
+    HostFailing,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 80] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 82] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -256,6 +260,8 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 80] = [
     (AlarmCode::UnmanagedOverdue, "~15 unmanaged overdue"),
     (AlarmCode::WatchdogUntested, "~16 watchdog untested"),
     (AlarmCode::LossNotCovered, "~17 loss not covered"),
+    (AlarmCode::PartFaulty, "~18 part faulty"),
+    (AlarmCode::HostFailing, "~19 host failing"),
 ];
 
 impl AlarmCode {
@@ -325,6 +331,9 @@ pub struct Subject {
     /// The note of a plan or a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// The part of the host, as `palisade health accept` names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<String>,
 }
 
 impl Subject {
@@ -350,6 +359,6 @@ mod tests {
     fn codes_and_their_names_in_snapshots_have_one_order() {
         assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
-        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::LossNotCovered), AlarmCode::Other as usize));
+        assert_eq!((last, IN_SNAPSHOTS.len()), (Some(AlarmCode::HostFailing), AlarmCode::Other as usize));
     }
 }

@@ -6,8 +6,16 @@ use super::Status;
 use crate::record::{AlarmCode, Subject};
 
 /// The subject of an alarm of the first release.
-static CLUSTER: Subject =
-    Subject { host: None, workload: None, device: None, probe: None, storage: None, site: None, note: None };
+static CLUSTER: Subject = Subject {
+    host: None,
+    workload: None,
+    device: None,
+    probe: None,
+    storage: None,
+    site: None,
+    note: None,
+    part: None,
+};
 
 /// Which alarm stands. Its words may change, these do not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -132,6 +132,25 @@ fn without_a_name_it_goes_where_it_would_be_placed() {
 }
 
 #[test]
+fn a_host_that_is_about_to_fail_comes_after_one_that_is_degraded() {
+    let mut bench = runs(&anywhere(), &[W]);
+    bench.engine.handle_about_to_fail(true, Time(bench.now));
+    bench.live_saying(300, |word| word.speaks = u8::MAX);
+    let sign = bench.told().failed_probes.clone();
+    bench.moves(None).unwrap();
+    let ail = |word: &mut Heartbeat| {
+        word.health = HealthClass::Degraded;
+        if word.from == life(1, 1) {
+            word.failed_probes = sign.clone();
+        }
+    };
+    bench.live_saying(100, ail);
+    bench.report(WorkloadReport::Stopped);
+    bench.live_saying(300, ail);
+    assert_eq!(bench.placed(), [life(2, 1)]);
+}
+
+#[test]
 fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away() {
     for refuses in [true, false] {
         let mut bench = runs_beside(&anywhere(), &[], busy_on(1));

@@ -268,6 +268,7 @@ fn every_input() -> Vec<Input> {
         Input::Cluster(flight.written),
         Input::Links(host, 0b10),
         Input::Alarmed(true),
+        Input::AboutToFail(true),
     ]
 }
 

@@ -235,8 +235,8 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
         "Whether the maintenance of a host has lasted longer than planned.",
         maintained().map(|(labels, left)| (labels, u8::from(left == Some(0)))),
     );
+    let levels = health.levels();
     let board = health.board();
-    let levels = board.levels(Health::now());
     text.gauge(
         "probe_verdict",
         "The verdict of a probe on this host: the label `verdict` names it, and the value is always 1.",
@@ -456,6 +456,7 @@ fn alarm_labels(alarm: &AlarmStatus) -> String {
         ("device", &about.device),
         ("probe", &about.probe),
         ("storage", &about.storage),
+        ("part", &about.part),
     ];
     let subjects = subjects.iter().filter_map(|(name, subject)| Some((*name, subject.as_deref()?)));
     let code = serde_json::to_value(alarm.code).unwrap_or_default();

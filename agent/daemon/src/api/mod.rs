@@ -3,6 +3,7 @@
 //! It decides nothing: who may ask is checked here, and what is asked goes to the run loop over a bounded channel with a
 //! place for the answer. Anyone who can open the socket may read; only root may order, or operators by their tokens.
 
+mod findings;
 mod forecast;
 mod forward;
 #[cfg(feature = "fuzz")]

@@ -9,6 +9,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
+use palisade_client::health::ACCEPT;
 use palisade_client::inventory::{INVENTORY, Inventory, USAGE};
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{NOTE_MAX, NOTES};
@@ -26,7 +27,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::peers::Peers;
-use super::{ApiRequest, Caller, Members, forecast, forward, jobs, metrics, notes, orders, waiting, why};
+use super::{
+    ApiRequest, Caller, Members, findings, forecast, forward, jobs, metrics, notes, orders, waiting, why,
+};
 use crate::counters::Counters;
 use crate::fences::neighbour::{self, POWER};
 use crate::health::Health;
@@ -47,9 +50,9 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 /// Followed by a name, it tells a load balancer whether this host runs the workload. Monitoring may read it too.
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may use. Beside these, it may pass on orders, change those that wait, and read and store notes.
-const BETWEEN_HOSTS: [&str; 14] = [
+const BETWEEN_HOSTS: [&str; 15] = [
     PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER,
-    USAGE,
+    USAGE, ACCEPT,
 ];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
@@ -188,7 +191,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
         _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
-        PUSH => Method::POST,
+        PUSH | ACCEPT => Method::POST,
         path if is_between_hosts
             || [PLANS, OUTLOOK, VERDICT, INVENTORY].contains(&path)
             || is_for_monitoring(path) =>
@@ -217,6 +220,14 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     }
     if path == WAITING && allowed == Method::POST {
         return waiting::change(request, caller, at, shared).await;
+    }
+    if path == ACCEPT {
+        is_root(&caller)?;
+        let (_, body) = (query?, body_of(request, findings::REQUEST_MAX).await?);
+        return match at {
+            Some(host) => forward::pass(&host, path, caller, body.to_vec(), shared).await,
+            None => findings::accept(&body, &caller, shared).await,
+        };
     }
     if path == PUSH || (note.is_some() && allowed == Method::POST) {
         is_root(&caller)?;

@@ -116,6 +116,39 @@ impl Systemd {
         self.start_transient(name, properties).await
     }
 
+    /// Starts a program that reads this host's hardware, and has `stream` as its standard input and output. It sees the host's own mounts,
+    /// and the agent's credentials.
+    pub(crate) async fn run_reader(
+        &self,
+        name: &str,
+        start: &[String],
+        stream: BorrowedFd<'_>,
+    ) -> Result<JobResult, BusError> {
+        // CAP_DAC_OVERRIDE, CAP_SYS_RAWIO, CAP_SYS_ADMIN and CAP_MKNOD, as smartctl and dmsetup need them.
+        const OVER_DRIVES: u64 = 1 << 1 | 1 << 17 | 1 << 21 | 1 << 27;
+        let credentials =
+            std::env::var("CREDENTIALS_DIRECTORY").map(|folder| format!("CREDENTIALS_DIRECTORY={folder}"));
+        let environment: Vec<String> = credentials.into_iter().chain(["LANG=C".to_owned()]).collect();
+        let properties = vec![
+            ("Description", Variant::from("Palisade: reads the health of this host")),
+            ("Type", Variant::from("exec")),
+            ("DefaultDependencies", Variant::from(false)),
+            ("CollectMode", Variant::from("inactive-or-failed")),
+            ("LogLevelMax", Variant::from(NOTICE)),
+            ("ExecStart", exec(start)),
+            ("Environment", Variant::from(environment)),
+            ("StandardInputFileDescriptor", Variant::from(Fd::from(stream))),
+            ("StandardOutputFileDescriptor", Variant::from(Fd::from(stream))),
+            ("StandardError", Variant::from("journal")),
+            ("TimeoutStopUSec", Variant::from(1_000_000_u64)),
+            ("MemoryMax", Variant::from(256_u64 << 20)),
+            ("UMask", Variant::from(0o077_u32)),
+            ("CapabilityBoundingSet", Variant::from(OVER_DRIVES)),
+            ("NoNewPrivileges", Variant::from(true)),
+        ];
+        self.start_transient(name, properties).await
+    }
+
     /// Starts a program that has only an open `device`, and the rights to run when nothing else can.
     pub(crate) async fn run_feeder(
         &self,

@@ -30,7 +30,7 @@ impl Look for probe::GuestAgent {
         let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
         let ping = virsh(SYSTEM, &domain.command(&ping));
         match context.ended(&ping, timeout + LIBVIRT_NEEDS).await {
-            Ok((ended, _)) if ended.status.success() => Sample::Nothing,
+            Ok((ended, took_us)) if ended.status.success() => Sample::Answered { took_us },
             Ok((ended, _)) if SILENT.iter().any(|words| ended.output.contains(words)) => {
                 Sample::Refused("the guest agent does not answer".to_owned())
             }

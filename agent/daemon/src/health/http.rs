@@ -1,30 +1,112 @@
-//! Asks an HTTP resource for its status code and reads no further. Plain HTTP/1.1: what a host asks of itself crosses no network.
+//! Asks an HTTP resource for its status code and reads no further.
+//!
+//! Neither a certificate nor a name server may make a sound service fail its check: the first is not verified, and without the second the
+//! last known addresses count.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use palisade_core::config::probe::HttpServer;
+use palisade_devices::unverified;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::sampler::{Duration, Instant, Look, ProbeContext, Sample, micros, probe};
 
 /// Room for `HTTP/1.1 200`, with which every response begins (RFC 9112, 4).
 const STATUS_LINE: usize = 12;
+/// A check that knows addresses waits so long for newer ones. A later answer serves the next check.
+const QUICK_LOOKUP: Duration = Duration::from_millis(250);
+/// So many addresses of a name are tried (SAFE-12).
+const ADDRESSES_MAX: usize = 4;
+
+/// The result of the last lookup that has found any.
+pub(super) type Addresses = Arc<Mutex<Vec<SocketAddr>>>;
 
 impl Look for probe::Http {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> Sample {
-        let (address, begin) = (self.address, Instant::now());
-        match tokio::time::timeout(timeout, ask(self, context)).await {
+        let (name, addresses) = match &self.server {
+            HttpServer::Address(address) => (address.ip().to_string(), vec![*address]),
+            HttpServer::Name(name, port) => match resolve(name, *port, context, timeout).await {
+                Ok(addresses) => (name.clone(), addresses),
+                Err(why) => return Sample::Untaken(format!("the name {name} cannot be resolved: {why}")),
+            },
+        };
+        let (server, begin) = (&self.server, Instant::now());
+        match tokio::time::timeout(timeout, ask(self, &name, &addresses, context, timeout)).await {
             Ok(Ok(status)) => Sample::Http { status, took_us: micros(begin.elapsed()) },
-            Ok(Err(why)) => Sample::Refused(format!("{address}: {why}")),
-            Err(_) => Sample::Refused(format!("{address}: no answer within {} ms", timeout.as_millis())),
+            Ok(Err(why)) => Sample::Refused(format!("{server}: {why}")),
+            Err(_) => Sample::Refused(format!("{server}: no answer within {} ms", timeout.as_millis())),
         }
     }
 }
 
-async fn ask(probe: &probe::Http, context: &ProbeContext) -> Result<u16, String> {
-    let mut stream = context.connect(probe.address).await.map_err(|error| error.to_string())?;
+async fn resolve(
+    name: &str,
+    port: u16,
+    context: &ProbeContext,
+    timeout: Duration,
+) -> Result<Vec<SocketAddr>, String> {
+    let known = || context.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let (name, addresses) = (name.to_owned(), Arc::clone(&context.addresses));
+    let lookup = move || match (name, port).to_socket_addrs() {
+        Ok(found) => {
+            *addresses.lock().unwrap_or_else(PoisonError::into_inner) = found.take(ADDRESSES_MAX).collect();
+            Sample::Answered { took_us: 0 }
+        }
+        Err(error) => Sample::Untaken(error.to_string()),
+    };
+    let looked = context.guard.look(if known().is_empty() { timeout } else { QUICK_LOOKUP }, lookup).await;
+    let why = if let Sample::Untaken(why) = looked { why } else { "no name server answers".to_owned() };
+    Some(known()).filter(|addresses| !addresses.is_empty()).ok_or(why)
+}
+
+async fn ask(
+    probe: &probe::Http,
+    name: &str,
+    addresses: &[SocketAddr],
+    context: &ProbeContext,
+    timeout: Duration,
+) -> Result<u16, String> {
+    // If the name also stands for the workload's own address, another host must not answer in its place.
+    let is_own = |address: &&SocketAddr| context.own.contains(&address.ip());
+    let has_own = addresses.iter().any(|address| is_own(&address));
+    let addresses: Vec<&SocketAddr> =
+        addresses.iter().filter(|address| !has_own || is_own(address)).collect();
+    let (mut connected, mut left) = (Err(String::new()), u32::try_from(addresses.len()).unwrap_or(1));
+    for address in addresses {
+        // A silent address leaves time for the next one. The last one has all the rest.
+        let share = if left > 1 { timeout / (2 * left) } else { Duration::MAX };
+        left -= 1;
+        if let Ok(result) = tokio::time::timeout(share, context.connect(*address)).await {
+            connected = result.map_err(|error| error.to_string());
+        }
+        if connected.is_ok() {
+            break;
+        }
+    }
+    match probe.is_tls {
+        true => {
+            request(
+                probe,
+                &mut unverified::connect(connected?, name).await.map_err(|error| format!("TLS: {error}"))?,
+            )
+            .await
+        }
+        false => request(probe, &mut connected?).await,
+    }
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+
+async fn request(probe: &probe::Http, stream: &mut dyn Stream) -> Result<u16, String> {
     let request = format!(
         "GET {} HTTP/1.1\r\nhost: {}\r\nuser-agent: palisade\r\nconnection: close\r\n\r\n",
-        probe.path, probe.address
+        probe.path,
+        probe.authority()
     );
     stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+    stream.flush().await.map_err(|error| error.to_string())?;
     let mut line = [0; STATUS_LINE];
     stream.read_exact(&mut line).await.map_err(|error| error.to_string())?;
     status(&line).ok_or_else(|| format!("`{}` is not a valid HTTP response", line.escape_ascii()))

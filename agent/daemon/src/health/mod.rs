@@ -12,8 +12,10 @@ mod guest_agent;
 mod http;
 mod job;
 mod libvirt;
+mod parts;
 mod postgres;
 mod process;
+mod rounds;
 mod sampler;
 mod storage;
 mod tcp;
@@ -21,6 +23,7 @@ mod unit;
 mod upsc;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,7 +32,7 @@ use palisade_core::Input;
 use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
 use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
-use palisade_core::health::{Board, Sample, Verdict};
+use palisade_core::health::{Board, LevelReport, Sample, Verdict};
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
 use tokio::sync::mpsc;
@@ -56,14 +59,17 @@ const FOLLOW: Duration = Duration::from_secs(5);
 /// The jobs of this host, as their probes last saw them.
 pub(crate) type Jobs = BTreeMap<String, JobStatus>;
 
-/// The states of all probes of this host.
+/// The states of all probes and parts of this host.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Health(Arc<Mutex<Board>>);
+pub(crate) struct Health {
+    board: Arc<Mutex<Board>>,
+    pub(crate) parts: parts::Parts,
+}
 
 impl Health {
     /// Locks the states. The caller must drop the guard at once.
     pub(crate) fn board(&self) -> MutexGuard<'_, Board> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.board.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Processor and memory now, and the last results of the probes. It waits for no disk.
@@ -73,7 +79,28 @@ impl Health {
         let (memory, board) = (capacity::memory(), self.board());
         let values = board.values().map(|(name, value)| (name.to_owned(), value)).collect();
         let probes = board.levels(Self::now()).into_iter().flat_map(|level| level.probes).collect();
-        Usage { processor, memory, values, probes }
+        drop(board);
+        Usage { processor, memory, values, probes, parts: self.parts.findings().rows(Self::now()) }
+    }
+
+    /// The four levels, in which each check of the host's parts stands beside the probes.
+    pub(crate) fn levels(&self) -> Vec<LevelReport> {
+        let mut levels = self.board().levels(Self::now());
+        for (of_check, mut report) in self.parts.findings().reports(Self::now()) {
+            if levels.iter().flat_map(|level| &level.probes).any(|probe| probe.name == report.name) {
+                report.name += " (built-in)";
+            }
+            for level in levels.iter_mut().filter(|level| level.level == of_check) {
+                // Most hosts lack the means for some check, which does not make the whole level unknown.
+                if report.verdict == Verdict::Failed
+                    || (report.verdict == Verdict::Degraded && level.verdict != Verdict::Failed)
+                {
+                    level.verdict = report.verdict;
+                }
+                level.probes.push(report.clone());
+            }
+        }
+        levels
     }
 
     /// The clock by which the states are timed.
@@ -82,9 +109,11 @@ impl Health {
     }
 }
 
-/// Runs the probes until `reloads` closes. Each configuration from `reloads` replaces the previous one.
+/// Runs the probes until `reloads` closes. Each configuration from `reloads` replaces the previous one. The host's parts are checked if the
+/// file of the configuration is given.
 pub(crate) async fn run(
     mut cluster: Arc<Cluster>,
+    config: Option<PathBuf>,
     me: HostId,
     health: Health,
     requests: mpsc::Sender<ApiRequest>,
@@ -94,10 +123,19 @@ pub(crate) async fn run(
 ) {
     let mut guards: BTreeMap<ProbeId, Guard> = BTreeMap::new();
     let mut follow = Duration::ZERO;
+    let (configured, clusters) = tokio::sync::watch::channel(cluster.clone());
+    if let Some(config) = config {
+        tokio::task::spawn_local(rounds::run(clusters, me, config, health.clone()));
+    }
+    let mut alarms = health.parts.alarms();
+    // What the engine knows of this host's class and load, and of a sign that it is about to fail.
+    let mut told = (HealthClass::Healthy, 0);
+    let mut has_repelled = false;
     loop {
         guards.retain(|id, _| cluster.probe(*id).is_some());
         jobs.send_replace(Jobs::new());
         let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
+        health.parts.configure(host.clone(), cluster.host_checks.drains);
         let arranged = std::mem::take(&mut *health.board()).arranged(&cluster, me);
         *health.board() = arranged;
         let (samples, mut sampled) = mpsc::channel(SAMPLES_MAX);
@@ -106,7 +144,7 @@ pub(crate) async fn run(
         for probe in cluster.probes.iter().filter(|probe| probe.is_on(me)) {
             // A measurement that hangs keeps its guard, also over a reload. So the same probe does not hang twice.
             let guard = guards.entry(probe.id).or_default().clone();
-            let context = ProbeContext::new(guard, host.clone(), requests.clone());
+            let context = ProbeContext::new(guard, host.clone(), health.parts.clone(), requests.clone());
             let is_of_cluster = matches!(&probe.kind, ProbeKind::ClusterProbe(_));
             let wait = if is_of_cluster { follow } else { Duration::ZERO };
             tasks.spawn_local(watch(probe.clone(), wait, context, health.clone(), samples.clone()));
@@ -123,12 +161,26 @@ pub(crate) async fn run(
                 reloaded = reloads.recv() => match reloaded {
                     Some(reloaded) => {
                         cluster = reloaded;
+                        configured.send_replace(cluster.clone());
                         follow = FOLLOW;
                         break;
                     }
                     None => return,
                 },
                 Some(sample) = sampled.recv() => sample,
+                Ok(()) = alarms.changed() => {
+                    // Placement prefers other hosts. The probes report what is not healthy by themselves.
+                    let class = if alarms.borrow().is_empty() { HealthClass::Healthy } else { HealthClass::Degraded };
+                    let repels = alarms.borrow().iter().any(|alarm| alarm.repels);
+                    if (std::mem::replace(&mut told.0, class), std::mem::replace(&mut has_repelled, repels)) != (class, repels) {
+                        for news in [Input::Health(class, told.1), Input::AboutToFail(repels)] {
+                            if findings.send(news).await.is_err() {
+                                return;
+                            }
+                        }
+                    }
+                    continue;
+                }
             };
             let mut news = Vec::new();
             if health.board().take(id, &sample, Health::now()) {
@@ -139,8 +191,8 @@ pub(crate) async fn run(
                 jobs.send_modify(|jobs| drop(jobs.insert(name, job)));
             }
             if let Sample::Capacity(capacity) = &sample {
-                // The other probes report what is not healthy.
-                news.push(Input::Health(HealthClass::Healthy, capacity.load()));
+                told.1 = capacity.load();
+                news.push(Input::Health(told.0, told.1));
             }
             if let Some(at) = storage_of(&cluster, id)
                 && let Some(slot) = storages.get_mut(at)
@@ -223,7 +275,6 @@ pub(crate) fn example() -> Health {
                 ..Capacity::default()
             }),
         );
-        take("bmc", &Sample::Nothing);
         take("page", &Sample::Http { status: 200, took_us: 3_000 });
         take("gateway", &Sample::Refused("10.0.0.1: no answer to ping".to_owned()));
     }
@@ -256,6 +307,7 @@ mod tests {
             let me = HostId::new(0).unwrap();
             let probing = run(
                 cluster.clone(),
+                None,
                 me,
                 Health::default(),
                 requests,

@@ -8,8 +8,9 @@ use palisade_core::config::{Probe, with_probe};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
-use super::bmc;
 use super::guard::Guard;
+use super::http::Addresses;
+use super::parts::Parts;
 use crate::api::ApiRequest;
 use crate::bus::Systemd;
 use crate::workload::process::{self, Ended, Output, Program, RunError};
@@ -38,7 +39,9 @@ pub(crate) struct ProbeContext {
     pub(super) guest: Option<String>,
     /// The name of this host.
     pub(super) host: String,
-    pub(super) bmc: bmc::Known,
+    pub(super) parts: Parts,
+    /// What the name in a URL has stood for last.
+    pub(super) addresses: Addresses,
     pub(super) requests: Option<mpsc::Sender<ApiRequest>>,
     pub(super) bus: Option<Systemd>,
 }
@@ -49,8 +52,8 @@ pub(super) fn micros(time: Duration) -> u64 {
 
 impl ProbeContext {
     /// One that shares what hangs with those before it.
-    pub(super) fn new(guard: Guard, host: String, requests: mpsc::Sender<ApiRequest>) -> Self {
-        Self { guard, host, requests: Some(requests), ..Self::default() }
+    pub(super) fn new(guard: Guard, host: String, parts: Parts, requests: mpsc::Sender<ApiRequest>) -> Self {
+        Self { guard, host, parts, requests: Some(requests), ..Self::default() }
     }
 
     /// One that looks at a workload of this host, which clients reach by these addresses.
@@ -205,6 +208,60 @@ mod tests {
         assert!(matches!(seen(&kind), Sample::Refused(why) if why.contains("is not a valid HTTP response")));
         assert!(matches!(seen(&kind), Sample::Refused(_)));
         server.join().unwrap();
+    }
+
+    /// The certificate is for another name, and nobody has signed it.
+    #[test]
+    #[ignore = "needs openssl"]
+    fn an_https_resource_answers_by_its_name() {
+        use std::io::BufRead as _;
+        use std::process::{Command, Stdio};
+        let dir = TempDir::new();
+        let openssl = |words: &str| {
+            let mut command = Command::new("openssl");
+            command
+                .args(words.split(' '))
+                .current_dir(dir.path())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null());
+            command
+        };
+        let made = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=other -keyout key -out cert";
+        assert!(openssl(made).status().unwrap().success());
+        let mut server =
+            openssl("s_server -accept 127.0.0.1:0 -naccept 3 -www -key key -cert cert").spawn().unwrap();
+        let mut lines = std::io::BufReader::new(server.stdout.take().unwrap()).lines();
+        let port = lines
+            .find_map(|line| line.unwrap().strip_prefix("ACCEPT 127.0.0.1:").map(str::to_owned))
+            .unwrap();
+        let samples = ["https://localhost", "https://127.0.0.1", "http://localhost"]
+            .map(|server| seen(&format!("kind = \"http\"\nurl = \"{server}:{port}/\"")));
+        drop(server.kill());
+        server.wait().unwrap();
+        assert!(
+            matches!(
+                samples,
+                [Sample::Http { status: 200, .. }, Sample::Http { status: 200, .. }, Sample::Refused(_)]
+            ),
+            "{samples:?}"
+        );
+    }
+
+    /// In a network of its own, no name server can be reached.
+    #[test]
+    #[ignore = "needs root"]
+    fn a_name_server_that_is_gone_fails_no_check() {
+        let alone = std::thread::spawn(|| {
+            // SAFETY: this thread alone gets a network namespace of its own; it ends with it.
+            assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
+            let cluster = cluster("kind = \"http\"\nurl = \"http://shop.invalid:1/\"");
+            let mut context = ProbeContext::default();
+            let unknown = run(context.look(&cluster.probes[0]));
+            context.addresses.lock().unwrap().push("127.0.0.1:1".parse().unwrap());
+            [unknown, run(context.look(&cluster.probes[0]))]
+        });
+        let samples = alone.join().unwrap();
+        assert!(matches!(samples, [Sample::Untaken(_), Sample::Refused(_)]), "{samples:?}");
     }
 
     #[test]

@@ -19,6 +19,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (29, "LostHosts", 10),
     (29, "Offs", 2),
     (29, "OffsUnderWay", 4),
+    (29, "OwnHealth", 12),
     (29, "OwnOff", 6),
     (29, "Peer", 9),
     (29, "Saved", 32),

@@ -184,7 +184,13 @@ impl Segment {
     pub fn engine(&self, written: &Written) -> Result<Engine, ReadError> {
         let engine: Engine =
             grown::from_bytes(&self.head.engine, self.head.layout).map_err(|_| ReadError::Engine)?;
-        Ok(engine.configured(written.cluster().clone()))
+        Ok(engine.configured(self.as_recorded(written.clone()).cluster().clone()))
+    }
+
+    /// The configuration as the version that has made the recording understood it.
+    fn as_recorded(&self, written: Written) -> Written {
+        const WITHOUT_BMC_PROBE: u32 = 29;
+        if self.head.layout < WITHOUT_BMC_PROBE { written.with_former_probes() } else { written }
     }
 
     /// How it ends, once every step was taken.
@@ -212,9 +218,12 @@ impl Segment {
             InputBytes::Like { host, runs } => self.heard.get(&host).and_then(|old| patched(old, &runs)),
         };
         let bytes = bytes.ok_or_else(|| damaged.clone())?;
-        let input: Input = grown::from_bytes(&bytes, self.head.layout).map_err(|_| damaged.clone())?;
+        let mut input: Input = grown::from_bytes(&bytes, self.head.layout).map_err(|_| damaged.clone())?;
         let events: Result<Vec<Event>, _> = events.iter().map(|event| serde_json::from_str(event)).collect();
         let outcome = Outcome { digest, events: events.map_err(|_| damaged)? };
+        if let Input::Cluster(written) = &mut input {
+            *written = self.as_recorded(written.clone());
+        }
         if let Input::Heartbeat(heartbeat) = &input {
             self.heard.insert(heartbeat.from.host.number(), bytes);
         }

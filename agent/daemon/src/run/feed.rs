@@ -8,7 +8,7 @@ use palisade_core::action::WorkloadReport;
 use palisade_core::action::{Request, Statement as Word};
 use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
-use palisade_core::record::{self, AlarmCode};
+use palisade_core::record::{self, AlarmCode, Subject};
 use palisade_core::status::Status;
 use palisade_proto::Time;
 
@@ -231,6 +231,14 @@ impl Agent {
         let mut status = self.engine.status(now);
         status.version = Some(palisade_client::versions::VERSION.to_owned());
         self.own_alarms().into_iter().for_each(|(code, what)| status.add_alarm(code, what));
+        for alarm in self.events.part_alarms.borrow().iter() {
+            let about = Subject {
+                host: Some(status.host.clone()),
+                part: Some(alarm.part.clone()),
+                ..Subject::default()
+            };
+            status.add_alarm_about(alarm.code, about, alarm.what.clone());
+        }
         self.add_copy_details(&mut status, now);
         status.jobs = self.events.jobs.borrow().values().cloned().collect();
         status.add_notes(&self.events.notes.borrow());
@@ -273,8 +281,10 @@ impl Agent {
     fn tell_own_alarms(&mut self, now_us: u64) {
         self.alarms_seen_us = now_us;
         self.tell_addresses();
-        let alarmed =
-            self.is_copy_behind || self.past_harm.any(Time(now_us / 1000)) || !self.own_alarms().is_empty();
+        let alarmed = self.is_copy_behind
+            || self.past_harm.any(Time(now_us / 1000))
+            || !self.events.part_alarms.borrow().is_empty()
+            || !self.own_alarms().is_empty();
         if alarmed != self.alarmed {
             self.alarmed = alarmed;
             self.own.push_back(palisade_core::Input::Alarmed(alarmed).into());

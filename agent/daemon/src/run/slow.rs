@@ -67,6 +67,8 @@ pub(crate) struct Events {
     /// The results of the health probes.
     pub(crate) health: mpsc::Receiver<Input>,
     pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
+    /// The alarms about this host's parts.
+    pub(crate) part_alarms: tokio::sync::watch::Receiver<Vec<palisade_client::health::Alarm>>,
     /// The heads of the notes of `palisade-jobs`.
     pub(crate) notes: tokio::sync::watch::Receiver<Vec<NoteHead>>,
     pub(crate) answers: mpsc::Receiver<Input>,
@@ -167,6 +169,8 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let session = monitored.clone();
     let news = Arc::new(Notify::new());
     let has_news = news.clone();
+    let health = Health::default();
+    let part_alarms = health.parts.alarms();
 
     let work = async move {
         let Start {
@@ -193,10 +197,10 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
             replies,
             peers.clone(),
         ));
-        let health = Health::default();
         let options = Options { quorum, addresses, ..Options::new(run_dir.to_owned()) };
         let probing = health::run(
             cluster.clone(),
+            Some(config.clone()),
             me.host,
             health.clone(),
             requests.clone(),
@@ -260,6 +264,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
         workloads: workload_reports,
         health: health_findings,
         jobs,
+        part_alarms,
         notes,
         answers: heard_answers,
         requests: asked_requests,

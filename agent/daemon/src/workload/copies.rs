@@ -117,7 +117,7 @@ impl Drive for Copied {
 }
 
 /// The command line lies beside the agent.
-pub(super) fn program() -> String {
+pub(crate) fn program() -> String {
     let own = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/palisade-agent"));
     own.with_file_name(PROGRAM).display().to_string()
 }

@@ -14,7 +14,7 @@ mod autostart;
 mod can_start;
 mod cgroup;
 mod command;
-mod copies;
+pub(crate) mod copies;
 mod driver;
 mod executor;
 mod helper_program;

@@ -176,7 +176,7 @@ impl Unkillable {
 }
 
 /// Starts a command of Palisade that has `stream` as its standard input and output. It ends when its handle is dropped.
-pub(super) fn companion(program: &str, command: &str, stream: std::os::fd::OwnedFd) -> io::Result<Child> {
+pub(crate) fn companion(program: &str, command: &str, stream: std::os::fd::OwnedFd) -> io::Result<Child> {
     let mut companion = Command::new(program);
     companion.arg(command).env_clear().env("PATH", PATH).env("LANG", "C").current_dir("/");
     companion.stdin(stream.try_clone()?).stdout(stream).kill_on_drop(true);

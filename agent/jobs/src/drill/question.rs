@@ -69,7 +69,7 @@ impl Service {
         let checks = || {
             workload.checks().filter_map(|check| {
                 if let ProbeKind::Http(http) = &check.probe.kind {
-                    Some((http.address, Some(http.path.clone())))
+                    Some((http.plain_address()?, Some(http.path.clone())))
                 } else if let ProbeKind::Tcp(tcp) = &check.probe.kind {
                     Some((tcp.address, None))
                 } else {

@@ -388,8 +388,15 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             Duration::ZERO,
         ),
         Topic::Alarm(code, about) => {
-            let about =
-                [&about.site, &about.host, &about.workload, &about.device, &about.probe, &about.storage];
+            let about = [
+                &about.site,
+                &about.host,
+                &about.workload,
+                &about.device,
+                &about.probe,
+                &about.storage,
+                &about.part,
+            ];
             let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
             let hold = if *code == AlarmCode::CopyMissing && has_just_rebooted(status) {
                 UNDER_WAY

@@ -1,14 +1,15 @@
-//! One host: its state, its orders, its load, what it runs, its probes, and its history.
+//! One host: its state, its orders, its load, what it runs, its parts and probes, and its history.
 
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
+use palisade_client::health::{self, summary};
 use palisade_client::status::HostStatus;
 use palisade_core::config::Policy;
 use palisade_core::health::{ProbeReport, Verdict};
 
 use super::cards::{Cards, meter};
-use super::parts::{ago, label, prose, rating, text, titled, value};
+use super::parts::{ago, capital, label, prose, rating, text, titled, value};
 use super::{Tab, Visit, backups, cluster, incident, live, order};
 use crate::refusal::Refusal;
 use crate::view::{Part, State, View};
@@ -27,6 +28,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                     (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
                     (facts(&cards, host))
                     section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
+                    (parts(view, &name))
                     (devices(view, host))
                     (probes(view, &name))
                     (backups::section(visit, view, part))
@@ -75,6 +77,35 @@ fn devices(view: &View<'_>, host: &HostStatus) -> Markup {
     )
 }
 
+/// So many values of a group are shown at once.
+const VALUES_SHOWN: usize = 6;
+
+fn parts(view: &View<'_>, host: &str) -> Markup {
+    let Some(load) = view.load(host).filter(|load| !load.usage.parts.is_empty()) else { return html! {} };
+    let row = |group: summary::Summary| {
+        let state = match group.state {
+            health::State::Ok => State::Well,
+            health::State::NotChecked => State::Unknown,
+            health::State::Warning | health::State::Fault | health::State::Failing => State::Alarm,
+        };
+        let (first, rest) = group.values.split_at(group.values.len().min(VALUES_SHOWN));
+        let details = html! {
+            @for note in &group.notes { div { (prose(note)) } }
+            @if !first.is_empty() { div { (first.join(" · ")) } }
+            @if !rest.is_empty() {
+                details id={ "parts-" (group.group.name()) } { summary { (rest.len()) " more" } (rest.join(" · ")) }
+            }
+        };
+        vec![
+            text(capital(group.group.name())),
+            value(load.is_fresh(view.now), &label(state, group.title)),
+            details,
+        ]
+    };
+    let rows: Vec<_> = summary::of(&load.usage.parts).into_iter().map(row).collect();
+    titled("Health", &[("Part", ""), ("State", ""), ("Readings", "")], &rows)
+}
+
 fn probes(view: &View<'_>, host: &str) -> Markup {
     let row = |ProbeReport { name, verdict, why, policy, sampled_ms, .. }: &ProbeReport| {
         let state = match verdict {
@@ -95,6 +126,7 @@ fn probes(view: &View<'_>, host: &str) -> Markup {
             text(ago(*sampled_ms)),
         ]
     };
-    let rows: Vec<_> = view.load(host).into_iter().flat_map(|load| &load.usage.probes).map(row).collect();
+    let probes = view.load(host).into_iter().flat_map(|load| &load.usage.probes);
+    let rows: Vec<_> = probes.filter(|probe| summary::shows(probe)).map(row).collect();
     titled("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)
 }

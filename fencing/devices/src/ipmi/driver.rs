@@ -240,6 +240,19 @@ impl Ipmi {
         Ok(())
     }
 
+    /// The completion code and the data of the answer to a question that may be about a sensor of another logical unit.
+    pub(crate) async fn ask_unit(&mut self, question: &Message, lun: u8) -> Result<(u8, Vec<u8>), Failure> {
+        self.admit().await?;
+        let Some(session) = &mut self.session else { return Err(Failure::Cancelled) };
+        session.sensor_lun = lun;
+        // A session that is lost is not opened again: a fence may need its place.
+        let answer = session
+            .ask(question.clone(), &mut self.trouble)
+            .await
+            .map_err(|_| Failure::Unreachable { error: "the BMC has ended the session".to_owned() })?;
+        Ok((answer.completion, answer.data))
+    }
+
     /// Asks in an admitted session, in a new one if the old one is lost meanwhile.
     pub(super) async fn ask(&mut self, question: impl Fn(&Session) -> Message) -> Result<BmcAnswer, Failure> {
         loop {

@@ -18,7 +18,12 @@ pub(super) const REQUEST_SEQUENCES: u8 = 64;
 
 /// The bytes of a request: header, checksum, header, data, checksum.
 pub(super) fn encode(message: &Message, request_sequence: u8) -> Vec<u8> {
-    let head = [BMC_ADDRESS, message.netfn_raw() << 2];
+    encode_for(0, message, request_sequence)
+}
+
+/// As [`encode`], for one of the BMC's four logical units.
+pub(super) fn encode_for(lun: u8, message: &Message, request_sequence: u8) -> Vec<u8> {
+    let head = [BMC_ADDRESS, message.netfn_raw() << 2 | lun & 3];
     let mut bytes = vec![head[0], head[1], checksum(&head)];
     bytes.extend_from_slice(&[CONSOLE_ADDRESS, request_sequence << 2, message.cmd()]);
     bytes.extend_from_slice(message.data());

@@ -18,7 +18,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ipmi_rs_core::connection::Message;
+use ipmi_rs_core::connection::{Message, NetFn};
 use tokio::net::UdpSocket;
 use tokio::time::{self, Instant};
 
@@ -142,6 +142,8 @@ pub(super) struct Session {
     last_heard: Instant,
     /// The one before it was given up during the same command, and may have been slow.
     pub(super) patient: bool,
+    /// The logical unit to which questions about sensors go.
+    pub(super) sensor_lun: u8,
     /// Whether nobody needs to tell the BMC that we are leaving.
     closed: bool,
     /// The GUID in RAKP message 2.
@@ -170,6 +172,7 @@ impl Session {
             suspect: false,
             last_heard: Instant::now(),
             patient: false,
+            sensor_lun: 0,
             closed: false,
             login_guid,
         }
@@ -312,7 +315,8 @@ impl Session {
         let sequence = self.next_sequence;
         self.next_sequence = sequence.checked_add(1)?;
         let iv = rakp::random().ok()?;
-        let bytes = message::encode(message, request);
+        let lun = if message.netfn() == NetFn::SensorEvent { self.sensor_lun } else { 0 };
+        let bytes = message::encode_for(lun, message, request);
         Some(rmcp::seal(&self.keys, self.bmc_session, sequence, *iv, &bytes))
     }
 

@@ -290,6 +290,25 @@ impl Redfish {
         System::parse(&reply.body).map_err(|detail| Failure::Garbage { detail: clean(&detail) })
     }
 
+    pub(crate) async fn system_path(&mut self) -> Result<String, Failure> {
+        if self.system.is_none() {
+            self.read_system().await?;
+        }
+        Ok(self.system.clone().unwrap_or_default())
+    }
+
+    /// `None`: the service does not have it.
+    pub(crate) async fn resource(&mut self, path: &str) -> Result<Option<serde_json::Value>, Failure> {
+        if !resource::is_path(path) {
+            return Ok(None);
+        }
+        let reply = self.read(path).await?;
+        if reply.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        self.body(path, &reply).map(Some)
+    }
+
     /// One resource; logs in first, and anew if the session is no more.
     pub(super) async fn read(&mut self, path: &str) -> Result<Reply, Failure> {
         let mut shown = self.login.show(&mut self.connection).await?;

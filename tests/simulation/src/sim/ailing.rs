@@ -90,7 +90,6 @@ impl World {
                 ProbeKind::Storage(_) => Sample::Refused("it is cut off".to_owned()),
                 ProbeKind::Capacity(_) => Sample::Capacity(Capacity::default()),
                 ProbeKind::ClusterProbe(asked) => Sample::Cluster(running.engine.status(now).answer(*asked)),
-                ProbeKind::Bmc(_) => Sample::Nothing,
                 ProbeKind::Clock(_) => Sample::Clock { synchronised: true, error_us: 0 },
                 _ => Sample::Answered { took_us: 1 },
             };

@@ -7,22 +7,18 @@ use std::time::Duration;
 use super::expect;
 use crate::guests::bmc::{self, Bmc};
 use crate::guests::redfish::{self, Redfish};
-use crate::guests::{Guest, Hardware, Rack, built};
+use crate::guests::{Guest, Hardware, Rack};
 use crate::lab::trouble::{Context, Result};
-use crate::lab::{Binaries, shell, wait};
+use crate::lab::{Binaries, shell};
 
 const GUID: &str = "a123456789abcdefa123456789abcde1";
-/// The agent's test that looks and says what it saw.
-const LOOK: &str = "/opt/unit --ignored --exact --nocapture health::bmc::tests::in_a_guest";
 /// The machine's own UUID, and another one.
 const MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000001";
 const OTHER_MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000002";
 /// The BMC has 63 users at most; the second one is the administrator's.
 const USERS: std::ops::RangeInclusive<u8> = 3..=63;
-/// Two looks of 10 s at most, on an emulated processor.
-const LOOK_LIMIT: Duration = Duration::from_secs(60);
-/// A sensor is polled ten times a second.
-const SENSOR_LIMIT: Duration = Duration::from_secs(10);
+/// `palisade init` waits for a silent BMC, on an emulated processor.
+const INIT_LIMIT: Duration = Duration::from_secs(60);
 /// An off reaches QEMU within milliseconds.
 const OFF_LIMIT: Duration = Duration::from_secs(10);
 
@@ -41,7 +37,6 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         .files
         .program(ipmitool, "/opt/ipmitool")
         .during("`sh tests/setup.sh` installs what is missing")?;
-    hardware.files.program(&built::tests(rack, "palisade_agent")?, "/opt/unit")?;
     let palisade = Binaries::beside()?.palisade;
     hardware.files.program(&palisade, "/opt/palisade")?;
     let mut guest = Guest::start(rack, "guest", hardware)?;
@@ -57,7 +52,6 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     expect(bytes.ends_with(&["6f", "5a", "a5", "ff"]), || {
         format!("the host's entry is not the last one in its log: {log}")
     })?;
-    looks(&controller, &mut guest, &remote)?;
     guest.run(
         "hostname host && modprobe virtio_pci && modprobe virtio_net && ip link set eth0 up && ip addr add 10.0.2.15/24 dev eth0 && \
          ip route add default via 10.0.2.2",
@@ -71,37 +65,6 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     expect(guest.ends_within(OFF_LIMIT), || "the BMC was told off, and the machine runs on".into())?;
     let power = remote(&["chassis", "power", "status"])?;
     expect(power.contains("Power is off"), || format!("read back: {power}"))
-}
-
-/// The agent's own eye, beside ipmitool's over the network: what a sensor reads, that it is critical, how many events there are.
-fn looks(controller: &Bmc, guest: &mut Guest, remote: &dyn Fn(&[&str]) -> Result<String>) -> Result<()> {
-    for (raw, reads, degrees, crossed) in [
-        (100, "value: Some(40.0)", "40 degrees C", "None"),
-        (215, "value: Some(97.5)", "97.50 degrees C", "Critical"),
-    ] {
-        controller.read(raw)?;
-        let mut told = String::new();
-        wait::until_quick(wait::deadline(SENSOR_LIMIT), || {
-            told = remote(&["sdr", "list"]).unwrap_or_default();
-            told.contains(degrees)
-        });
-        expect(told.contains(degrees), || format!("ipmitool reads {told}, want {degrees}"))?;
-        let seen = guest.call_within(LOOK_LIMIT, LOOK)?.text;
-        let want =
-            ["\"CPU Temp\"", reads, "critical: Some(95.0)", &format!("crossed: {crossed}"), "entries: "];
-        // Twice in one process: the second time it knows the sensor's description already.
-        let twice = |words: &&str| seen.matches(*words).count() == 2;
-        expect(want.iter().all(twice), || format!("the agent sees {seen}, want {want:?}"))?;
-    }
-    let entries = remote(&["sel", "info"])?;
-    let entries = entries.lines().find_map(|line| line.strip_prefix("Entries")).unwrap_or_default();
-    let entries = format!("entries: {},", entries.trim_start_matches([' ', ':']).trim());
-    let seen = guest.call_within(LOOK_LIMIT, LOOK)?.text;
-    expect(seen.contains(&entries), || format!("the agent sees {seen}, ipmitool {entries}"))?;
-    controller.set_silent(true)?;
-    let seen = guest.call_within(LOOK_LIMIT, LOOK)?.text;
-    controller.set_silent(false)?;
-    expect(seen.contains("Refused("), || format!("while the BMC is silent the agent sees {seen}"))
 }
 
 /// `palisade describe --make-login` on the host. The tables that it prints then serve on another machine.
@@ -127,7 +90,7 @@ fn makes_a_login(
     // As if IPMI over LAN were switched off in the BMC. The account keeps its password.
     let ip = controller.address().ip().to_owned();
     guest.run(&format!("ip route add unreachable {ip}"))?;
-    let silent = guest.call_within(LOOK_LIMIT, "palisade init lab host")?;
+    let silent = guest.call_within(INIT_LIMIT, "palisade init lab host")?;
     let way_out = format!("use Redfish: run the same command again with --bmc host=USER@https://{ip}");
     expect(silent.code == Some(1) && silent.text.contains(&way_out), || silent.text.clone())?;
     guest.run(&format!("ip route del unreachable {ip}"))?;
@@ -162,11 +125,11 @@ fn sets_up_redfish(guest: &mut Guest, address: &str) -> Result<()> {
     let init = format!("echo {} | palisade init lab host {login}", redfish::PASSWORD);
     let uuid = "/sys/class/dmi/id/product_uuid";
     guest.run(&format!("echo {OTHER_MACHINE} >/tmp/uuid && mount -o bind /tmp/uuid {uuid}"))?;
-    let other = guest.call_within(LOOK_LIMIT, &init)?;
+    let other = guest.call_within(INIT_LIMIT, &init)?;
     let said = format!("the BMC reports the system UUID {MACHINE}, but the UUID of host is {OTHER_MACHINE}");
     expect(other.code == Some(1) && other.text.contains(&said), || other.text.clone())?;
     guest.run(&format!("umount {uuid} && ! test -e /etc/palisade/cluster.toml"))?;
-    let done = guest.call_within(LOOK_LIMIT, &init)?;
+    let done = guest.call_within(INIT_LIMIT, &init)?;
     expect(done.code == Some(0) && done.text.contains("SHA-256 fingerprint"), || done.text.clone())?;
     let proven = guest.run("palisade check fences")?;
     let identity = MACHINE.replace('-', "");

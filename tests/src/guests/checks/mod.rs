@@ -1,5 +1,6 @@
 //! What is shown with guests: `cargo lab guests NAME`.
 
+mod ailing;
 mod array;
 mod bmc;
 mod clock;
@@ -93,9 +94,15 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "bmc",
-        label: (System, &[Fencing, Health], Heavy),
-        shows: "a BMC is one and the same from its host, its agent's probe too, and from the network, and its off ends the whole machine",
+        label: (System, &[Fencing], Heavy),
+        shows: "a BMC is one and the same from its host and from the network, and its off ends the whole machine",
         run: bmc::check,
+    },
+    Check {
+        name: "ailing-host",
+        label: (System, &[Health], Heavy),
+        shows: "without a setting, a host finds the faults of its BMC's sensors, an array, a bond, a bridge, paths, a pool, file systems and a drive",
+        run: ailing::check,
     },
     Check {
         name: "scsi",

@@ -107,6 +107,8 @@ impl Draft {
             text += "# The BMC of a host is reached only from its own site.\npower_from = \"site\"\n";
         }
         text += TIMING;
+        text += "\n# Workloads move away from a host that is about to fail, such as by its memory. No virtual machine is restarted for it.\n\
+                 [health]\non_failing_hardware = \"drain\"\n";
         if let Some(broker) = &self.broker {
             let _ = write!(
                 text,

@@ -211,6 +211,8 @@ fn describe(input: &Input) -> String {
             let links: Vec<String> = links.map(|link| (link + 1).to_string()).collect();
             format!("host id {} is unreachable on link {}", peer.number(), links.join(", "))
         }
+        Input::AboutToFail(true) => "a part shows that this host is about to fail".to_owned(),
+        Input::AboutToFail(false) => "this host is no longer about to fail".to_owned(),
         Input::Alarmed(true) => "this agent raised an alarm".to_owned(),
         Input::Alarmed(false) => "all alarms of this agent have cleared".to_owned(),
         Input::Flushed(_) => "the writes of the killed workloads have ended".to_owned(),

@@ -46,6 +46,8 @@ pub(crate) struct OwnHealth {
     /// Workloads that are not to run here, and that no other host runs or could take, with the time since when.
     #[serde(default)]
     orphans: BTreeMap<WorkloadId, Time>,
+    #[serde(default)]
+    is_about_to_fail: bool,
 }
 
 impl OwnHealth {
@@ -63,6 +65,7 @@ impl OwnHealth {
             journal_failing: None,
             alarmed: false,
             orphans: BTreeMap::new(),
+            is_about_to_fail: false,
         }
     }
 

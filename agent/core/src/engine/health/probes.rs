@@ -6,7 +6,7 @@ use heapless::Vec as Few;
 use palisade_proto::message::{FailedProbeId, HealthClass, MAX_FAILED_PROBES};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::CARE_VERSION;
-use palisade_proto::{Duration, Time, WorkloadId, mutant};
+use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 
 use super::ProbeState;
 use crate::config::{Cluster, Policy, Probe, ProbeId, ProbeKind};
@@ -19,6 +19,8 @@ const BLAME: Duration = Duration::secs(10);
 
 /// In a heartbeat: the host has no failing probe, but an alarm. No probe has this id.
 const ATTENTION: FailedProbeId = 0;
+/// In a heartbeat: a part shows that the host is about to fail. An earlier version takes it for a probe that it does not know.
+const ABOUT_TO_FAIL: FailedProbeId = 1;
 
 impl Engine {
     /// Which of this host's probes are not plainly healthy: all of them, each time.
@@ -168,11 +170,24 @@ impl Engine {
                 break;
             }
         }
+        if self.health.is_about_to_fail {
+            // The failures that have filled the list matter more.
+            let _ = told.push(ABOUT_TO_FAIL);
+        }
         if told.is_empty() && self.needs_attention() {
             // There is room in what is empty.
             let _ = told.push(ATTENTION);
         }
         told
+    }
+
+    /// The health of a member for a choice among those that may take a workload. One that is about to fail comes last.
+    pub(in crate::engine) fn health_for_placement(&self, on: Incarnation) -> HealthClass {
+        let is_about_to_fail = match on == self.me {
+            true => self.health.is_about_to_fail,
+            false => self.heartbeat_of(on).is_some_and(|said| said.failed_probes.contains(&ABOUT_TO_FAIL)),
+        };
+        if is_about_to_fail { HealthClass::Failed } else { self.health_of(on) }
     }
 
     /// Whether an operator should look at this host, because of a failure that the other hosts do not have.

@@ -89,6 +89,14 @@ impl Engine {
         self.settle();
     }
 
+    /// Whether a part of this host shows that the host is about to fail. It then gets a workload only if no better host can take that.
+    pub fn handle_about_to_fail(&mut self, is_so: bool, now: Time) {
+        self.begin(now);
+        self.dirty |= self.health.is_about_to_fail != is_so;
+        self.health.is_about_to_fail = is_so;
+        self.settle();
+    }
+
     /// Whether the agent has alarms that the engine does not know: of its connections, files and packages.
     pub fn handle_alarmed(&mut self, alarmed: bool, now: Time) {
         self.begin(now);

@@ -289,6 +289,12 @@ impl Engine {
     ) -> (bool, bool, bool, HealthClass, Option<usize>) {
         let rank = workload.hosts.iter().position(|host| *host == on.host);
         let is_avoided = is_avoided || self.may_be_rolled_back(workload, on);
-        (is_avoided, !has_room, self.last_primary(workload.id) != Some(on.host), self.health_of(on), rank)
+        (
+            is_avoided,
+            !has_room,
+            self.last_primary(workload.id) != Some(on.host),
+            self.health_for_placement(on),
+            rank,
+        )
     }
 }

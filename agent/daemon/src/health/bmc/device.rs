@@ -12,8 +12,6 @@ use nix::errno::Errno;
 use nix::libc::{c_int, c_long, c_short, c_uchar, c_uint, c_ushort};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// The slave address of every BMC.
-pub(super) const BMC: u8 = 0x20;
 /// `IPMI_SYSTEM_INTERFACE_ADDR_TYPE`.
 const SYSTEM_INTERFACE: c_int = 0x0c;
 /// `IPMI_BMC_CHANNEL`.
@@ -64,7 +62,7 @@ nix::ioctl_readwrite!(receive_truncated, b'i', 11, Received);
 
 /// The failure of a question.
 #[derive(Debug)]
-pub(super) enum Error {
+pub enum Error {
     /// The device failed.
     Device(io::Error),
     /// No answer came in time.
@@ -95,21 +93,33 @@ impl From<Errno> for Error {
 }
 
 /// An open device; all questions together have until `end`.
-pub(super) struct Device {
+pub struct Device {
     file: File,
     end: Instant,
     last: c_long,
 }
 
 impl Device {
-    pub(super) fn open(path: &Path, end: Instant) -> io::Result<Self> {
+    /// Opens the driver's device.
+    ///
+    /// # Errors
+    /// It is missing, or may not be opened.
+    pub fn open(path: &Path, end: Instant) -> io::Result<Self> {
         Ok(Self { file: OpenOptions::new().read(true).write(true).open(path)?, end, last: 0 })
     }
 
     /// The answer's data, after a completion code that says that it is one.
     pub(super) fn ask(&mut self, message: &Message) -> Result<Vec<u8>, Error> {
+        self.ask_unit(message, 0)
+    }
+
+    /// Asks one of the BMC's logical units, and returns the answer's data.
+    ///
+    /// # Errors
+    /// No answer comes in time, or its completion code is not 0.
+    pub fn ask_unit(&mut self, message: &Message, lun: u8) -> Result<Vec<u8>, Error> {
         self.last = self.last.wrapping_add(1);
-        self.send(message)?;
+        self.send(message, lun)?;
         loop {
             let left = self.end.saturating_duration_since(Instant::now()).min(ANSWER);
             let wait = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
@@ -126,8 +136,8 @@ impl Device {
         }
     }
 
-    fn send(&mut self, message: &Message) -> Result<(), Error> {
-        let mut whom = Whom { addr_type: SYSTEM_INTERFACE, channel: BMC_CHANNEL, lun: 0 };
+    fn send(&mut self, message: &Message, lun: u8) -> Result<(), Error> {
+        let mut whom = Whom { addr_type: SYSTEM_INTERFACE, channel: BMC_CHANNEL, lun };
         let mut data = message.data().to_vec();
         let mut sent = Sent {
             addr: &raw mut whom,

@@ -1,0 +1,138 @@
+//! `palisade health`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use palisade_client::health::evacuation::{self, Move};
+use palisade_client::health::{Acceptance, summary};
+use palisade_client::inventory::Usage;
+use palisade_client::{SOCKET, routes};
+use palisade_core::health::Verdict;
+
+use crate::command::{Ended, Failure, NO_REASON, print, table};
+use crate::files::{CONFIG, configuration};
+use crate::{orders, socket, terminal};
+
+/// Without --all, so many sound parts of a group are shown.
+const VALUES_SHOWN: usize = 6;
+/// The width of the first two columns.
+const INDENT: usize = 26;
+
+/// Show a host by its parts, such as power, cooling, memory and drives.
+///
+/// Each host finds its parts by itself, and checks them regularly.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = examples!("health b", "health accept b PS2-Status --reason 'one cord'"))]
+pub(crate) struct Options {
+    /// The host's name in the configuration. By default, this host.
+    host: Option<String>,
+    /// Show each sound part, also of a long list.
+    #[arg(long)]
+    all: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Accept a known condition of a part, such as a second power cord that is not plugged in. Its alarm ends until the condition changes.
+    #[command(after_help = examples!("health accept b PS2-Status --reason 'one cord'"))]
+    Accept {
+        /// The host's name in the configuration.
+        host: String,
+        /// The part, as its alarm names it. `palisade health` shows it in square brackets.
+        part: String,
+        /// The reason, for the audit log.
+        #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
+        reason: String,
+    },
+}
+
+pub(crate) fn run(options: &Options) -> Ended {
+    let (socket, status) = (Path::new(SOCKET), socket::status(Path::new(SOCKET))?);
+    if let Some(Command::Accept { host, part, reason }) = &options.command {
+        orders::known(&status, host)?;
+        let request =
+            routes::accept_finding(&Acceptance { id: part.clone(), reason: reason.clone() }).at(host);
+        print(&format!("{host}: {}\n", socket::carry_out(socket, &request)?));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let host = options.host.as_ref().unwrap_or(&status.host);
+    orders::known(&status, host)?;
+    let usage = socket::send(socket, &routes::usage().at(host))?;
+    if options.json {
+        let all = serde_json::json!({ "host": host, "parts": usage.parts, "probes": usage.probes });
+        print(&format!("{all}\n"));
+    } else if usage.parts.is_empty() {
+        return Err(Failure::failed(format!(
+            "{host} has not checked its parts: its agent has just started, or is older than version 0.5"
+        )));
+    } else {
+        let width = terminal::size().map_or(usize::MAX, |(columns, _)| columns.max(2 * INDENT) - INDENT);
+        print(&parts(&usage, if options.all { usize::MAX } else { VALUES_SHOWN }, width));
+        if !evacuation::signs(&usage.parts).is_empty() {
+            print(&moves(host)?);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn parts(usage: &Usage, shown: usize, width: usize) -> String {
+    let mut rows = vec![["PART", "STATE", "READINGS"].map(str::to_owned).to_vec()];
+    let mut add = |name: &str, state: &str, lines: Vec<String>| {
+        let mut first = [name, state];
+        for line in lines.iter().flat_map(|line| terminal::fold(line, width)) {
+            rows.push(std::mem::take(&mut first).map(str::to_owned).into_iter().chain([line]).collect());
+        }
+    };
+    for group in summary::of(&usage.parts) {
+        let more = group.values.len().saturating_sub(shown);
+        let more = (more > 0).then(|| format!("and {more} more, which --all shows"));
+        add(
+            group.group.name(),
+            group.title,
+            group.notes.into_iter().chain(group.values.into_iter().take(shown)).chain(more).collect(),
+        );
+    }
+    for probe in usage.probes.iter().filter(|probe| summary::shows(probe)) {
+        let state =
+            if probe.verdict == Verdict::Healthy { "ok".to_owned() } else { probe.verdict.to_string() };
+        add(
+            "probe",
+            &state,
+            vec![[probe.name.as_str(), &probe.why].join(if probe.why.is_empty() { "" } else { ": " })],
+        );
+    }
+    table(&rows)
+}
+
+/// What becomes of the workloads of a host that is about to fail.
+fn moves(host: &str) -> Result<String, Failure> {
+    let (socket, cluster) = (Path::new(SOCKET), configuration(Path::new(CONFIG))?);
+    if !cluster.host_checks.drains {
+        return Ok(format!(
+            "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"
+        ));
+    }
+    let status = socket::status_at(socket, host)?;
+    let line = |Move { workload, to }| match to {
+        Ok(hosts) => format!(
+            "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
+            hosts.join(" or ")
+        ),
+        Err(why) => format!("{workload} stays on {host}, because {why}\n"),
+    };
+    let lines: String = evacuation::plan(&cluster, &status, &evacuation::ask_members(socket, &status))
+        .into_iter()
+        .map(line)
+        .collect();
+    Ok(format!(
+        "\n{host} is about to fail{}\n{lines}",
+        if lines.is_empty() { ", and runs no workload." } else { ":" }
+    ))
+}

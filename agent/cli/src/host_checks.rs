@@ -1,0 +1,307 @@
+//! `palisade read-health`: one round of the checks that each host runs on its own parts. The agent starts it, and confirms what it finds
+//! (`palisade_client::health`).
+//!
+//! Each check is one file and one line in [`CHECKS`]. It finds its parts by itself, lets the kernel or the field's tool judge them, and
+//! changes nothing. Each runs in a thread of its own, under a lock: one that hangs delays no other, and is not begun a second time.
+
+mod bmc;
+mod btrfs;
+mod ecc;
+mod links;
+mod mapper;
+mod md;
+mod read_only;
+mod services;
+mod smart;
+mod space;
+mod zfs;
+
+use std::fs::{File, TryLockError};
+use std::io::{self, BufRead as _, Read as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, SystemTime};
+
+use palisade_client::health::{self, CheckResult, Group, Item, MeasureKind, Round, SpaceLimits, State};
+use palisade_client::jobs::ms;
+use palisade_core::config::Level;
+use palisade_os::file::{self, ReadError};
+use palisade_os::program::{self, TimeLimit};
+
+/// A tool that takes longer is ended.
+const TOOL_TIMEOUT: TimeLimit = TimeLimit::Of(Duration::from_secs(40));
+/// A check that has run for longer counts as not checked.
+const HANGS_AFTER: Duration = Duration::from_secs(60);
+/// SAFE-12: the longest request.
+const REQUEST_MAX: u64 = 1 << 20;
+
+struct Check {
+    name: &'static str,
+    level: Level,
+    /// The groups that are not checked if it fails.
+    groups: &'static [Group],
+    /// It runs in one of so many intervals of its level.
+    intervals: u64,
+    read: fn(&Host) -> Reading,
+}
+
+const fn check(
+    name: &'static str,
+    level: Level,
+    groups: &'static [Group],
+    intervals: u64,
+    read: fn(&Host) -> Reading,
+) -> Check {
+    Check { name, level, groups, intervals, read }
+}
+
+const CHECKS: &[Check] = &[
+    check("services", Level::L1, &[Group::Services], 1, services::read),
+    check(health::BMC, Level::L2, &[Group::Power, Group::Cooling, Group::Board], 1, bmc::read),
+    check("ecc", Level::L2, &[Group::Memory], 1, ecc::read),
+    check("smart", Level::L2, &[Group::Drives], 20, smart::read),
+    check("links", Level::L2, &[Group::Network], 1, links::read),
+    check("md", Level::L2, &[Group::Storage], 1, md::read),
+    check("zfs", Level::L2, &[Group::Storage], 1, zfs::read),
+    check("btrfs", Level::L2, &[Group::Storage], 1, btrfs::read),
+    check("device-mapper", Level::L2, &[Group::Storage], 1, mapper::read),
+    check("read-only", Level::L2, &[Group::Storage], 1, read_only::read),
+    check("space", Level::L3, &[Group::Storage], 1, space::read),
+];
+
+/// The parts that a check has found. A host that has none of the kind has an empty list.
+type Reading = Result<Vec<Item>, Unread>;
+
+/// Why a check has no result.
+#[derive(Debug)]
+struct Unread {
+    why: String,
+    /// The next attempt waits at least so long.
+    pause: Duration,
+    /// The failure itself, if it is a fault of a part.
+    fault: Option<Box<Item>>,
+}
+
+impl From<String> for Unread {
+    fn from(why: String) -> Self {
+        Self { why, pause: Duration::ZERO, fault: None }
+    }
+}
+
+impl From<ReadError> for Unread {
+    fn from(error: ReadError) -> Self {
+        error.to_string().into()
+    }
+}
+
+impl From<program::Error> for Unread {
+    fn from(error: program::Error) -> Self {
+        error.to_string().into()
+    }
+}
+
+/// What the checks of a round share.
+struct Host {
+    round: Round,
+    /// Where sysfs is.
+    sys: PathBuf,
+    /// For locks, and for what a check keeps until the next boot.
+    folder: PathBuf,
+    /// Threads that a check has left behind. The program stays for them, and so keeps their locks.
+    stragglers: Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// Reads a [`Round`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
+pub(crate) fn run() -> Result<(), String> {
+    let agent =
+        UnixStream::from(io::stdin().as_fd().try_clone_to_owned().map_err(|error| error.to_string())?);
+    let mut request = String::new();
+    let read = io::BufReader::new(&agent).take(REQUEST_MAX).read_line(&mut request);
+    let round = read.ok().and_then(|_| serde_json::from_str(&request).ok());
+    let round = round.ok_or("only the agent runs this command. To see its results, run `palisade health`")?;
+    let host =
+        Host { round, sys: "/sys".into(), folder: health::FOLDER.into(), stragglers: Mutex::default() };
+    let agent = Mutex::new(agent);
+    let send = |mut line: Vec<u8>| {
+        line.push(b'\n');
+        // An agent that has ended needs no answer.
+        drop(agent.lock().unwrap_or_else(PoisonError::into_inner).write_all(&line));
+    };
+    send(Vec::new());
+    thread::scope(|scope| {
+        for check in CHECKS.iter().filter(|check| !host.round.skip.iter().any(|name| name == check.name)) {
+            scope.spawn(|| host.run(check).and_then(|result| serde_json::to_vec(&result).ok()).map(send));
+        }
+    });
+    drop(agent.into_inner().unwrap_or_else(PoisonError::into_inner).shutdown(std::net::Shutdown::Write));
+    for straggler in host.stragglers.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        drop(straggler.join());
+    }
+    Ok(())
+}
+
+impl Host {
+    /// `None`: an earlier round is still at it.
+    fn run(&self, check: &Check) -> Option<CheckResult> {
+        let reading = match self.lock(check.name) {
+            Ok(Turn::Ours(_lock)) => (check.read)(self),
+            Ok(Turn::TakenFor(time)) if time < HANGS_AFTER => return None,
+            Ok(Turn::TakenFor(time)) => Err(format!(
+                "the check `{}` has not ended after {}",
+                check.name,
+                palisade_client::span(ms(time))
+            )
+            .into()),
+            Err(why) => Err(why),
+        };
+        let interval =
+            if check.level == Level::L3 { self.round.capacity_every_ms } else { self.round.every_ms };
+        let (every_ms, is_complete) = (interval.saturating_mul(check.intervals), reading.is_ok());
+        let (items, pause) = match reading {
+            Ok(items) => (items, Duration::ZERO),
+            Err(Unread { why, pause, fault }) => {
+                let unread = |group: &Group| {
+                    Item::ok(*group, &format!("{} {}", check.name, group.name()), "").not_checked(&why)
+                };
+                (check.groups.iter().map(unread).chain(fault.map(|fault| *fault)).collect(), pause)
+            }
+        };
+        Some(CheckResult {
+            check: check.name.to_owned(),
+            level: check.level,
+            every_ms: every_ms.max(ms(pause)),
+            is_complete,
+            items,
+        })
+    }
+
+    fn lock(&self, name: &str) -> Result<Turn, Unread> {
+        let path = self.folder.join(format!("{name}.lock"));
+        let turn = || {
+            let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+            match file.try_lock() {
+                Ok(()) => file.set_modified(SystemTime::now()).map(|()| Turn::Ours(file)),
+                Err(TryLockError::WouldBlock) => {
+                    Ok(Turn::TakenFor(file.metadata()?.modified()?.elapsed().unwrap_or_default()))
+                }
+                Err(TryLockError::Error(error)) => Err(error),
+            }
+        };
+        Ok(turn().map_err(file::at(&path))?)
+    }
+
+    /// The entries of a folder in sysfs whose names begin with `prefix`, each with its name.
+    fn list(&self, folder: &str, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
+        list(&self.sys.join(folder), prefix)
+    }
+}
+
+enum Turn {
+    /// Until the file is closed.
+    Ours(File),
+    /// An earlier round has had it for so long.
+    TakenFor(Duration),
+}
+
+fn list(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
+    let names = file::names(folder)
+        .or_else(ReadError::empty_if_file)?
+        .into_iter()
+        .filter(|name| name.starts_with(prefix));
+    Ok(names.map(|name| (name.clone(), folder.join(name))).collect())
+}
+
+/// An attribute in sysfs. It is empty if this kernel, or this device, does not have it.
+fn attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
+    Ok(file::text_or_empty(&folder.join(name)).or_else(ReadError::empty_if_file)?.trim().to_owned())
+}
+
+/// A tool of a package that the host may lack.
+fn tool(name: &str, package: &str, arguments: &[&str]) -> Result<Command, Unread> {
+    let path =
+        program::find(name).ok_or_else(|| format!("{name} is missing. Install the package {package}"))?;
+    let mut command = Command::new(path);
+    command.args(arguments);
+    Ok(command)
+}
+
+/// Adds how full one resource of a part is. `subject` begins a sentence, such as "the inodes of /srv are".
+fn with_fill(
+    item: Item,
+    metric: &str,
+    (used, total): (u64, u64),
+    limits: SpaceLimits,
+    subject: &str,
+    consequence: &str,
+) -> Item {
+    // The casts lose nothing that a percentage shows.
+    let percent = 100.0 * used as f64 / total as f64;
+    let permille = (percent * 10.0) as u32;
+    // A limit of 100 % says that fullness does not matter here.
+    let item = item.measuring(
+        metric,
+        percent,
+        if limits.warning < 1000 { MeasureKind::Fills } else { MeasureKind::Plain },
+    );
+    let state = match () {
+        () if total == 0 || permille <= limits.warning => return item,
+        () if permille > limits.fault => State::Fault,
+        () => State::Warning,
+    };
+    // An acceptance ends at the next 5 %.
+    item.with(
+        state,
+        &format!("{metric} {}", permille / 50),
+        &format!("{subject} {} % full. {consequence}", permille / 10),
+    )
+}
+
+/// A host whose sysfs has these files, for tests.
+#[cfg(test)]
+fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, Host) {
+    let folder = tempfile::tempdir().unwrap();
+    for (path, content) in files {
+        let path = folder.path().join(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, format!("{content}\n")).unwrap();
+    }
+    let round = Round { limits: SpaceLimits { warning: 900, fault: 990 }, ..Round::default() };
+    let host =
+        Host { round, sys: folder.path().into(), folder: folder.path().into(), stragglers: Mutex::default() };
+    (folder, host)
+}
+
+/// Each part as `id state`, for tests.
+#[cfg(test)]
+fn states(items: &[Item]) -> String {
+    items.iter().map(|item| format!("{} {}", item.id, item.state.name())).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_that_hangs_is_not_begun_again_and_a_missing_tool_does_not_pass() {
+        let (_folder, host) = fake_host(&[]);
+        let check = check("x", Level::L2, &[Group::Drives], 1, |_| {
+            tool("no-such-tool", "tools", &[]).map(|_| Vec::new())
+        });
+        let Ok(Turn::Ours(lock)) = host.lock("x") else { panic!() };
+        assert_eq!(host.run(&check), None);
+        lock.set_modified(SystemTime::now() - 2 * HANGS_AFTER).unwrap();
+        let finding = || {
+            let result = host.run(&check).unwrap();
+            assert_eq!((result.is_complete, states(&result.items).as_str()), (false, "x-drives not checked"));
+            result.items[0].finding.clone()
+        };
+        assert_eq!(finding(), "the check `x` has not ended after 2 min");
+        // A program that another test is just starting may share the open file.
+        lock.unlock().unwrap();
+        assert_eq!(finding(), "no-such-tool is missing. Install the package tools");
+    }
+}

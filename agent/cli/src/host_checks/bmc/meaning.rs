@@ -1,0 +1,299 @@
+//! What the reading of a sensor means (IPMI 2.0, 35.14 and tables 42-2 and 42-3).
+//!
+//! Only states that are a fault on every make count. Sound servers report absent parts, an open case and unplugged ports, and their makers
+//! use "asserted" for good and for bad.
+
+use palisade_client::health::State::{Failing, Fault, Warning};
+
+use super::sdr::Described;
+use super::{Group, Item, Role, Sensed, State};
+use crate::host_checks::MeasureKind;
+
+/// The types of readings.
+const THRESHOLDS: u8 = 0x01;
+const PREDICTIVE: u8 = 0x04;
+const SEVERITY: u8 = 0x07;
+const AVAILABILITY: u8 = 0x0a;
+const REDUNDANCY: u8 = 0x0b;
+pub(super) const SENSOR_SPECIFIC: u8 = 0x6f;
+
+/// The types of sensors.
+const TEMPERATURE: u8 = 0x01;
+const VOLTAGE: u8 = 0x02;
+const CURRENT: u8 = 0x03;
+const FAN: u8 = 0x04;
+const PROCESSOR: u8 = 0x07;
+const SUPPLY: u8 = 0x08;
+const POWER_UNIT: u8 = 0x09;
+const COOLING: u8 = 0x0a;
+const MEMORY: u8 = 0x0c;
+const DRIVE: u8 = 0x0d;
+const BATTERY: u8 = 0x29;
+
+/// The offsets of a drive.
+const IN_CRITICAL_ARRAY: u8 = 5;
+const REBUILDING: u8 = 7;
+
+pub(super) const MAY_CRASH: &str = "The host may crash at any moment";
+pub(super) const TOO_HOT: &str = "The host may switch itself off";
+
+/// The offset of a state, its meaning, and its words.
+type Meanings = &'static [(u8, State, &'static str)];
+
+fn meanings(kind: u8, reading_type: u8) -> Meanings {
+    match (reading_type, kind) {
+        (SENSOR_SPECIFIC, PROCESSOR) => &[
+            (0, Failing, "has had an internal error"),
+            (1, Failing, "has overheated"),
+            (2, Fault, "has failed its self-test"),
+            (3, Fault, "hung during the boot"),
+            (4, Fault, "has not started"),
+            (5, Fault, "is configured wrongly"),
+            (6, Failing, "has had an uncorrectable error"),
+            (11, Failing, "has had an uncorrectable machine check"),
+        ],
+        (SENSOR_SPECIFIC, SUPPLY) => &[
+            (1, Fault, "has failed"),
+            (2, Warning, "expects to fail"),
+            (3, Fault, "has no input power"),
+            (4, Fault, "has no usable input power"),
+            (5, Warning, "has an input voltage out of range"),
+            (6, Fault, "does not match the other supplies"),
+        ],
+        (SENSOR_SPECIFIC, POWER_UNIT) => &[(6, Fault, "has failed"), (7, Warning, "expects to fail")],
+        (SENSOR_SPECIFIC, MEMORY) => &[
+            (1, Failing, "has had an uncorrectable error"),
+            (2, Failing, "has had a parity error"),
+            (3, Failing, "has a stuck bit"),
+            (4, Warning, "is disabled"),
+            (5, Warning, "has had too many corrected errors"),
+            (7, Fault, "is configured wrongly"),
+            (10, Failing, "has overheated"),
+        ],
+        (SENSOR_SPECIFIC, DRIVE) => &[
+            (1, Fault, "has failed"),
+            (2, Warning, "expects to fail"),
+            (IN_CRITICAL_ARRAY, Fault, "is in a degraded array"),
+            (6, Fault, "is in a failed array"),
+            (8, Fault, "could not be rebuilt"),
+        ],
+        (SENSOR_SPECIFIC, BATTERY) => &[(0, Warning, "is low"), (1, Fault, "has failed")],
+        _ if group(kind).is_none() => &[],
+        (PREDICTIVE, _) => &[(1, Warning, "expects to fail")],
+        (SEVERITY, _) => &[
+            (1, Warning, "reports a warning"),
+            (2, Fault, "is critical"),
+            (3, Fault, "is beyond recovery"),
+            (4, Warning, "reports a warning"),
+            (5, Fault, "is critical"),
+            (6, Fault, "is beyond recovery"),
+        ],
+        (AVAILABILITY, _) => &[(6, Warning, "is degraded"), (8, Fault, "is installed wrongly")],
+        // A server that was built with one supply is "non-redundant with sufficient resources".
+        (REDUNDANCY, _) => &[
+            (1, Fault, "has lost its redundancy"),
+            (2, Warning, "has less redundancy"),
+            (5, Fault, "has too few working parts"),
+            (6, Warning, "has less redundancy"),
+            (7, Warning, "has less redundancy"),
+        ],
+        _ => &[],
+    }
+}
+
+fn group(kind: u8) -> Option<Group> {
+    match kind {
+        TEMPERATURE | FAN | COOLING => Some(Group::Cooling),
+        VOLTAGE | CURRENT | SUPPLY | POWER_UNIT => Some(Group::Power),
+        MEMORY => Some(Group::Memory),
+        DRIVE => Some(Group::Drives),
+        PROCESSOR | BATTERY => Some(Group::Board),
+        _ => None,
+    }
+}
+
+/// Whether a reading of it can tell anything.
+pub(super) fn is_known(sensor: &Described) -> bool {
+    sensor.reading_type == THRESHOLDS || !meanings(sensor.kind, sensor.reading_type).is_empty()
+}
+
+/// `reading` is the answer to Get Sensor Reading. `None`: it is an empty bay for a drive.
+pub(super) fn of_reading(sensor: &Described, reading: &[u8]) -> Option<Sensed> {
+    const SCANNING: u8 = 0x40;
+    const UNAVAILABLE: u8 = 0x20;
+    let is_supply = (sensor.kind, sensor.reading_type) == (SUPPLY, SENSOR_SPECIFIC);
+    match *reading {
+        [raw, flags, ref states @ ..]
+            if flags & (SCANNING | UNAVAILABLE) == SCANNING && !states.is_empty() =>
+        {
+            let states = states.iter().take(2).rev().fold(0, |all, byte| all << 8 | u16::from(*byte));
+            if sensor.reading_type == THRESHOLDS {
+                Some(of_thresholds(sensor, raw, states))
+            } else {
+                of_states(sensor, states)
+            }
+        }
+        _ if is_supply => of_states(sensor, 0),
+        _ => Some(silent(sensor)),
+    }
+}
+
+pub(super) fn silent(sensor: &Described) -> Sensed {
+    Sensed { item: item(sensor, &label(sensor), ""), role: Role::Silent }
+}
+
+/// An entry of the event log with a sensor-specific offset. `None`: a sensor tells the same, or it does not matter.
+pub(super) fn of_event(kind: u8, offset: u8, record: u16, time: u32) -> Option<Sensed> {
+    let subject = match kind {
+        MEMORY => "a memory module",
+        PROCESSOR => "a processor",
+        _ => return None,
+    };
+    let (_, state, words) = meanings(kind, SENSOR_SPECIFIC).iter().find(|(known, ..)| *known == offset)?;
+    let consequence = if *state == Failing { MAY_CRASH } else { "It may be failing" };
+    let what = format!(
+        "{subject} {words}, says the BMC's event log. {consequence}. `ipmitool sel get {record}` shows which"
+    );
+    let item = Item::ok(group(kind)?, subject, "").with_id(&format!("event {kind}.{offset}")).with(
+        *state,
+        &format!("{record} {time}"),
+        &what,
+    );
+    Some(Sensed { item, role: Role::Plain })
+}
+
+fn item(sensor: &Described, name: &str, value: &str) -> Item {
+    let group = group(sensor.kind).unwrap_or(if sensor.unit() == "W" { Group::Power } else { Group::Board });
+    let id = if sensor.shares_name {
+        format!("{} {}.{}", sensor.name, sensor.lun, sensor.number)
+    } else {
+        sensor.name.clone()
+    };
+    Item::ok(group, name, value).with_id(&id)
+}
+
+fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
+    let (value, unit) = (sensor.value(raw), sensor.unit());
+    let name = if sensor.repeats_name {
+        format!("{} ({})", sensor.name, sensor.number)
+    } else {
+        sensor.name.clone()
+    };
+    let item = with_value(item(sensor, &name, ""), value, unit, sensor.upper_critical());
+    // From the lowest bit on: non-critical, critical and non-recoverable below, and the same above.
+    let (below, above) = (crossed & 0b111, crossed >> 3 & 0b111);
+    let item = Item { fails_probe: (below | above) > 1, ..item };
+    let item = match () {
+        () if below > 0 => with_limit(item, sensor.kind == FAN, Beyond::Lower, below > 1),
+        // A fan at full speed is doing its work.
+        () if above > 0 && sensor.kind != FAN => with_limit(
+            item,
+            false,
+            if sensor.kind == TEMPERATURE { Beyond::Hot } else { Beyond::Upper },
+            above > 1,
+        ),
+        () => item,
+    };
+    Sensed { item, role: Role::Plain }
+}
+
+/// Adds a number, under its name in the metrics.
+pub(super) fn with_value(item: Item, value: Option<f64>, unit: &str, critical: Option<f64>) -> Item {
+    let Some(value) = value else { return Item { value: "within its limits".to_owned(), ..item } };
+    let (metric, kind) = match unit {
+        "°C" => (
+            format!("temperature {}", item.name),
+            critical.filter(|limit| *limit > 0.0).map_or(MeasureKind::Plain, MeasureKind::Below),
+        ),
+        unit => (format!("bmc {} {unit}", item.name), MeasureKind::Plain),
+    };
+    let shown = format!("{} {unit}", (value * 100.0).round() / 100.0).trim_end().to_owned();
+    Item { value: shown, ..item }.measuring(&metric, value, kind)
+}
+
+/// The limit that a value has crossed.
+#[derive(Clone, Copy)]
+pub(super) enum Beyond {
+    Lower,
+    Upper,
+    Hot,
+    /// The BMC does not say which.
+    Either,
+}
+
+pub(super) fn with_limit(item: Item, is_fan: bool, beyond: Beyond, is_critical: bool) -> Item {
+    let state = if is_critical { Fault } else { Warning };
+    let (state, words, consequence) = match beyond {
+        Beyond::Hot if is_critical => (Failing, "is critically hot", TOO_HOT),
+        Beyond::Hot => (state, "is too warm", "Check the cooling"),
+        _ if is_fan => (state, "is too slow, or has failed", "The host has less cooling"),
+        Beyond::Lower => (state, "is too low", "The part may be failing"),
+        Beyond::Upper => (state, "is too high", "The part may be failing"),
+        Beyond::Either => (state, "is outside its limits", "The part may be failing"),
+    };
+    let value = if item.measures.is_empty() { String::new() } else { format!(" ({})", item.value) };
+    let what = format!("{}{} {words}{value}. {consequence}", if is_fan { "the fan " } else { "" }, item.name);
+    item.with(state, words, &what)
+}
+
+fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
+    let states = states & 0x7fff & if sensor.states == 0 { u16::MAX } else { sensor.states };
+    let is = |offset: u8| states >> offset & 1 == 1;
+    let asserted: Vec<_> =
+        meanings(sensor.kind, sensor.reading_type).iter().filter(|(offset, ..)| is(*offset)).collect();
+    let (role, value) = match (sensor.reading_type, sensor.kind) {
+        (SENSOR_SPECIFIC, SUPPLY) if states & 0x7f == 0 => (Role::NoSupply, "absent"),
+        (SENSOR_SPECIFIC, SUPPLY) => (Role::Supply, "present"),
+        // An empty bay.
+        (SENSOR_SPECIFIC, DRIVE) if states == 0 => return None,
+        (SENSOR_SPECIFIC, DRIVE) if is(REBUILDING) => (Role::Rebuilding, "being rebuilt"),
+        (SENSOR_SPECIFIC, DRIVE) if matches!(asserted[..], [(IN_CRITICAL_ARRAY, ..)]) => {
+            (Role::Summary, "present")
+        }
+        (REDUNDANCY, _) => (Role::Summary, if is(0) { "redundant" } else { "not redundant" }),
+        (SEVERITY, SUPPLY | POWER_UNIT) => (Role::Summary, "no fault"),
+        _ => (Role::Plain, "no fault"),
+    };
+    let mut item = item(sensor, &label(sensor), value);
+    let asserted: Vec<_> = asserted
+        .into_iter()
+        .filter(|(offset, ..)| role != Role::Rebuilding || *offset != IN_CRITICAL_ARRAY)
+        .collect();
+    if let Some((_, state, _)) = asserted.iter().max_by_key(|(_, state, _)| state.severity()) {
+        let state = if (sensor.reading_type, *state) == (SEVERITY, Fault)
+            && [MEMORY, TEMPERATURE].contains(&sensor.kind)
+        {
+            Failing
+        } else {
+            *state
+        };
+        let words = asserted.iter().map(|(.., words)| *words).collect::<Vec<_>>().join(" and ");
+        let consequence = match (state, sensor.kind) {
+            (Failing, TEMPERATURE) => format!(". {TOO_HOT}"),
+            (Failing, _) => format!(". {MAY_CRASH}"),
+            (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
+            (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
+            (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
+                ". The host has no spare supply".to_owned()
+            }
+            _ => String::new(),
+        };
+        let what = format!("{} {words}{consequence}", item.name);
+        item = item.with(state, &words, &what);
+    }
+    Some(Sensed { item, role })
+}
+
+/// Such as "power supply 2 (PS2 Status)". Some makers call each sensor "Status".
+fn label(sensor: &Described) -> String {
+    let name = &sensor.name;
+    let digits = name.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
+    let number = digits.map_or_else(|| sensor.instance.to_string(), str::to_owned);
+    let lower = name.to_lowercase();
+    match (sensor.reading_type, sensor.kind) {
+        (SENSOR_SPECIFIC, SUPPLY) if !lower.contains("supply") => format!("power supply {number} ({name})"),
+        (SENSOR_SPECIFIC, PROCESSOR) if !lower.contains("cpu") => format!("processor {number} ({name})"),
+        (SENSOR_SPECIFIC, MEMORY) if !lower.contains("mem") => format!("memory {name}"),
+        _ => name.clone(),
+    }
+}

@@ -1,0 +1,361 @@
+//! Against a fake BMC. Its sensors have the names and states that owners of these servers have published. Their types and offsets follow from
+//! the words of IPMI 2.0, table 42-3, because no report had the raw records.
+
+use serde_json::{Value, json};
+
+use super::sdr::tests::RECORD;
+use super::*;
+
+/// Name, type of sensor, type of reading, and the bits of its states.
+type Sensor = (&'static str, u8, u8, u16);
+/// The sensor has no reading.
+const NONE: u16 = u16::MAX;
+
+#[derive(Default)]
+struct FakeBmc {
+    /// Each record with the answer to a reading.
+    sensors: Vec<(Vec<u8>, Vec<u8>)>,
+    log: Vec<[u8; 16]>,
+    memory: Memory,
+}
+
+impl FakeBmc {
+    fn with(sensors: &[Sensor]) -> Self {
+        let mut bmc = Self::default();
+        bmc.set(sensors);
+        bmc
+    }
+
+    fn set(&mut self, sensors: &[Sensor]) {
+        let sensor = |(number, (name, kind, reading, states)): (u8, &Sensor)| {
+            let mut record = if *reading == 1 {
+                RECORD[..47].to_vec()
+            } else {
+                [&RECORD[..18], &[0xff, 0x7f, 0xc0], &[0; 10][..]].concat()
+            };
+            record.extend([0xc0 + u8::try_from(name.len()).unwrap()].into_iter().chain(name.bytes()));
+            (record[3], record[4]) =
+                (if *reading == 1 { 1 } else { 2 }, u8::try_from(record.len() - 5).unwrap());
+            (record[7], record[9], record[12], record[13]) = (number, number + 1, *kind, *reading);
+            (record, [&[100, if *states == NONE { 0xe0 } else { 0xc0 }][..], &states.to_le_bytes()].concat())
+        };
+        self.sensors = (0..).zip(sensors).map(sensor).collect();
+    }
+
+    fn log(&mut self, kind: u8, reading_type: u8, offset: u8, time: u8) {
+        let id = u8::try_from(self.log.len() + 1).unwrap();
+        self.log.push([id, 0, 2, time, 0, 0, 0, 0xb1, 0, 4, kind, 2, reading_type, 0xa0 | offset, 0, 0]);
+    }
+
+    fn read(&mut self) -> Vec<Item> {
+        let Self { sensors, log, memory } = self;
+        let next = |at: usize, all: usize, first: usize| {
+            if at + 1 < all { u16::try_from(at + 1 + first).unwrap() } else { u16::MAX }.to_le_bytes()
+        };
+        let mut ask = |question: &Message, _| {
+            Ok(Answer::Data(match (question.cmd(), question.data()) {
+                (0x01, []) => vec![0x20, 1, 1, 0, 2, 0x07, 0, 0, 0, 0, 0],
+                (0x20, []) => [&[0x51, u8::try_from(sensors.len()).unwrap()][..], &[0; 12]].concat(),
+                (0x22, []) => vec![1, 0],
+                // As many real ones, it reads only small parts.
+                (0x23, [.., length]) if *length > 20 => return Ok(Answer::Refused(0xca)),
+                (0x23, &[_, _, id, _, from, length]) => {
+                    let (id, from) = (usize::from(id), usize::from(from));
+                    [&next(id, sensors.len(), 0), &sensors[id].0[from..from + usize::from(length)]].concat()
+                }
+                (0x2d, [number]) => sensors[usize::from(*number)].1.clone(),
+                (0x40, []) => {
+                    [&[0x51, u8::try_from(log.len()).unwrap(), 0, 0xff, 0xff][..], &[0; 9]].concat()
+                }
+                (0x43, &[_, _, id, ..]) => {
+                    let at = if id == 0xff { log.len() - 1 } else { usize::from(id).saturating_sub(1) };
+                    let Some(entry) = log.get(at) else { return Ok(Answer::Refused(0xcb)) };
+                    [&next(at, log.len(), 1)[..], entry].concat()
+                }
+                other => panic!("{other:?}"),
+            }))
+        };
+        let sensed = ipmi::read(&mut ask, memory).unwrap();
+        together(sensed, &mut memory.present)
+    }
+}
+
+fn alarms(items: &[Item]) -> Vec<String> {
+    let alarming = items.iter().filter(|item| item.state.is_finding() && !item.has_no_alarm);
+    alarming.map(|item| format!("{}: {}", item.state.name(), item.finding)).collect()
+}
+
+#[test]
+fn sound_servers_of_eight_makers_raise_no_alarm() {
+    let servers: [(&str, &[Sensor]); 10] = [
+        (
+            "Dell R740",
+            &[
+                ("VCORE PG", 2, 3, 0x8001),
+                ("Presence", 0x25, 0x6f, 0x8001),
+                ("TPM Presence", 0x25, 0x6f, 0x8002),
+                ("Intrusion Cable", 0x1b, 0x6f, 0x8001),
+                ("Status", 7, 0x6f, 0x8080),
+                ("Status", 8, 0x6f, 0x8001),
+                ("Status", 8, 0x6f, 0x8001),
+                ("PS Redundancy", 8, 0x0b, 0x8001),
+                ("Fan Redundancy", 4, 0x0b, 0x8001),
+                ("CMOS Battery", 0x29, 0x6f, 0x8004),
+                ("ROMB Battery", 0x29, 0x6f, NONE),
+                ("Drive 0", 0x0d, 0x6f, 0x8001),
+                ("Drive 15", 0x0d, 0x6f, 0x8000),
+                ("A", 0x0c, 0x6f, 0x8040),
+            ],
+        ),
+        (
+            "Dell R620 with one supply",
+            &[("Status", 8, 0x6f, 1), ("Status", 8, 0x6f, NONE), ("PS Redundancy", 8, 0x0b, NONE)],
+        ),
+        (
+            "HPE DL360 Gen10",
+            &[
+                ("Fan 1", 4, 7, 0x8001),
+                ("Fan 1 Presence", 4, 8, 0x8002),
+                ("Fans", 4, 0x0b, 0x8001),
+                ("Power Supply 1", 8, 0x6f, 0x8001),
+                ("Memory Status", 0x0c, 0x6f, 0x8040),
+                ("Megacell Status", 0x29, 0x6f, 0x8004),
+                ("CPU_Stat_C1", 7, 0x6f, 0x8080),
+                ("ALOM_Link_P1", 0x27, 0x6f, 0x8002),
+            ],
+        ),
+        (
+            "HP with one supply",
+            &[
+                ("Power Supply 1", 8, 0x6f, 1),
+                ("Power Supply 2", 8, 0x6f, NONE),
+                ("Power Supplies", 8, 0x0b, 0x8008),
+            ],
+        ),
+        (
+            "Supermicro H8DGU, X10 and X12",
+            &[
+                ("PS Status", 8, 0x6f, 0x7f01),
+                ("CPU2 Temp", 0xc0, 0x70, 7),
+                ("Chassis Intru", 5, 0x6f, 1),
+                ("FAN2", 4, 1, NONE),
+                ("BPN-FAN2", 4, 1, 0xc8),
+                ("VBAT", 0x29, 0x6f, 4),
+            ],
+        ),
+        (
+            "Lenovo ThinkSystem",
+            &[
+                ("CPU 1 Status", 7, 0x6f, 0x80),
+                ("All DIMMs", 0x0c, 0x6f, 0),
+                ("PSU 1", 8, 0x6f, 1),
+                ("PSU 1 Failure", 8, 7, 1),
+                ("PSU Mismatch", 9, 7, 1),
+                ("PS Heavy Load", 9, 3, 1),
+                ("Drive 7", 0x0d, 0x6f, 0),
+                ("Low Security Jmp", 0x28, 8, 1),
+            ],
+        ),
+        (
+            "Fujitsu",
+            &[
+                ("Power Limit", 9, 5, 1),
+                ("Power Unit", 9, 0x0b, 1),
+                ("PSU Config", 0x2b, 0x6f, 1),
+                ("PSU1", 0xe8, 0x6f, 2),
+            ],
+        ),
+        (
+            "Intel S2600WT",
+            &[
+                ("Pwr Unit Status", 9, 0x6f, 0),
+                ("Pwr Unit Redund", 9, 0x0b, 1),
+                ("System Event Log", 0x10, 0x6f, 0x20),
+                ("SAS Mod Presence", 0x15, 8, 1),
+            ],
+        ),
+        ("Cisco UCS", &[("PSU1_STATUS", 8, 0x6f, 1), ("PSU1_AC_OK", 8, 3, 2), ("PSU1_PWRGD", 8, 3, 2)]),
+        (
+            "Huawei",
+            &[
+                ("DISK0", 0x0d, 0x6f, 1),
+                ("DISK9", 0x0d, 0x6f, 0),
+                ("RAID Card BBU", 0x29, 0x6f, 4),
+                ("NIC1-1 Link Down", 0x21, 0x6f, 0x100),
+            ],
+        ),
+    ];
+    for (server, sensors) in servers {
+        let items = FakeBmc::with(sensors).read();
+        assert!(items.len() > 2 && items.iter().all(|item| item.state == State::Ok), "{server}: {items:?}");
+    }
+}
+
+#[test]
+fn each_fault_has_one_alarm_with_its_consequence() {
+    let (first, lost) = (("PS1 Status", 8, 0x6f, 1), ("PS Redundancy", 8, 0x0b, 2));
+    let faults: [(&[Sensor], &str); 10] = [
+        (
+            &[first, ("PS2 Status", 8, 0x6f, 3), lost],
+            "fault: power supply 2 (PS2 Status) has failed. The host has no spare supply",
+        ),
+        (
+            &[first, ("Status", 8, 0x6f, 9), ("Status", 8, 0x6f, 1)],
+            "fault: power supply 2 (Status) has no input power",
+        ),
+        (&[first, lost], "fault: PS Redundancy has lost its redundancy. The host has no spare supply"),
+        (
+            &[("DIMM A1", 0x0c, 0x6f, 0x42)],
+            "failing: memory DIMM A1 has had an uncorrectable error. The host may crash at any moment",
+        ),
+        (
+            &[("Drive 0", 0x0d, 0x6f, 0x21), ("Drive 1", 0x0d, 0x6f, 3)],
+            "fault: Drive 1 has failed. Its array has lost redundancy, or data",
+        ),
+        (&[("Drive 0", 0x0d, 0x6f, 0x21), ("Drive 1", 0x0d, 0x6f, 0xa1)], ""),
+        (
+            &[("CPU Temp", 1, 1, 0xd8)],
+            "failing: CPU Temp is critically hot (40 °C). The host may switch itself off",
+        ),
+        (&[("CPU Temp", 1, 1, 0xc8)], "warning: CPU Temp is too warm (40 °C). Check the cooling"),
+        (&[("Inlet Temp", 1, 1, 0xc3)], "fault: Inlet Temp is too low (40 °C). The part may be failing"),
+        (&[("Fan 2", 4, 7, 4), ("Fans", 4, 0x0b, 2)], "fault: Fan 2 is critical. The host has less cooling"),
+    ];
+    for (sensors, expected) in faults {
+        assert_eq!(alarms(&FakeBmc::with(sensors).read()).join("|"), expected);
+    }
+}
+
+#[test]
+fn a_supply_that_is_pulled_out_is_missed() {
+    let mut bmc = FakeBmc::with(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, 1)]);
+    bmc.read();
+    bmc.set(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, NONE)]);
+    assert_eq!(
+        alarms(&bmc.read()),
+        ["fault: power supply 2 (PS2 Status) has been removed. The host has no spare supply"]
+    );
+}
+
+#[test]
+fn a_sensor_that_falls_silent_is_not_checked() {
+    let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NONE)]);
+    bmc.read();
+    bmc.set(&[("PS1", 8, 0x6f, NONE), ("FAN1", 4, 1, NONE), ("FAN2", 4, 1, NONE)]);
+    assert_eq!(
+        crate::host_checks::states(&bmc.read()),
+        "BMC ok, PS1 not checked, FAN1 not checked, event-log ok"
+    );
+}
+
+#[test]
+fn one_record_can_describe_many_drives() {
+    let mut bmc = FakeBmc::with(&[("Drive 15", 0x0d, 0x6f, 1), ("", 0, 0, 1), ("", 0, 0, 3)]);
+    bmc.sensors[0].0[23] = 3;
+    assert_eq!(alarms(&bmc.read()), ["fault: Drive 17 has failed. Its array has lost redundancy, or data"]);
+}
+
+#[test]
+fn only_an_event_since_the_boot_counts() {
+    let mut bmc = FakeBmc::default();
+    let failing = |bmc: &mut FakeBmc| bmc.read().iter().filter(|item| item.state == State::Failing).count();
+    bmc.log(0x0c, 0x6f, 1, 1);
+    assert_eq!([failing(&mut bmc), failing(&mut bmc)], [0, 0]);
+    // A corrected error, the end of a state, and a supply.
+    for (kind, reading_type, offset) in [(0x0c, 0x6f, 0), (0x0c, 0xef, 1), (8, 0x6f, 1)] {
+        bmc.log(kind, reading_type, offset, 2);
+    }
+    assert_eq!(failing(&mut bmc), 0);
+    bmc.log.pop();
+    assert_eq!(failing(&mut bmc), 0, "an operator has deleted the newest entry");
+    bmc.log.clear();
+    bmc.log(0x0c, 0x6f, 1, 3);
+    assert_eq!(failing(&mut bmc), 1);
+    bmc.log.clear();
+    assert_eq!(failing(&mut bmc), 1);
+}
+
+#[test]
+fn the_last_sessions_are_left_to_the_fences() {
+    for (possible, active, is_read) in [(4, 2, true), (4, 3, false), (1, 1, false), (0, 1, true)] {
+        assert_eq!(
+            spare_sessions(&mut |_, _| Ok(Answer::Data(vec![1, possible, active]))).is_ok(),
+            is_read,
+            "{active} of {possible}"
+        );
+    }
+}
+
+fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Item> {
+    let mut system = system.clone();
+    system["Links"] = json!({ "Chassis": [{ "@odata.id": "/c" }] });
+    let mut get = |path: &str| {
+        Ok(match path {
+            "/s" => Some(system.clone()),
+            "/c" => Some(json!({ "Power": { "@odata.id": "/p" }, "Thermal": { "@odata.id": "/t" } })),
+            "/p" => Some(power.clone()),
+            "/t" => Some(thermal.clone()),
+            _ => None,
+        })
+    };
+    together(redfish::read("/s", &mut get).unwrap(), &mut BTreeSet::new())
+}
+
+fn part(name: &str, state: &str, health: &str) -> Value {
+    json!({ "Name": name, "Status": { "State": state, "Health": health } })
+}
+
+#[test]
+fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
+    let system = json!({ "Status": { "Health": "OK" }, "MemorySummary": { "Status": { "HealthRollUp": "OK" } }, "ProcessorSummary": { "Status": { "Health": null } } });
+    let power = json!({
+        "PowerControl": [part("", "Disabled", "Critical")],
+        "PowerSupplies": [part("HpeServerPowerSupply", "Enabled", "OK"), part("HpeServerPowerSupply", "Absent", "Warning"), { "Name": "PSU3" }],
+        "Redundancy": part("PS Redundancy", "Disabled", "Critical"),
+        "Voltages": [part("", "Enabled", "Warning"), { "Name": "VBAT", "Status": { "State": "Enabled" } }],
+    });
+    let thermal = json!({
+        "Temperatures": [{ "Name": "01-Inlet", "ReadingCelsius": 21, "UpperThresholdCritical": 0, "Status": { "Health": "ok" } }, { "Name": "03-CPU 2", "Status": { "State": "Absent" } }],
+        "Fans": [{ "FanName": "Fan 1", "Reading": 23, "ReadingUnits": "Percent", "Status": "OK" }],
+    });
+    let items = by_redfish(&system, &power, &thermal);
+    let shown: Vec<String> =
+        items.iter().map(|item| format!("{}: {} {}", item.name, item.value, item.state.name())).collect();
+    assert_eq!(
+        shown,
+        [
+            "the memory: no fault ok",
+            "power supply 1: no fault ok",
+            "01-Inlet: 21 °C ok",
+            "Fan 1: 23 % ok",
+            "the server: no fault ok"
+        ]
+    );
+}
+
+#[test]
+fn redfish_names_each_fault_once() {
+    let system =
+        json!({ "Status": { "Health": "Critical" }, "MemorySummary": part("", "Enabled", "Critical") });
+    let power = json!({
+        "PowerSupplies": [part("PS1 Status", "Enabled", "OK"), part("PS2 Status", "UnavailableOffline", "Critical")],
+        "Redundancy": [part("PS Redundancy", "Enabled", "Critical")],
+    });
+    assert_eq!(
+        alarms(&by_redfish(
+            &system,
+            &power,
+            &json!({ "Temperatures": [part("CPU1 Temp", "Enabled", "Critical")] })
+        )),
+        [
+            "failing: the memory is critical. The host may crash at any moment",
+            "fault: power supply PS2 Status has failed, or has no input power. The host has no spare supply",
+            "failing: CPU1 Temp is critically hot. The host may switch itself off",
+        ]
+    );
+    let hidden = by_redfish(&json!({ "Status": { "Health": "Warning" } }), &Value::Null, &Value::Null);
+    assert_eq!(
+        alarms(&hidden),
+        ["warning: the server is rated with a warning by the BMC, whose web page tells more"]
+    );
+}

@@ -1,0 +1,65 @@
+//! The devices of each mounted Btrfs (btrfs(5), "SYSFS INTERFACE").
+
+use super::{Group, Host, Item, Reading, State, attribute, list};
+
+pub(super) fn read(host: &Host) -> Reading {
+    let mut items = Vec::new();
+    for (uuid, folder) in host.list("fs/btrfs", "")? {
+        let devices = list(&folder.join("devinfo"), "")?;
+        if devices.is_empty() {
+            continue;
+        }
+        let (mut missing, mut errors, mut is_replacing) = (0, 0_u64, false);
+        for (_, device) in &devices {
+            missing += usize::from(attribute(device, "missing")? == "1");
+            is_replacing |= attribute(device, "replace_target")? == "1";
+            errors += attribute(device, "error_stats")?
+                .split_whitespace()
+                .filter_map(|word| word.parse::<u64>().ok())
+                .sum::<u64>();
+        }
+        let (label, short) = (attribute(&folder, "label")?, uuid.get(..8).unwrap_or(&uuid));
+        let name = format!("Btrfs {}", if label.is_empty() { short } else { &label });
+        let value = format!("{} of {} devices", devices.len() - missing, devices.len());
+        let item = Item::ok(Group::Storage, &name, &value).with_id(&format!("btrfs {short}"));
+        let name = item.name.clone();
+        items.push(match () {
+            () if missing > usize::from(is_replacing) => item.with(
+                State::Fault,
+                &missing.to_string(),
+                &format!("{name} lacks {missing} of its {} devices. The next one that fails can lose its data", devices.len()),
+            ),
+            () if errors > 0 && !is_replacing => item.with(
+                State::Warning,
+                &errors.to_string(),
+                &format!("{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"),
+            ),
+            () => item,
+        });
+    }
+    Ok(items)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{fake_host, states};
+    use super::*;
+
+    #[test]
+    fn a_missing_device_is_a_fault_until_its_replacement_runs() {
+        for (missing, replacing, errors, state) in
+            [("0", "0", 0, "ok"), ("1", "0", 0, "fault"), ("1", "1", 9, "ok"), ("0", "0", 9, "warning")]
+        {
+            let (_folder, host) = fake_host(&[
+                ("fs/btrfs/features/raid56", "0"),
+                ("fs/btrfs/0a1b2c3d-0000/devinfo/1/missing", missing),
+                (
+                    "fs/btrfs/0a1b2c3d-0000/devinfo/1/error_stats",
+                    &format!("write_errs 0\nread_errs {errors}"),
+                ),
+                ("fs/btrfs/0a1b2c3d-0000/devinfo/0/replace_target", replacing),
+            ]);
+            assert_eq!(states(&read(&host).unwrap()), format!("btrfs-0a1b2c3d {state}"));
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Palisade's own services, and those that its workloads and their storage need.
+
+use std::path::Path;
+
+use palisade_client::jobs::has_scheduler;
+use palisade_client::processes::has_units;
+use palisade_os::{file, host, program};
+
+use super::{Group, Host, Item, Reading, State, TOOL_TIMEOUT, Unread, attribute};
+
+/// libvirt is one daemon, or one for each hypervisor.
+const LIBVIRT: [&str; 2] = ["libvirtd", "virtqemud"];
+const WEB_ENABLED: &str = "/etc/systemd/system/multi-user.target.wants/palisade-web.service";
+
+pub(super) fn read(host: &Host) -> Reading {
+    let mut items = vec![Item::ok(Group::Services, "palisade-agent", "running")];
+    let has_jobs = has_scheduler();
+    if has_jobs || has_units() || host.round.needs_jobs {
+        let consequence =
+            "This host sends no notification, makes no backup, and does not move away from a fault";
+        items.push(service("palisade-jobs", has_jobs, consequence));
+    }
+    if !host.round.guests.is_empty() {
+        items.push(service(
+            "libvirtd",
+            libvirt_runs()?,
+            "This host can neither start nor migrate a virtual machine",
+        ));
+    }
+    if !has_units() {
+        return Ok(items);
+    }
+    let mut has_multipath = false;
+    for (_, device) in host.list("block", "dm-")? {
+        has_multipath |= attribute(&device, "dm/uuid")?.starts_with("mpath-");
+    }
+    for (is_needed, name, consequence) in [
+        (file::exists(Path::new(WEB_ENABLED))?, "palisade-web", "This host does not serve the web UI"),
+        (has_multipath, "multipathd", "A path to the storage that fails is not used again"),
+        (
+            !host.list("class/iscsi_session", "")?.is_empty(),
+            "iscsid",
+            "An iSCSI connection that breaks is not restored",
+        ),
+    ] {
+        if is_needed {
+            items.push(service(name, is_active(&unit_states(&[name])?), consequence));
+        }
+    }
+    Ok(items)
+}
+
+fn service(name: &str, runs: bool, consequence: &str) -> Item {
+    let item = Item::ok(Group::Services, name, if runs { "running" } else { "not running" });
+    if runs {
+        return item;
+    }
+    item.with(
+        State::Fault,
+        "",
+        &format!("{name} is not running. {consequence}. See `systemctl status {name}`"),
+    )
+}
+
+/// An idle libvirt ends, and its socket starts it again.
+fn libvirt_runs() -> Result<bool, Unread> {
+    for name in LIBVIRT {
+        let pid = attribute(Path::new("/run"), &format!("{name}.pid"))?.parse();
+        if pid.map_or(Ok(String::new()), |pid| host::process_file(pid, "comm"))?.trim() == name {
+            return Ok(true);
+        }
+    }
+    for name in LIBVIRT.into_iter().filter(|_| has_units()) {
+        let states = unit_states(&[name, &format!("{name}.socket")])?;
+        if is_active(&states) && !states.contains("failed") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// One line for each unit.
+fn unit_states(units: &[&str]) -> Result<String, Unread> {
+    let ended = program::output(program::command("systemctl", &["is-active"]).args(units), TOOL_TIMEOUT)?;
+    match ended.stdout.is_empty() {
+        true => Err(format!("systemctl: {}", ended.stderr).into()),
+        false => Ok(ended.stdout),
+    }
+}
+
+fn is_active(states: &str) -> bool {
+    states.lines().any(|state| ["active", "reloading"].contains(&state))
+}

@@ -1,0 +1,179 @@
+//! The host's own drives, by `smartctl --json` (smartctl(8)). A drive that sleeps is not woken.
+
+use palisade_client::health::text;
+use palisade_os::{file, program};
+use serde_json::Value;
+
+use super::{Group, Host, Item, MeasureKind, Reading, State, TOOL_TIMEOUT, Unread, attribute, list, tool};
+
+/// The most drives (SAFE-12).
+const DRIVES_MAX: usize = 128;
+/// The bits of NVMe's critical warning (NVM Express Base Specification, "SMART / Health Information").
+const NVME_WARNINGS: [&str; 5] = [
+    "has used up its spare blocks",
+    "is too hot or too cold",
+    "is worn out or unreliable",
+    "has turned read-only",
+    "has lost its backup power",
+];
+/// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are uncorrectable.
+const BAD_SECTORS: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
+
+pub(super) fn read(host: &Host) -> Reading {
+    let (local, remote) = devices(host)?;
+    if local == 0 {
+        return Ok(Vec::new());
+    }
+    let scan = smartctl(&["--scan"])?;
+    let mut items: Vec<Item> = Vec::new();
+    for device in scan.get("devices").and_then(Value::as_array).into_iter().flatten().take(DRIVES_MAX) {
+        let [path, kind] = ["/name", "/type"].map(|field| word(device, field));
+        let name = path.trim_start_matches("/dev/");
+        if remote.iter().any(|remote| remote == name) {
+            continue;
+        }
+        // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
+        let is_sata =
+            kind == "scsi" && attribute(&host.sys.join("block").join(name), "device/vendor")? == "ATA";
+        let kind = if is_sata { "sat" } else { kind };
+        let name = if kind.contains(',') { kind } else { name };
+        let item = match smartctl(&[
+            "--nocheck=standby",
+            "--info",
+            "--health",
+            "--attributes",
+            "--device",
+            kind,
+            path,
+        ]) {
+            Ok(report) => drive(name, &report),
+            Err(Unread { why, .. }) => {
+                Item::ok(Group::Drives, name, "").not_checked(&format!("{name}: {why}"))
+            }
+        };
+        // A drive may be reachable in two ways.
+        if items.iter().all(|known| known.id != item.id) {
+            items.push(item);
+        }
+    }
+    Ok(items)
+}
+
+/// How many drives this host has itself, and the names of those on a SAN, whose array watches them.
+fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
+    let (mut local, mut remote) = (0, Vec::new());
+    for (name, device) in host.list("block", "sd")? {
+        let way = file::link_target(&device)?.unwrap_or_default().to_string_lossy().into_owned();
+        // USB is also how a BMC offers its virtual media.
+        match ["/session", "/rport-", "/usb"].iter().any(|step| way.contains(step)) {
+            true => remote.push(name),
+            false => local += 1,
+        }
+    }
+    for (name, controller) in list(&host.sys.join("class/nvme"), "nvme")? {
+        match attribute(&controller, "transport")? == "pcie" {
+            true => local += 1,
+            false => remote.push(name),
+        }
+    }
+    Ok((local, remote))
+}
+
+/// Its exit status is a set of findings, which the JSON has too.
+fn smartctl(arguments: &[&str]) -> Result<Value, Unread> {
+    let ended =
+        program::output(tool("smartctl", "smartmontools", &["--json"])?.args(arguments), TOOL_TIMEOUT)?;
+    serde_json::from_str(&ended.stdout)
+        .map_err(|_| format!("smartctl prints no JSON ({}). It needs version 7", ended.status).into())
+}
+
+fn word<'a>(value: &'a Value, pointer: &str) -> &'a str {
+    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn drive(device: &str, report: &Value) -> Item {
+    let number = |pointer: &str| report.pointer(pointer).and_then(Value::as_u64);
+    let model = ["/model_name", "/scsi_model_name"]
+        .into_iter()
+        .map(|field| word(report, field))
+        .find(|model| !model.is_empty());
+    let (model, serial) = (model.unwrap_or("unknown model"), word(report, "/serial_number"));
+    let degrees = number("/temperature/current").filter(|degrees| *degrees > 0);
+    let worn = number("/nvme_smart_health_information_log/percentage_used");
+    let value = [
+        Some(model.to_owned()),
+        degrees.map(|degrees| format!("{degrees} °C")),
+        worn.map(|worn| format!("{worn} % worn")),
+    ];
+    let mut item =
+        Item::ok(Group::Drives, device, &value.into_iter().flatten().collect::<Vec<_>>().join(", "));
+    let Some(has_passed) = report.pointer("/smart_status/passed").and_then(Value::as_bool) else {
+        let why = Some(word(report, "/smartctl/messages/0/string")).filter(|why| !why.is_empty());
+        return item.not_checked(&format!(
+            "{device}: {}",
+            text(why.unwrap_or("it has no SMART, or is a volume of a RAID controller"))
+        ));
+    };
+    if !serial.is_empty() {
+        item = item.with_id(serial);
+    }
+    if let Some(degrees) = degrees.and_then(|degrees| u32::try_from(degrees).ok()) {
+        item = item.measuring(&format!("temperature drive {device}"), degrees.into(), MeasureKind::Plain);
+    }
+    let subject = text(&format!("the drive {device} ({model}, serial number {serial})"));
+    if !has_passed {
+        let bits = number("/nvme_smart_health_information_log/critical_warning").unwrap_or(0);
+        let warnings: Vec<&str> = (0..)
+            .zip(NVME_WARNINGS)
+            .filter(|(bit, _)| bits >> bit & 1 == 1)
+            .map(|(_, words)| words)
+            .collect();
+        let what =
+            if warnings.is_empty() { "expects to fail soon".to_owned() } else { warnings.join(" and ") };
+        let advice = if bits == 0b10 { "Check its cooling" } else { "Replace it" };
+        return item.with(State::Fault, &bits.to_string(), &format!("{subject} {what}. {advice}"));
+    }
+    let attributes =
+        report.pointer("/ata_smart_attributes/table").and_then(Value::as_array).into_iter().flatten();
+    let sectors = attributes
+        .filter(|one| BAD_SECTORS.contains(&word(one, "/name")))
+        .filter_map(|one| one.pointer("/raw/value")?.as_u64());
+    match sectors.chain(number("/nvme_smart_health_information_log/media_errors")).max() {
+        Some(errors @ 1..) => item.with(
+            State::Warning,
+            &errors.to_string(),
+            &format!("{subject} could not read {errors} of its blocks. It may be failing"),
+        ),
+        Some(0) | None => item,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::states;
+    use super::*;
+
+    #[test]
+    fn the_drive_judges_itself() {
+        let ata = |passed, name, raw| {
+            json!({ "serial_number": "S1", "smart_status": { "passed": passed },
+                "ata_smart_attributes": { "table": [{ "name": name, "raw": { "value": raw } }] } })
+        };
+        for (report, expected) in [
+            (ata(true, "Current_Pending_Sector", 0), "S1 ok"),
+            // Seagate counts corrected errors there.
+            (ata(true, "Raw_Read_Error_Rate", 123_456_789), "S1 ok"),
+            (ata(true, "Current_Pending_Sector", 8), "S1 warning"),
+            (ata(false, "Current_Pending_Sector", 0), "S1 fault"),
+            (
+                json!({ "smartctl": { "messages": [{ "string": "Device is in STANDBY mode, exit(2)" }] } }),
+                "sda not checked",
+            ),
+            (json!({ "serial_number": "S1", "smart_support": { "available": false } }), "sda not checked"),
+        ] {
+            assert_eq!(states(&[drive("sda", &report)]), expected, "{report}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! The imported pools of ZFS, by `zpool` (zpool-list(8), zpool-status(8), zpoolconcepts(7)).
+
+use palisade_client::health::text;
+use palisade_client::{all_of, size};
+use palisade_os::{file, program};
+
+use super::{Group, Host, Item, Reading, SpaceLimits, State, TOOL_TIMEOUT, tool, with_fill};
+
+pub(super) fn read(host: &Host) -> Reading {
+    // Without the module there is no pool, and `zpool` would load it.
+    if !file::exists(&host.sys.join("module/zfs"))? {
+        return Ok(Vec::new());
+    }
+    let zpool = |arguments: &[&str]| {
+        Ok::<_, super::Unread>(program::stdout(
+            &mut tool("zpool", "zfsutils-linux", arguments)?,
+            TOOL_TIMEOUT,
+        )?)
+    };
+    let mut items = Vec::new();
+    for line in zpool(&["list", "-H", "-p", "-o", "name,health,allocated,size"])?.lines() {
+        let [name, health, allocated, total] = line.split('\t').collect::<Vec<_>>()[..] else { continue };
+        // A suspended pool may never tell more.
+        let status =
+            if ["ONLINE", "DEGRADED"].contains(&health) { zpool(&["status", name])? } else { String::new() };
+        items.push(pool(
+            name,
+            health,
+            &status,
+            allocated.parse().ok().zip(total.parse().ok()),
+            host.round.limits,
+        ));
+    }
+    Ok(items)
+}
+
+/// A line of the tree of devices.
+struct Device<'a> {
+    depth: usize,
+    name: &'a str,
+    state: &'a str,
+    has_errors: bool,
+    is_resilvering: bool,
+}
+
+fn pool(name: &str, health: &str, status: &str, space: Option<(u64, u64)>, limits: SpaceLimits) -> Item {
+    let devices = devices(status);
+    let (mut lost, mut replaced, mut erring) = (Vec::new(), Vec::new(), Vec::new());
+    let is_resilvering = status.contains("resilver in progress") || status.contains(") in progress");
+    for (at, device) in devices.iter().enumerate() {
+        let is_leaf = devices.get(at + 1).is_none_or(|next| next.depth <= device.depth);
+        let parent = devices
+            .iter()
+            .take(at)
+            .rfind(|other| other.depth < device.depth)
+            .map_or("", |parent| parent.name);
+        match device.state {
+            _ if !is_leaf => {}
+            "ONLINE" | "AVAIL" | "INUSE" => {
+                erring.extend((device.has_errors && !device.is_resilvering).then_some(device.name))
+            }
+            _ if parent.starts_with("replacing") && is_resilvering => {}
+            _ if parent.starts_with("spare-") => replaced.push(device.name),
+            _ => lost.push(device.name),
+        }
+    }
+    let value =
+        space.map(|(used, total)| format!(", {} of {} used", size(used), size(total))).unwrap_or_default();
+    let mut item =
+        Item::ok(Group::Storage, &format!("ZFS pool {name}"), &format!("{}{value}", health.to_lowercase()))
+            .with_id(&format!("zfs {name}"));
+    let subject = format!("the {}", item.name);
+    let mut add = |state, devices: &[&str], what: &str, consequence: &str| {
+        if !devices.is_empty() {
+            let devices = text(&all_of(devices));
+            item = item.clone().with(state, &devices, &format!("{subject} {what} {devices}. {consequence}"));
+        }
+    };
+    let consequence =
+        if health == "ONLINE" { "It has one spare or cache less" } else { "It has lost redundancy" };
+    add(State::Fault, &lost, "lacks the device", consequence);
+    add(State::Warning, &replaced, "has put a spare in the place of", "Replace that device");
+    add(State::Warning, &erring, "has counted errors of", "The device may be failing: see `zpool status`");
+    let is_explained = health == "DEGRADED" && (is_resilvering || !lost.is_empty() || !replaced.is_empty());
+    if health != "ONLINE" && !is_explained {
+        item = item.with(
+            State::Fault,
+            health,
+            &format!("{subject} is {}. See `zpool status`", text(&health.to_lowercase())),
+        );
+    }
+    if status.lines().any(|line| line.starts_with("errors:") && !line.contains("No known data errors")) {
+        item = item.with(
+            State::Fault,
+            "data",
+            &format!("{subject} has lost data. `zpool status -v` lists the files"),
+        );
+    }
+    match space {
+        Some(space) => with_fill(
+            item,
+            &format!("pool {name}"),
+            space,
+            limits,
+            &format!("{subject} is"),
+            "A full pool takes no writes",
+        ),
+        None => item,
+    }
+}
+
+/// The lines between `NAME STATE READ WRITE CKSUM` and the next empty one. Headings such as `spares` have no state.
+fn devices(status: &str) -> Vec<Device<'_>> {
+    let lines = status.lines().skip_while(|line| !line.trim_start().starts_with("NAME ")).skip(1);
+    lines.take_while(|line| !line.trim().is_empty()).filter_map(device).collect()
+}
+
+fn device(line: &str) -> Option<Device<'_>> {
+    let mut words = line.split_whitespace();
+    let (name, state) = (words.next()?, words.next()?);
+    let has_errors =
+        words.take(3).any(|count| count.starts_with(|digit: char| digit.is_ascii_digit()) && count != "0");
+    Some(Device {
+        depth: line.len() - line.trim_start().len(),
+        name,
+        state,
+        has_errors,
+        is_resilvering: line.contains("(resilvering)"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scrub_and_a_resilver_are_no_fault() {
+        const REPLACING: &str = "    replacing-1 DEGRADED 0 0 0\n\t      old UNAVAIL 0 0 0  was /dev/sdb1\n\t      sdc ONLINE 0 0 0  (resilvering)";
+        const SPARE: &str = "    spare-1 DEGRADED 0 0 0\n\t      sdb FAULTED 3 9 0\n\t      sdc ONLINE 0 0 0\n\tspares\n\t  sdc INUSE currently in use";
+        let clean = "No known data errors";
+        for (health, scan, second, errors, state, condition) in [
+            (
+                "ONLINE",
+                "scrub in progress since Sun",
+                "    sdb ONLINE 0 0 0\n\tspares\n\t  sdc AVAIL",
+                clean,
+                State::Ok,
+                "",
+            ),
+            ("DEGRADED", "resilver in progress since Sun", REPLACING, clean, State::Ok, ""),
+            ("DEGRADED", "resilvered 1G", REPLACING, clean, State::Fault, "old"),
+            (
+                "DEGRADED",
+                "resilver in progress since Sun",
+                "    sdb FAULTED 0 1.2K 0  too many errors",
+                clean,
+                State::Fault,
+                "sdb",
+            ),
+            ("DEGRADED", "resilvered 1G", SPARE, clean, State::Warning, "sdb"),
+            ("ONLINE", "none requested", "    sdb ONLINE 0 0 2", clean, State::Warning, "sdb"),
+            (
+                "ONLINE",
+                "none requested",
+                "    sdb ONLINE 0 0 0",
+                "3 data errors, use '-v' for a list",
+                State::Fault,
+                "data",
+            ),
+            ("SUSPENDED", "none requested", "    sdb ONLINE 0 0 0", clean, State::Fault, "SUSPENDED"),
+        ] {
+            let status = format!(
+                "  pool: tank\n state: {health}\n  scan: {scan}\nconfig:\n\n\tNAME STATE READ WRITE CKSUM\n\ttank {health} 0 0 0\n\
+                 \t  mirror-0 {health} 0 0 0\n\t    sda ONLINE 0 0 0\n\t{second}\n\nerrors: {errors}\n"
+            );
+            let item =
+                pool("tank", health, &status, Some((50, 100)), SpaceLimits { warning: 900, fault: 990 });
+            assert_eq!((item.state, item.condition.as_str()), (state, condition), "{status}");
+        }
+    }
+}

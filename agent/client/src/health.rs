@@ -1,0 +1,330 @@
+//! The parts of a host, such as power supplies, drives and file systems, and what its checks find there. Pure.
+//!
+//! The agent regularly starts `palisade read-health` with a [`Round`]. Each check answers with a [`CheckResult`]. [`Findings`] confirms
+//! what lasts, [`summary`] arranges it for people, and [`evacuation`] says where the workloads of a failing host go.
+
+pub mod evacuation;
+mod findings;
+mod round;
+pub mod summary;
+
+use palisade_core::config::Level;
+use serde::{Deserialize, Serialize};
+
+pub use findings::{Accepted, Alarm, Findings};
+pub use round::{FOLDER, Round, SpaceLimits, interfaces_file};
+
+use crate::one_line;
+
+/// A POST of an [`Acceptance`].
+pub const ACCEPT: &str = "/v1/health/accept";
+/// The name of the check that reads the BMC.
+pub const BMC: &str = "bmc";
+/// The longest name or value (SAFE-12). Devices choose them.
+const NAME_MAX: usize = 120;
+/// The longest finding (SAFE-12).
+const FINDING_MAX: usize = 400;
+
+/// An operator knows the present finding at a part.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Acceptance {
+    /// The [`Item::id`].
+    pub id: String,
+    /// For the audit log.
+    pub reason: String,
+}
+
+/// A group of parts, in the order in which they are shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Group {
+    /// Supplies and voltages.
+    Power,
+    /// Fans and temperatures.
+    Cooling,
+    /// Modules and their errors.
+    Memory,
+    /// Physical drives.
+    Drives,
+    /// Links, bonds and bridges.
+    Network,
+    /// Arrays, pools, paths and file systems.
+    Storage,
+    /// The programs that Palisade and the workloads need.
+    Services,
+    /// Processors, batteries, the BMC, and any group of a later version.
+    #[serde(other)]
+    Board,
+}
+
+impl Group {
+    /// All of them.
+    pub const ALL: [Self; 8] = [
+        Self::Power,
+        Self::Cooling,
+        Self::Memory,
+        Self::Drives,
+        Self::Network,
+        Self::Storage,
+        Self::Services,
+        Self::Board,
+    ];
+
+    /// As people and JSON call it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Power => "power",
+            Self::Cooling => "cooling",
+            Self::Memory => "memory",
+            Self::Drives => "drives",
+            Self::Network => "network",
+            Self::Storage => "storage",
+            Self::Services => "services",
+            Self::Board => "board",
+        }
+    }
+}
+
+/// The state of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// It was read, and is sound.
+    Ok,
+    /// It works, and needs attention soon.
+    Warning,
+    /// It has failed, or a redundancy is lost.
+    Fault,
+    /// The whole host may fail at any moment.
+    Failing,
+    /// It could not be read, or has a state of a later version.
+    #[serde(other)]
+    NotChecked,
+}
+
+impl State {
+    /// 0 if nothing is known to be wrong, and higher for worse states.
+    #[must_use]
+    pub fn severity(self) -> u8 {
+        match self {
+            Self::Ok | Self::NotChecked => 0,
+            Self::Warning => 1,
+            Self::Fault => 2,
+            Self::Failing => 3,
+        }
+    }
+
+    /// Whether something is known to be wrong.
+    #[must_use]
+    pub fn is_finding(self) -> bool {
+        self.severity() > 0
+    }
+
+    /// In words.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Fault => "fault",
+            Self::Failing => "failing",
+            Self::NotChecked => "not checked",
+        }
+    }
+}
+
+/// One reading of one part.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Item {
+    /// One word that identifies the part within its check, also after a reboot.
+    pub id: String,
+    /// Its group.
+    pub group: Group,
+    /// For people.
+    pub name: String,
+    /// Such as `41 °C` or `2 of 2 paths`.
+    pub value: String,
+    /// Its state.
+    pub state: State,
+    /// The part, its fault and the consequence, in sentences. Or why it was not checked.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub finding: String,
+    /// Tells one finding from another, without values that drift. An acceptance ends when this changes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub condition: String,
+    /// The alarm of another part, or of a probe, tells the same.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_alarm: bool,
+    /// It fails a probe of kind `bmc`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_probe: bool,
+    /// How many links or paths it has, also failed ones. The kernel forgets one that is gone, so fewer than before are a fault.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub members: Option<usize>,
+    /// For metrics and trends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub measures: Vec<Measure>,
+}
+
+/// A number that a check has measured.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Measure {
+    /// Its name in the metrics, such as `disk /srv`.
+    pub metric: String,
+    /// Its value.
+    pub value: f64,
+    /// What its course means.
+    pub kind: MeasureKind,
+}
+
+/// What the course of a number means.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MeasureKind {
+    /// Nothing.
+    Plain,
+    /// A temperature, which is critical from this value on.
+    Below(f64),
+    /// A percentage that must not reach 100.
+    Fills,
+    /// A count of corrected memory errors.
+    Errors,
+}
+
+impl Item {
+    /// A sound part, whose id follows from its name.
+    #[must_use]
+    pub fn ok(group: Group, name: &str, value: &str) -> Self {
+        Self {
+            id: String::new(),
+            group,
+            name: text(name),
+            value: text(value),
+            state: State::Ok,
+            finding: String::new(),
+            condition: String::new(),
+            has_no_alarm: false,
+            fails_probe: false,
+            members: None,
+            measures: Vec::new(),
+        }
+        .with_id(name)
+    }
+
+    /// Makes this text its id. What a shell would not take as one word is replaced.
+    #[must_use]
+    pub fn with_id(self, id: &str) -> Self {
+        let is_plain = |letter: char| letter.is_alphanumeric() || "/._:+".contains(letter);
+        let words: Vec<&str> = id.split(|letter| !is_plain(letter)).filter(|word| !word.is_empty()).collect();
+        Self {
+            id: if words.is_empty() { "unnamed".to_owned() } else { one_line(&words.join("-"), NAME_MAX) },
+            ..self
+        }
+    }
+
+    /// Adds a finding. A worse one that it has already comes first.
+    #[must_use]
+    pub fn with(self, state: State, condition: &str, finding: &str) -> Self {
+        let joined = |old: &str, new: &str, between: &str| match old {
+            "" => new.to_owned(),
+            old if state.severity() > self.state.severity() => format!("{new}{between}{old}"),
+            old => format!("{old}{between}{new}"),
+        };
+        let condition = one_line(&joined(&self.condition, condition, " "), FINDING_MAX);
+        let finding = one_line(&joined(&self.finding, finding, ". "), FINDING_MAX);
+        let state = if self.state.severity() > state.severity() { self.state } else { state };
+        Self { state, condition, finding, ..self }
+    }
+
+    /// Notes why it could not be read.
+    #[must_use]
+    pub fn not_checked(self, why: &str) -> Self {
+        self.with(State::NotChecked, "", why)
+    }
+
+    /// Adds a number.
+    #[must_use]
+    pub fn measuring(mut self, metric: &str, value: f64, kind: MeasureKind) -> Self {
+        if value.is_finite() {
+            self.measures.push(Measure { metric: text(metric), value, kind });
+        }
+        self
+    }
+}
+
+/// A device's own words as one short line. Backticks mark commands in messages, so a device cannot write any.
+#[must_use]
+pub fn text(words: &str) -> String {
+    one_line(&words.replace('`', "'"), NAME_MAX)
+}
+
+/// One run of one check.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CheckResult {
+    /// Its name, such as `smart`.
+    pub check: String,
+    /// Its level in monitoring.
+    pub level: Level,
+    /// The time until its next run.
+    pub every_ms: u64,
+    /// `false`: the reading has failed, so a part that is missing here may still exist.
+    pub is_complete: bool,
+    /// The parts.
+    pub items: Vec<Item>,
+}
+
+/// A part as people and other hosts see it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Row {
+    /// The check that reads it.
+    pub check: String,
+    /// Its confirmed finding, or else its last reading.
+    #[serde(flatten)]
+    pub item: Item,
+    /// The state in the last reading alone.
+    pub last: State,
+    /// `false`: the finding is too new for an alarm.
+    pub is_confirmed: bool,
+    /// An operator has accepted the finding.
+    pub is_accepted: bool,
+    /// It showed lately that the host was about to fail, and no longer does.
+    pub has_recovered: bool,
+}
+
+impl Row {
+    /// Whether it has a confirmed finding that no operator has accepted.
+    #[must_use]
+    pub fn stands(&self) -> bool {
+        self.item.state.is_finding() && self.is_confirmed && !self.is_accepted
+    }
+
+    /// Whether workloads must not be brought to its host. One reading is enough for that.
+    #[must_use]
+    pub fn repels(&self) -> bool {
+        self.has_recovered || (!self.is_accepted && [self.item.state, self.last].contains(&State::Failing))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_cannot_write_a_command_or_act_on_a_terminal() {
+        let item = Item::ok(Group::Power, "- PS2 `rm -r`\u{1b}[2J; $(x)", "");
+        assert_eq!((item.id.as_str(), item.name.as_str()), ("PS2-rm-r-2J-x", "- PS2 'rm -r' [2J; $(x)"));
+        assert_eq!(Item::ok(Group::Storage, "/srv/a b", "").id, "/srv/a-b");
+    }
+
+    #[test]
+    fn the_worst_finding_comes_first() {
+        let item =
+            Item::ok(Group::Storage, "x", "").with(State::Warning, "a", "A").with(State::Fault, "b", "B");
+        let item = item.with(State::Warning, "c", "C");
+        assert_eq!(
+            (item.state, item.condition.as_str(), item.finding.as_str()),
+            (State::Fault, "b a c", "B. A. C")
+        );
+    }
+}

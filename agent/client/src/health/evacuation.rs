@@ -1,0 +1,274 @@
+//! Where the workloads of a host that is about to fail go, and why some stay. A virtual machine is never restarted for it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use palisade_core::config::{Cluster, Workload};
+
+use super::{Group, Row, State};
+use crate::status::{HostState, Status};
+use crate::{all_of, routes};
+
+/// The parts of each member that has told them.
+pub type Parts = BTreeMap<String, Vec<Row>>;
+
+/// A workload on the failing host.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Move {
+    /// Its name.
+    pub workload: String,
+    /// The hosts that can take it, the best one first. Or why it stays.
+    pub to: Result<Vec<String>, String>,
+}
+
+/// Asks each member for its parts. One that does not answer is left out, and so gets no workload.
+#[must_use]
+pub fn ask_members(socket: &Path, status: &Status) -> Parts {
+    let parts = |host: &String| Some((host.clone(), routes::usage().at(host).send(socket).ok()?.parts));
+    status.view.iter().filter_map(parts).collect()
+}
+
+/// The groups in which a host shows that it is about to fail.
+#[must_use]
+pub fn signs(rows: &[Row]) -> Vec<Group> {
+    let is_sign = |row: &&Row| row.stands() && row.item.state == State::Failing && row.last == State::Failing;
+    rows.iter().filter(is_sign).map(|row| row.item.group).collect()
+}
+
+/// The workloads of the host whose status this is, in the order of their moves. Empty if that host is not about to fail.
+#[must_use]
+pub fn plan(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Move> {
+    let signs = parts.get(&status.host).map(|rows| signs(rows)).unwrap_or_default();
+    let mut here: Vec<&Workload> = cluster
+        .workloads
+        .iter()
+        .filter(|workload| !signs.is_empty() && runs_on(status, workload, &status.host))
+        .collect();
+    // A move waits for a backup of its workload.
+    let is_saved = |name: &String| {
+        status.jobs.iter().any(|job| job.workload.as_ref() == Some(name) && job.progress.is_some())
+    };
+    here.sort_by_key(|workload| (is_saved(&workload.name), Reverse(workload.priority), workload.id));
+    let obstacle = obstacle(status, parts, &signs);
+    let one = |workload: &&Workload| {
+        let together = |other: &&Workload| {
+            other.id == workload.id || (other.affinity.is_some() && other.affinity == workload.affinity)
+        };
+        let group: Vec<&Workload> = here.iter().copied().filter(together).collect();
+        let to = obstacle.clone().map_or_else(|| destinations(cluster, status, parts, &signs, &group), Err);
+        Move { workload: workload.name.clone(), to }
+    };
+    here.iter().map(one).collect()
+}
+
+fn runs_on(status: &Status, workload: &Workload, host: &str) -> bool {
+    status
+        .workload_named(&workload.name)
+        .is_some_and(|state| state.is_wanted() && state.runs_on() == Some(host))
+}
+
+/// Why nothing moves now.
+fn obstacle(status: &Status, parts: &Parts, signs: &[Group]) -> Option<String> {
+    let has_it = |group: &Group| {
+        parts.values().filter(|rows| rows.iter().any(|row| row.item.group == *group && row.repels())).count()
+    };
+    let is_busy = status
+        .notes
+        .iter()
+        .any(|head| head.runs_on.is_some() && (head.plan().is_some() || head.drill().is_some()));
+    // SAFE-8, as for probes: a cause that half of the hosts share, such as a hot room, is not this host's own.
+    let is_shared = signs.iter().map(has_it).all(|hosts| hosts >= 2 && 2 * hosts >= status.view.len());
+    let why = match () {
+        () if !status.quorate => "the host has no quorum",
+        () if is_shared => "half of the hosts or more have the same fault",
+        () if status.disarmed_ms.is_some() => "fencing is disarmed",
+        () if status.hosts.iter().any(|host| host.spared_ms.is_some()) => "another host is unreachable",
+        () if is_busy => "a drill or a plan is under way",
+        () => return None,
+    };
+    Some(why.to_owned())
+}
+
+/// `group` moves together.
+fn destinations(
+    cluster: &Cluster,
+    status: &Status,
+    parts: &Parts,
+    signs: &[Group],
+    group: &[&Workload],
+) -> Result<Vec<String>, String> {
+    let states = || group.iter().filter_map(|workload| status.workload_named(&workload.name));
+    if let Some(guest) = group.iter().find(|workload| workload.has_guest() && !workload.migrates()) {
+        return Err(format!("{} cannot migrate live, and is not restarted for this", guest.name));
+    }
+    if let Some(state) = states().find(|state| state.unmanaged_ms.is_some()) {
+        return Err(format!("{} is unmanaged", state.name));
+    }
+    let hosts =
+        group.first().into_iter().flat_map(|workload| &workload.hosts).filter_map(|id| cluster.host(*id));
+    let (mut able, mut reasons) = (Vec::new(), Vec::new());
+    for host in hosts.filter(|host| host.name != status.host) {
+        let name = &host.name;
+        let rows = parts.get(name).map(Vec::as_slice).unwrap_or_default();
+        // More load would also take a warm host over its limit.
+        let is_warm = |row: &Row| {
+            row.item.group == Group::Cooling
+                && signs.contains(&Group::Cooling)
+                && row.last.is_finding()
+                && !row.is_accepted
+        };
+        let there = cluster.workloads.iter().filter(|workload| runs_on(status, workload, name));
+        let needed: u64 = there.chain(group.iter().copied()).filter_map(|workload| workload.memory).sum();
+        let reason = match () {
+            () if status.host_named(name).is_none_or(|host| host.state != HostState::Member) => {
+                "is not a member"
+            }
+            () if rows.is_empty() => "does not report its health",
+            () if rows.iter().any(|row| row.repels() || is_warm(row)) => "is not healthier",
+            () if !states().all(|state| state.can_run_on.iter().flatten().any(|able| able == name)) => {
+                "cannot run it now"
+            }
+            () if host.memory.is_some_and(|memory| needed > memory) => "has too little memory",
+            () => {
+                able.push((
+                    status.site_of(name) != status.site_of(&status.host),
+                    rows.iter().any(Row::stands),
+                    name.clone(),
+                ));
+                continue;
+            }
+        };
+        reasons.push(format!("{name} {reason}"));
+    }
+    able.sort_by_key(|(is_far, ails, _)| (*is_far, *ails));
+    match () {
+        () if !able.is_empty() => Ok(able.into_iter().map(|(.., name)| name).collect()),
+        () if reasons.is_empty() => Err("it may run on no other host".to_owned()),
+        () => Err(all_of(&reasons)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::Item;
+    use crate::status::{HostStatus, WorkloadStatus};
+
+    /// Where the workloads of `a` go. Each host is `o` sound, `p` without a spare supply, `m` failing by its memory, `u` the same but not
+    /// confirmed, `t` too hot, `w` warm, `r` recovered, or `-` silent.
+    fn moves(hosts: &str, workloads: &str, change: fn(&mut Status)) -> String {
+        let names = ["a", "b", "c", "d", "e"].map(str::to_owned).into_iter().take(hosts.len());
+        let mut text = "[cluster]\nname = \"t\"\nkeys = [{ id = 1, file = \"/k\" }]\n".to_owned();
+        for (id, name) in (1..).zip(names.clone()) {
+            text += &format!(
+                "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"0000000{id}-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.{id}:1\"]\nmemory = \"8GiB\"\n"
+            );
+        }
+        for (id, settings) in (1..).zip(workloads.split(';')) {
+            text += &format!(
+                "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = {:?}\n{settings}\n",
+                names.clone().collect::<Vec<_>>()
+            );
+        }
+        let cluster = Cluster::parse(&text, "t").unwrap();
+        let state = |workload: &Workload| WorkloadStatus {
+            name: workload.name.clone(),
+            desired: "running".into(),
+            on: vec!["a".to_owned()],
+            can_run_on: Some(names.clone().skip(1).collect()),
+            ..WorkloadStatus::default()
+        };
+        let mut status = Status {
+            host: "a".to_owned(),
+            quorate: true,
+            view: names.clone().collect(),
+            hosts: names
+                .clone()
+                .map(|name| HostStatus { name, state: "member".into(), ..HostStatus::default() })
+                .collect(),
+            workloads: cluster.workloads.iter().map(state).collect(),
+            ..Status::default()
+        };
+        change(&mut status);
+        let rows = |letter| {
+            let (group, state) = match letter {
+                'o' => (Group::Power, State::Ok),
+                'p' => (Group::Power, State::Fault),
+                'm' | 'u' => (Group::Memory, State::Failing),
+                't' => (Group::Cooling, State::Failing),
+                'w' | 'r' => (Group::Cooling, State::Warning),
+                _ => return Vec::new(),
+            };
+            let item = Item { state, ..Item::ok(group, "x", "") };
+            vec![Row {
+                check: String::new(),
+                item,
+                last: state,
+                is_confirmed: letter != 'u',
+                is_accepted: false,
+                has_recovered: letter == 'r',
+            }]
+        };
+        let parts = names.zip(hosts.chars().map(rows)).collect();
+        let words = |one: Move| one.to.map_or_else(|why| why, |hosts| hosts.concat());
+        plan(&cluster, &status, &parts).into_iter().map(words).collect::<Vec<_>>().join("; ")
+    }
+
+    const UNIT: &str = "systemd = \"web.service\"";
+    const SHARED: &str = "half of the hosts or more have the same fault";
+
+    #[test]
+    fn workloads_go_only_to_a_healthier_host() {
+        for (hosts, expected) in [
+            ("moo", "bc"),
+            ("mpo", "cb"),
+            ("mto", "c"),
+            ("mwr", "b"),
+            ("mmooo", "cde"),
+            ("poo", ""),
+            ("uoo", ""),
+            ("roo", ""),
+            ("mm", SHARED),
+            ("muo", SHARED),
+            ("tro", SHARED),
+            ("tw-", "b is not healthier and c does not report its health"),
+        ] {
+            assert_eq!(moves(hosts, UNIT, |_| {}), expected, "{hosts}");
+        }
+    }
+
+    #[test]
+    fn a_guest_is_not_restarted_and_needs_room() {
+        let guest = |migrates: bool, more: &str| {
+            format!("libvirt = {{ domain = \"vm\", migrate = {migrates} }}\n{more}")
+        };
+        let stays = "w1 cannot migrate live, and is not restarted for this";
+        for (workloads, expected) in [
+            (guest(true, ""), "b".to_owned()),
+            (guest(true, "memory = \"9GiB\""), "b has too little memory".to_owned()),
+            (format!("{};{UNIT}", guest(false, "")), format!("{stays}; b")),
+            (
+                format!("{};{UNIT}\naffinity = \"x\"", guest(false, "affinity = \"x\"")),
+                format!("{stays}; {stays}"),
+            ),
+        ] {
+            assert_eq!(moves("mo", &workloads, |_| {}), expected);
+        }
+    }
+
+    #[test]
+    fn nothing_moves_while_the_cluster_is_disturbed_or_an_operator_works() {
+        type Change = fn(&mut Status);
+        let cases: [(Change, &str); 5] = [
+            (|status| status.quorate = false, "the host has no quorum"),
+            (|status| status.disarmed_ms = Some(1), "fencing is disarmed"),
+            (|status| status.hosts[1].spared_ms = Some(1), "another host is unreachable"),
+            (|status| status.workloads[0].unmanaged_ms = Some(1), "w1 is unmanaged"),
+            (|status| status.workloads[0].can_run_on = None, "b cannot run it now"),
+        ];
+        for (change, expected) in cases {
+            assert_eq!(moves("mo", UNIT, change), expected);
+        }
+    }
+}

@@ -1,0 +1,462 @@
+//! From single readings to findings that last: what is confirmed, what is accepted, and which check is due.
+
+use std::collections::BTreeMap;
+
+use palisade_core::config::{HostChecks, Level, Policy};
+use palisade_core::health::{Finding, Hysteresis, MemoryErrors, ProbeReport, Trend, Verdict};
+use palisade_core::record::AlarmCode;
+use palisade_proto::{Duration, Time};
+use serde::{Deserialize, Serialize};
+
+use super::{BMC, CheckResult, Group, Item, MeasureKind, Row, State};
+
+/// The most parts of one check, and the most acceptances (SAFE-12). A large board has some two hundred sensors.
+const ITEMS_MAX: usize = 400;
+/// The most checks (SAFE-12).
+const CHECKS_MAX: usize = 32;
+/// One cause, such as a cable to a SAN, can show at a hundred parts. A check raises so many alarms at most.
+const ALARMS_MAX: usize = 8;
+/// A host that has cooled down because its workloads have left would heat up again. So they stay away for this time.
+const REST: Duration = Duration::secs(24 * 3600);
+/// Below this percentage, growth is no reason for an alarm: a new disk is often being filled.
+const FILLING_FROM: f64 = 60.0;
+/// A result counts as missing after three intervals and this time.
+const LATE: Duration = Duration::secs(120);
+
+/// The state of all parts of one host. What is serialised outlives a restart of the agent.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Findings {
+    checks: BTreeMap<String, Check>,
+    #[serde(skip)]
+    accepted: Accepted,
+}
+
+/// The findings that operators have accepted, by the check and the id of their part.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accepted {
+    findings: BTreeMap<String, (State, String)>,
+}
+
+/// An alarm about a part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alarm {
+    /// Its code.
+    pub code: AlarmCode,
+    /// The id of the part.
+    pub part: String,
+    /// Its sentences.
+    pub what: String,
+    /// Whether the host is about to fail, or was lately.
+    pub repels: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Check {
+    level: Level,
+    read: Time,
+    every: Duration,
+    /// `None`: at once.
+    #[serde(skip)]
+    due: Option<Time>,
+    parts: Vec<Part>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Part {
+    last: Item,
+    course: Hysteresis,
+    confirmed: Option<Item>,
+    /// When it stopped showing that the host was about to fail.
+    recovered: Option<Time>,
+    /// The most members that it has had in this boot.
+    members: usize,
+    /// The readings in a row that differ from an accepted finding.
+    #[serde(skip)]
+    differing: u32,
+    #[serde(skip)]
+    trends: BTreeMap<String, Trend>,
+    #[serde(skip)]
+    errors: MemoryErrors,
+}
+
+impl Findings {
+    /// The checks that need not run before `until`.
+    #[must_use]
+    pub fn not_due(&self, until: Time) -> Vec<String> {
+        self.checks
+            .iter()
+            .filter(|(_, check)| check.due.is_some_and(|due| due > until))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Whether a known check has to run before `until`, or none is known.
+    #[must_use]
+    pub fn is_due(&self, until: Time) -> bool {
+        self.checks.is_empty() || self.not_due(until).len() < self.checks.len()
+    }
+
+    /// Makes each check due, such as after a new password for the BMC.
+    pub fn hurry(&mut self) {
+        self.checks.values_mut().for_each(|check| check.due = None);
+    }
+
+    /// Takes the result of a check that began at `now`. A change is read again after `soon`.
+    pub fn take(&mut self, result: CheckResult, settings: &HostChecks, soon: Duration, now: Time) {
+        let CheckResult { check: name, level, every_ms, is_complete, items } = result;
+        if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&name) {
+            return;
+        }
+        let mut before = self.checks.remove(&name).map(|check| check.parts).unwrap_or_default();
+        let mut parts: Vec<Part> = Vec::new();
+        for mut item in items.into_iter().take(ITEMS_MAX) {
+            // A drive that cannot be read does not tell its serial number.
+            if let Some(known) =
+                before.iter().find(|part| item.state == State::NotChecked && part.last.name == item.name)
+            {
+                item.id.clone_from(&known.last.id);
+            }
+            let twins = parts.iter().filter(|part| part.last.id.split('#').next() == Some(&item.id)).count();
+            if twins > 0 {
+                item.id = format!("{}#{}", item.id, twins + 1);
+            }
+            let known = before.iter().position(|part| part.last.id == item.id).map(|at| before.remove(at));
+            let mut part = known.unwrap_or_else(|| Part::new(item.clone()));
+            part.see(item, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
+            parts.push(part);
+        }
+        before.retain(Part::is_open);
+        // Some parts are listed only while they have a fault. Their acceptance must end too, also after a reboot.
+        for id in self.accepted.findings.keys().filter_map(|known| known.strip_prefix(&key(&name, ""))) {
+            if is_complete && !parts.iter().chain(&before).any(|part| part.last.id == id) {
+                before.push(Part::new(Item { id: id.to_owned(), ..Item::ok(Group::Board, id, "") }));
+            }
+        }
+        // A finding ends only by a reading.
+        for mut part in before.into_iter().take(ITEMS_MAX) {
+            let gone =
+                Item { id: part.last.id.clone(), ..Item::ok(part.last.group, &part.last.name, "gone") };
+            let gone = if is_complete { gone } else { gone.not_checked("it cannot be read now") };
+            part.see(gone, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
+            parts.extend(Some(part).filter(Part::is_open));
+        }
+        let every = Duration(every_ms);
+        let pause = if is_complete && parts.iter().any(Part::is_changing) { every.min(soon) } else { every };
+        self.checks.insert(name, Check { level, read: now, every, due: Some(now.after(pause)), parts });
+    }
+
+    /// Accepts the findings at the parts with this id or name, and returns them.
+    ///
+    /// # Errors
+    /// No such part has a finding. The text names those that have one.
+    pub fn accept(&mut self, id: &str, now: Time) -> Result<Vec<Item>, String> {
+        let found: Vec<Row> = self.rows(now).into_iter().filter(|row| row.item.state.is_finding()).collect();
+        let is_named =
+            |row: &&Row| row.item.id.eq_ignore_ascii_case(id) || row.item.name.eq_ignore_ascii_case(id);
+        let exact: Vec<&Row> = found.iter().filter(|row| row.item.id == id).collect();
+        let meant = if exact.is_empty() { found.iter().filter(is_named).collect() } else { exact };
+        if meant.is_empty() {
+            let open: Vec<&str> =
+                found.iter().filter(|row| !row.is_accepted).map(|row| row.item.id.as_str()).collect();
+            let others = if open.is_empty() {
+                "No part has one".to_owned()
+            } else {
+                format!("Write one of: {}", open.join(", "))
+            };
+            return Err(format!("{} has no finding. {others}", super::text(id)));
+        }
+        if self.accepted.findings.len() >= ITEMS_MAX {
+            self.accepted
+                .findings
+                .retain(|known, _| found.iter().any(|row| key(&row.check, &row.item.id) == *known));
+        }
+        for Row { check, item, .. } in &meant {
+            let parts = self.checks.get_mut(check).into_iter().flat_map(|check| &mut check.parts);
+            for part in parts.filter(|part| part.last.id == item.id) {
+                (part.recovered, part.differing) = (None, 0);
+                if let Some(finding) = part.finding() {
+                    self.accepted
+                        .findings
+                        .insert(key(check, &item.id), (finding.state, finding.condition.clone()));
+                }
+            }
+        }
+        Ok(meant.into_iter().map(|row| row.item.clone()).collect())
+    }
+
+    /// What has to outlive a reboot.
+    #[must_use]
+    pub fn accepted(&self) -> &Accepted {
+        &self.accepted
+    }
+
+    /// Takes what was stored.
+    pub fn restore(&mut self, accepted: Accepted) {
+        self.accepted = accepted;
+    }
+
+    /// Every part.
+    #[must_use]
+    pub fn rows(&self, now: Time) -> Vec<Row> {
+        self.checks.iter().flat_map(|(name, check)| self.rows_of(name, check, now)).collect()
+    }
+
+    fn rows_of<'a>(&'a self, name: &'a str, check: &'a Check, now: Time) -> impl Iterator<Item = Row> + 'a {
+        let is_late = now.since(check.read).0 > check.every.0.saturating_mul(3).saturating_add(LATE.0);
+        check.parts.iter().map(move |part| {
+            let mut item = Item { measures: Vec::new(), ..part.finding().unwrap_or(&part.last).clone() };
+            let accepted = self.accepted.findings.get(&key(name, &item.id));
+            let is_accepted = accepted.is_some_and(|accepted| is_same(accepted, &item));
+            let recovered = part.recovered.filter(|at| now < at.after(REST));
+            if let Some(at) = recovered {
+                if part.confirmed.is_none() {
+                    item = Item { id: item.id, ..Item::ok(item.group, &item.name, &item.value) };
+                }
+                let hours = at.after(REST).since(now).0.div_ceil(3_600_000);
+                let what =
+                    format!("{} was critical, so workloads are kept away for another {hours} h", item.name);
+                item = Item { has_no_alarm: false, ..item }.with(State::Warning, "", &what);
+            } else if is_late && item.state == State::Ok {
+                item = item.not_checked(&format!("the check `{name}` has not ended in time"));
+            }
+            Row {
+                check: name.to_owned(),
+                last: part.last.state,
+                is_confirmed: part.confirmed.is_some() || recovered.is_some() || !item.state.is_finding(),
+                is_accepted: is_accepted && recovered.is_none(),
+                has_recovered: recovered.is_some(),
+                item,
+            }
+        })
+    }
+
+    /// The alarms of `host`, the worst first. `drains`: its workloads leave by themselves.
+    #[must_use]
+    pub fn alarms(&self, host: &str, drains: bool, now: Time) -> Vec<Alarm> {
+        let mut all = Vec::new();
+        for (name, check) in &self.checks {
+            let mut rows: Vec<Row> =
+                self.rows_of(name, check, now).filter(|row| row.stands() && !row.item.has_no_alarm).collect();
+            rows.sort_by_key(|row| std::cmp::Reverse((row.repels(), row.item.state.severity())));
+            let more = rows.len().saturating_sub(ALARMS_MAX);
+            all.extend(rows.iter().take(ALARMS_MAX).map(|row| alarm(row, host, drains)));
+            if let Some(last) = all.last_mut().filter(|_| more > 0) {
+                last.what += &format!(". `palisade health {host}` shows {more} more of this kind");
+            }
+        }
+        all.sort_by_key(|alarm| alarm.code != AlarmCode::HostFailing);
+        all
+    }
+
+    /// Each check that has found a part, as monitoring lists probes.
+    #[must_use]
+    pub fn reports(&self, now: Time) -> Vec<(Level, ProbeReport)> {
+        let report = |(name, check): (&String, &Check)| {
+            let rows: Vec<Row> = self.rows_of(name, check, now).collect();
+            let found = grade(&rows, |item| item.state != State::Warning);
+            let report = ProbeReport {
+                name: name.clone(),
+                kind: name.clone(),
+                verdict: found.grade,
+                why: found.why,
+                policy: Policy::Report,
+                sampled_ms: Some(now.since(check.read).0),
+            };
+            (check.level, report)
+        };
+        self.checks.iter().filter(|(_, check)| !check.parts.is_empty()).map(report).collect()
+    }
+
+    /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
+    #[must_use]
+    pub fn of_bmc(&self, now: Time) -> Option<Finding> {
+        let rows: Vec<Row> = self.rows_of(BMC, self.checks.get(BMC)?, now).collect();
+        Some(grade(&rows, |item| item.fails_probe))
+    }
+}
+
+fn key(check: &str, id: &str) -> String {
+    format!("{check} {id}")
+}
+
+fn is_same((state, condition): &(State, String), item: &Item) -> bool {
+    *state == item.state && *condition == item.condition
+}
+
+fn grade(rows: &[Row], fails: fn(&Item) -> bool) -> Finding {
+    let standing = || rows.iter().filter(|row| row.stands()).map(|row| &row.item).take(ALARMS_MAX);
+    let words =
+        |fail: bool| standing().filter(|item| fails(item) == fail).map(|item| item.finding.clone()).collect();
+    let found = Finding::worst(words(true), words(false));
+    match rows.iter().find(|row| row.item.state == State::NotChecked) {
+        Some(row) if found.grade == Verdict::Healthy => {
+            Finding::unknown(format!("not checked: {}", row.item.finding))
+        }
+        Some(_) | None => found,
+    }
+}
+
+fn alarm(row: &Row, host: &str, drains: bool) -> Alarm {
+    let Item { id, finding, state, .. } = &row.item;
+    let accept = format!("`palisade health accept {host} {id}`");
+    let (code, advice) = match state {
+        State::Failing if drains => (
+            AlarmCode::HostFailing,
+            format!(
+                "Its workloads move to healthier hosts. `palisade health {host}` shows any that have to stay"
+            ),
+        ),
+        State::Failing => {
+            (AlarmCode::HostFailing, format!("To move its workloads away, run `palisade host drain {host}`"))
+        }
+        State::Warning | State::Fault if row.has_recovered => {
+            (AlarmCode::PartFaulty, format!("After the repair, run {accept}"))
+        }
+        State::Ok | State::NotChecked | State::Warning | State::Fault => {
+            (AlarmCode::PartFaulty, format!("If this is intended, run {accept}"))
+        }
+    };
+    Alarm {
+        code,
+        part: id.clone(),
+        what: format!("{finding}. {advice}"),
+        repels: row.has_recovered || code == AlarmCode::HostFailing,
+    }
+}
+
+fn grade_of(state: State) -> Verdict {
+    match state {
+        State::Ok => Verdict::Healthy,
+        State::Warning | State::Fault => Verdict::Degraded,
+        State::Failing => Verdict::Failed,
+        State::NotChecked => Verdict::Unknown,
+    }
+}
+
+type AcceptedEntry<'a> = std::collections::btree_map::Entry<'a, String, (State, String)>;
+
+impl Part {
+    fn new(last: Item) -> Self {
+        let mut course = Hysteresis::default();
+        // So the first finding needs its row of readings too.
+        course.see(Verdict::Healthy, 1, 1);
+        Self {
+            last,
+            course,
+            confirmed: None,
+            recovered: None,
+            members: 0,
+            differing: 0,
+            trends: BTreeMap::new(),
+            errors: MemoryErrors::default(),
+        }
+    }
+
+    fn finding(&self) -> Option<&Item> {
+        self.confirmed.as_ref().or(Some(&self.last).filter(|last| last.state.is_finding()))
+    }
+
+    fn is_open(&self) -> bool {
+        self.confirmed.is_some() || self.recovered.is_some() || self.differing > 0
+    }
+
+    fn is_changing(&self) -> bool {
+        ![Verdict::Unknown, self.course.verdict()].contains(&grade_of(self.last.state))
+    }
+
+    fn see(&mut self, item: Item, accepted: AcceptedEntry<'_>, settings: &HostChecks, now: Time) {
+        self.last = self.with_trends(item, now);
+        self.recovered.take_if(|at| now >= at.after(REST));
+        let grade = grade_of(self.last.state);
+        if grade == Verdict::Unknown {
+            return;
+        }
+        let was_failing = self.confirmed.as_ref().filter(|item| item.state == State::Failing);
+        let mut was_failing = was_failing.map(|item| (item.state, item.condition.clone()));
+        if let AcceptedEntry::Occupied(accepted) = accepted {
+            was_failing.take_if(|failing| failing == accepted.get());
+            self.differing = if is_same(accepted.get(), &self.last) { 0 } else { self.differing + 1 };
+            if self.differing >= settings.back {
+                accepted.remove();
+                self.differing = 0;
+            }
+        }
+        self.course.see(grade, settings.after, settings.back);
+        match self.course.verdict() {
+            Verdict::Healthy | Verdict::Unknown => self.confirmed = None,
+            verdict if verdict == grade => self.confirmed = Some(self.last.clone()),
+            // The readings of the row were mixed, so only the milder state is sure.
+            Verdict::Degraded if self.confirmed.as_ref().is_none_or(|item| item.state == State::Failing) => {
+                let item = if self.last.state.is_finding() {
+                    Some(self.last.clone())
+                } else {
+                    self.confirmed.take()
+                };
+                self.confirmed = item.map(|item| Item { state: State::Fault, ..item });
+            }
+            Verdict::Degraded | Verdict::Failed => {}
+        }
+        if self.course.verdict() == Verdict::Failed {
+            self.recovered = None;
+        } else if was_failing.is_some() {
+            self.recovered = Some(now);
+        }
+    }
+
+    /// Adds what only the course of its numbers shows.
+    fn with_trends(&mut self, mut item: Item, now: Time) -> Item {
+        if let Some(members) = item.members {
+            self.members = self.members.max(members);
+            if members < self.members {
+                let what = format!(
+                    "{} has only {members} of the {} links or paths that it had",
+                    item.name, self.members
+                );
+                item = item.with(State::Fault, &format!("only {members}"), &what);
+            }
+        }
+        for measure in item.measures.clone() {
+            let (condition, what) = match measure.kind {
+                MeasureKind::Plain | MeasureKind::Below(_) => continue,
+                MeasureKind::Fills => {
+                    let left = self.trends.entry(measure.metric).or_default().see(now, measure.value, 100.0);
+                    let Some(left) = left.filter(|_| measure.value >= FILLING_FROM) else { continue };
+                    (
+                        "filling",
+                        format!(
+                            "{} will be full in about {}, if it keeps growing",
+                            item.name,
+                            in_words(left)
+                        ),
+                    )
+                }
+                MeasureKind::Errors => {
+                    // The cast saturates.
+                    let Some(errors) = self.errors.see(now, measure.value as u64) else { continue };
+                    (
+                        "wearing",
+                        format!(
+                            "{} had {errors} corrected errors within a day. Replace the module soon",
+                            item.name
+                        ),
+                    )
+                }
+            };
+            if !item.condition.contains(condition) {
+                item = Item { has_no_alarm: false, ..item }.with(State::Warning, condition, &what);
+            }
+        }
+        item
+    }
+}
+
+fn in_words(left: Duration) -> String {
+    match left.0.div_ceil(60_000) {
+        minutes @ ..90 => format!("{minutes} min"),
+        minutes @ ..2160 => format!("{} hours", (minutes + 30) / 60),
+        _ => "two days".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

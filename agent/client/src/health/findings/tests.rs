@@ -1,0 +1,167 @@
+use super::*;
+
+const EVERY: Duration = Duration::secs(30);
+
+/// One check with one part, read every 30 s.
+#[derive(Default)]
+struct Bench {
+    findings: Findings,
+    now: Time,
+}
+
+impl Bench {
+    fn take(&mut self, items: Vec<Item>, is_complete: bool) {
+        let mut settings = HostChecks::default();
+        (settings.after, settings.back) = (3, 3);
+        self.now = self.now.after(EVERY);
+        let result =
+            CheckResult { check: BMC.to_owned(), level: Level::L2, every_ms: EVERY.0, is_complete, items };
+        self.findings.take(result, &settings, Duration::secs(15), self.now);
+    }
+
+    /// Readings: `o` ok, `f` a fault, `g` another fault, `!` failing, `?` not checked, `-` gone, `x` the check has failed, `1` and `2` its links, and `A` is an
+    /// acceptance. After each: `.` no alarm, `f` faulty, `r` recovered, `!` failing.
+    fn play(&mut self, readings: &str) -> String {
+        let item = || Item::ok(Group::Cooling, "CPU Temp", "");
+        let mut after = |reading| {
+            match reading {
+                'o' => self.take(vec![item()], true),
+                'f' | 'g' => self.take(vec![item().with(State::Fault, &format!("{reading}"), "bad")], true),
+                '!' => self.take(vec![item().with(State::Failing, "hot", "hot")], true),
+                '?' => self.take(vec![item().with_id("unknown").not_checked("asleep")], true),
+                '1' | '2' => self
+                    .take(vec![Item { members: Some(if reading == '1' { 1 } else { 2 }), ..item() }], true),
+                '-' | 'x' => self.take(Vec::new(), reading == '-'),
+                _ => drop(self.findings.accept("cpu temp", self.now).unwrap()),
+            }
+            match self.findings.alarms("a", true, self.now).first() {
+                None => '.',
+                Some(alarm) if alarm.code == AlarmCode::HostFailing => '!',
+                Some(_) if self.findings.rows(self.now)[0].has_recovered => 'r',
+                Some(_) => 'f',
+            }
+        };
+        readings.chars().map(&mut after).collect()
+    }
+}
+
+#[test]
+fn a_finding_begins_ends_and_is_accepted_by_readings_in_a_row() {
+    for (readings, alarms) in [
+        ("ffoffo", "......"),
+        ("fffooo", "..fff."),
+        ("fff???xxxx", "..ffffffff"),
+        ("fff---", "..fff."),
+        ("1112111222", "......fff."),
+        // One wrong reading moves no workload.
+        ("ff!ff!!f", "..ffffff"),
+        ("f!!!!!", "..fff!"),
+        ("!!!oooooA", "..!!!rrr."),
+        ("!!!---", "..!!!r"),
+        ("!!!ooo!!!", "..!!!rrr!"),
+        ("!!!A!!oooo", "..!......."),
+        // An acceptance lasts until the finding changes.
+        ("fffAffxxfofff", "..f.........."),
+        ("fffAg", "..f.f"),
+        ("fffA!!!", "..f...!"),
+        ("fffAooofff", "..f......f"),
+        ("fffA---fff", "..f......f"),
+        ("fAffff", "......"),
+    ] {
+        assert_eq!(Bench::default().play(readings), alarms, "{readings}");
+    }
+}
+
+#[test]
+fn a_restart_keeps_the_findings_and_a_reboot_keeps_the_acceptances() {
+    let mut bench = Bench::default();
+    bench.play("!!!ooo");
+    bench.findings = serde_json::from_slice(&serde_json::to_vec(&bench.findings).unwrap()).unwrap();
+    assert_eq!(bench.play("o"), "r");
+    assert!(bench.findings.rows(bench.now)[0].repels());
+    bench.now = bench.now.after(REST);
+    assert_eq!(bench.play("offfA"), "...f.");
+    let mut rebooted = Bench::default();
+    rebooted.findings.restore(bench.findings.accepted().clone());
+    assert_eq!(rebooted.play("xoffff"), "......");
+    let mut repaired = Bench::default();
+    repaired.findings.restore(bench.findings.accepted().clone());
+    assert_eq!(repaired.play("---fff"), ".....f");
+}
+
+#[test]
+fn a_change_is_read_again_soon_and_an_old_reading_does_not_pass() {
+    let mut bench = Bench::default();
+    let is_due_soon = |bench: &Bench| bench.findings.is_due(bench.now.after(Duration::secs(15)));
+    for (readings, is_due) in
+        [("o", false), ("f", true), ("ff", false), ("x", false), ("o", true), ("oo", false)]
+    {
+        bench.play(readings);
+        assert_eq!(is_due_soon(&bench), is_due, "{readings}");
+    }
+    let verdict = |after| bench.findings.reports(bench.now.after(Duration::secs(after)))[0].1.verdict;
+    assert_eq!([verdict(200), verdict(220)], [Verdict::Healthy, Verdict::Unknown]);
+}
+
+#[test]
+fn a_disk_that_fills_and_a_module_that_wears_are_named() {
+    let mut bench = Bench::default();
+    for round in 0..1000 {
+        let round = f64::from(round);
+        let disk = |name, from: f64| {
+            Item::ok(Group::Storage, name, "").measuring("disk", from + round / 200.0, MeasureKind::Fills)
+        };
+        let module = Item::ok(Group::Memory, "DIMM A1", "").measuring(
+            "errors",
+            500.0 + round / 50.0,
+            MeasureKind::Errors,
+        );
+        bench.take(vec![disk("/srv", 70.0), disk("/new", 10.0), module], true);
+    }
+    let alarms: Vec<String> =
+        bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.what).collect();
+    assert_eq!(
+        alarms,
+        [
+            "/srv will be full in about two days, if it keeps growing. If this is intended, run `palisade health accept a /srv`",
+            "DIMM A1 had 19 corrected errors within a day. Replace the module soon. If this is intended, run `palisade health accept a DIMM-A1`"
+        ]
+    );
+}
+
+#[test]
+fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
+    let mut bench = Bench::default();
+    for _ in 0..3 {
+        bench.take(
+            vec![Item::ok(Group::Drives, "Status", "").with(State::Fault, "", "bad"); 2 * ITEMS_MAX],
+            true,
+        );
+    }
+    let alarms = bench.findings.alarms("a", false, bench.now);
+    assert_eq!((alarms.len(), alarms[1].part.as_str()), (ALARMS_MAX, "Status#2"));
+    assert!(alarms[ALARMS_MAX - 1].what.ends_with("shows 392 more of this kind"));
+    assert_eq!(bench.findings.accept("Status#2", bench.now).unwrap().len(), 1);
+    assert!(
+        bench
+            .findings
+            .accept("x", bench.now)
+            .unwrap_err()
+            .starts_with("x has no finding. Write one of: Status, Status#3")
+    );
+}
+
+#[test]
+fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
+    for (fails_probe, verdict) in [(false, Verdict::Degraded), (true, Verdict::Failed)] {
+        let mut bench = Bench::default();
+        assert_eq!(bench.findings.of_bmc(bench.now), None);
+        for _ in 0..3 {
+            bench.take(
+                vec![Item { fails_probe, ..Item::ok(Group::Power, "x", "").with(State::Fault, "", "bad") }],
+                true,
+            );
+        }
+        assert_eq!(bench.findings.of_bmc(bench.now).unwrap().grade, verdict);
+    }
+}

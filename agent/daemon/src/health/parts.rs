@@ -1,0 +1,96 @@
+//! The findings about this host's parts, as the agent shares and stores them. `rounds` brings the readings.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use palisade_client::format::ACCEPTED_FINDINGS;
+use palisade_client::health::{Alarm, Findings, Item};
+use palisade_os::file::{self, Access, Survives};
+use tokio::sync::watch;
+
+use super::Health;
+
+const ACCEPTED: &str = "/var/lib/palisade/accepted-findings.json";
+/// The state of all parts, for the next agent of this boot.
+const OF_THIS_BOOT: &str = "/run/palisade/health/findings.json";
+
+/// The findings, for everything in the agent that shows them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Parts(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    findings: Mutex<Findings>,
+    /// The name of this host, and whether its workloads leave by themselves.
+    host: Mutex<(String, bool)>,
+    /// The run loop reads them without the lock of the findings.
+    alarms: watch::Sender<Vec<Alarm>>,
+    /// Held while the acceptances are written, so that an older list never replaces a newer one.
+    writing: Mutex<()>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Parts {
+    /// Locks the findings. The caller must drop the guard at once.
+    pub(crate) fn findings(&self) -> MutexGuard<'_, Findings> {
+        locked(&self.0.findings)
+    }
+
+    /// It changes with each result, also if the alarms stay the same.
+    pub(crate) fn alarms(&self) -> watch::Receiver<Vec<Alarm>> {
+        self.0.alarms.subscribe()
+    }
+
+    pub(super) fn configure(&self, host: String, drains: bool) {
+        *locked(&self.0.host) = (host, drains);
+        self.findings().hurry();
+        self.announce();
+    }
+
+    /// Tells the rest of the agent that the findings have changed.
+    pub(super) fn announce(&self) {
+        let (host, drains) = locked(&self.0.host).clone();
+        let alarms = self.findings().alarms(&host, drains, Health::now());
+        self.0.alarms.send_replace(alarms);
+    }
+
+    /// Accepts the findings at a part, until the agent ends. [`Self::store_accepted`] makes that last.
+    pub(crate) fn accept(&self, id: &str) -> Result<Vec<Item>, String> {
+        let accepted = self.findings().accept(id, Health::now())?;
+        self.announce();
+        self.keep_for_this_boot();
+        Ok(accepted)
+    }
+
+    /// Waits for the disk.
+    pub(crate) fn store_accepted(&self) -> io::Result<()> {
+        let _writing = locked(&self.0.writing);
+        let content = ACCEPTED_FINDINGS.encode(self.findings().accepted())?;
+        ACCEPTED_FINDINGS.check_file(Path::new(ACCEPTED))?;
+        file::replace(Path::new(ACCEPTED), &content, Access::Private, Survives::PowerFailure)
+    }
+
+    /// /run is in memory. If it is full, the next agent confirms the findings anew.
+    pub(super) fn keep_for_this_boot(&self) {
+        let Ok(content) = serde_json::to_vec(&*self.findings()) else { return };
+        drop(file::replace(Path::new(OF_THIS_BOOT), &content, Access::Private, Survives::Crash));
+    }
+
+    /// Takes over what earlier agents have stored. Waits for the disk.
+    pub(super) fn load(&self) {
+        // Another version may have written it, whose findings are confirmed anew.
+        let earlier = file::read_if_exists(Path::new(OF_THIS_BOOT)).ok().flatten();
+        if let Some(earlier) = earlier.and_then(|content| serde_json::from_slice(&content).ok()) {
+            *self.findings() = earlier;
+        }
+        match ACCEPTED_FINDINGS.read(Path::new(ACCEPTED)) {
+            Ok(accepted) => self.findings().restore(accepted.unwrap_or_default()),
+            Err(error) => tracing::warn!("findings that were accepted raise alarms again: {error}"),
+        }
+        self.announce();
+    }
+}

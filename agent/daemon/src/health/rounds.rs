@@ -1,0 +1,164 @@
+//! Starts `palisade read-health` whenever a check of this host's parts is due, and takes its results. The program ends with its round, so it
+//! costs no memory in between. Nothing here waits for a round: a check that hangs keeps only its own program.
+
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use palisade_client::health::{CheckResult, FOLDER, Group, Item, MeasureKind, Round, State};
+use palisade_core::config::{Cluster, HostChecks, Level};
+use palisade_proto::{HostId, Time};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::Child;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::Health;
+use crate::bus::{JobResult, Systemd};
+use crate::workload::{copies, process};
+
+const COMMAND: &str = "read-health";
+/// The name under which the rounds themselves are checked.
+const ROUNDS: &str = "rounds";
+/// An agent that has just started has more urgent work.
+const FIRST_AFTER: Duration = Duration::from_secs(2);
+/// For the start of the program, and for its first result.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// SAFE-12: the longest result.
+const LINE_MAX: u64 = 1 << 20;
+/// SAFE-12: each check, and each file system, keeps at most one program that hangs.
+const UNDER_WAY_MAX: usize = 160;
+
+/// Runs until `clusters` closes.
+pub(super) async fn run(
+    mut clusters: watch::Receiver<Arc<Cluster>>,
+    me: HostId,
+    config: PathBuf,
+    health: Health,
+) {
+    let parts = health.parts.clone();
+    drop(std::fs::create_dir(FOLDER));
+    let loading = tokio::task::spawn_blocking(move || parts.load());
+    sleep(FIRST_AFTER).await;
+    // A disk that hangs must be found by the checks.
+    drop(timeout(START_TIMEOUT, loading).await);
+    let mut under_way = JoinSet::new();
+    loop {
+        let cluster = clusters.borrow_and_update().clone();
+        let round = Round::of(&cluster, me, &config);
+        let tick = Duration::from_millis(round.every_ms.min(round.capacity_every_ms) / 2);
+        loop {
+            while under_way.try_join_next().is_some() {}
+            let now = Health::now();
+            let until = now.after(palisade_proto::Duration(palisade_client::jobs::ms(tick / 2)));
+            if health.parts.findings().is_due(until) && under_way.len() < UNDER_WAY_MAX {
+                let round = Round { skip: health.parts.findings().not_due(until), ..round.clone() };
+                let taker =
+                    Taker { health: health.clone(), settings: cluster.host_checks, round, begun: now };
+                under_way.spawn_local(taker.run());
+            }
+            match timeout(tick, clusters.changed()).await {
+                Ok(Ok(())) => break,
+                Ok(Err(_)) => return,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// One round.
+struct Taker {
+    health: Health,
+    settings: HostChecks,
+    round: Round,
+    begun: Time,
+}
+
+impl Taker {
+    async fn run(self) {
+        let started = timeout(START_TIMEOUT, self.begin()).await;
+        let started = started
+            .unwrap_or_else(|_| Err(format!("it has not answered within {} s", START_TIMEOUT.as_secs())));
+        let item = |why: &String| {
+            let what = format!(
+                "this host's hardware and disks are not checked, because `palisade` does not run: {why}"
+            );
+            Item::ok(Group::Services, "health checks", "").with(State::Fault, "", &what)
+        };
+        let items = started.as_ref().err().map(item).into_iter().collect();
+        self.take(CheckResult {
+            check: ROUNDS.to_owned(),
+            level: Level::L1,
+            every_ms: self.round.every_ms,
+            is_complete: true,
+            items,
+        });
+        let Ok((mut results, child)) = started else { return };
+        let mut line = Vec::new();
+        while (&mut results).take(LINE_MAX).read_until(b'\n', &mut line).await.is_ok_and(|bytes| bytes > 0) {
+            // A later version may have a kind of result that this one does not know.
+            if let Ok(result) = serde_json::from_slice(&std::mem::take(&mut line)) {
+                self.take(result);
+            }
+        }
+        self.health.parts.keep_for_this_boot();
+        if let Some(mut child) = child {
+            drop(child.wait().await);
+        }
+    }
+
+    /// The program answers a request that it understands with an empty line.
+    async fn begin(&self) -> Result<(BufReader<UnixStream>, Option<Child>), String> {
+        let (mut stream, child) = start(self.begun).await?;
+        let mut request = serde_json::to_vec(&self.round).map_err(|error| error.to_string())?;
+        request.push(b'\n');
+        let has_ended = |_| "it has ended at once".to_owned();
+        stream.write_all(&request).await.map_err(has_ended)?;
+        stream.read_u8().await.map_err(has_ended)?;
+        Ok((BufReader::new(stream), child))
+    }
+
+    fn take(&self, result: CheckResult) {
+        for measure in result.items.iter().flat_map(|item| &item.measures) {
+            let critical = if let MeasureKind::Below(limit) = measure.kind { Some(limit) } else { None };
+            self.health.board().take_value(measure.metric.clone(), measure.value, critical, Health::now());
+        }
+        let (parts, soon) = (self.health.parts.clone(), palisade_proto::Duration(self.round.every_ms / 2));
+        let accepted = parts.findings().accepted().clone();
+        parts.findings().take(result, &self.settings, soon, self.begun);
+        parts.announce();
+        if *parts.findings().accepted() != accepted {
+            tokio::task::spawn_blocking(move || {
+                parts.store_accepted().unwrap_or_else(|error| {
+                    tracing::warn!("the end of an acceptance is not stored: {error}")
+                });
+            });
+        }
+    }
+}
+
+/// Under systemd, the program has a unit of its own: it needs devices that the agent may not open, and must never delay the agent's stop.
+async fn start(now: Time) -> Result<(UnixStream, Option<Child>), String> {
+    let pair = || {
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+    };
+    let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
+    let program = copies::program();
+    if !palisade_client::processes::has_units() {
+        let child =
+            process::companion(&program, COMMAND, theirs).map_err(|error| format!("{program}: {error}"))?;
+        return Ok((ours, Some(child)));
+    }
+    let (unit, argv) = (format!("palisade-health-{}.service", now.0), [program, COMMAND.to_owned()]);
+    let started = async { Systemd::connect().await?.run_reader(&unit, &argv, theirs.as_fd()).await };
+    let result = started.await.map_err(|error| error.to_string())?;
+    if result != JobResult::Done {
+        return Err(format!("systemd could not start it: {}", result.name()));
+    }
+    Ok((ours, None))
+}

@@ -1,0 +1,83 @@
+//! A BMC as the source of its own host's sensors. These connections are apart from those of a fence, and cannot switch power.
+
+use std::time::Duration;
+
+use ipmi_rs_core::connection::Message;
+use palisade_config::{Device as Configured, DeviceKind, RedfishAuth};
+use palisade_ladder::Failure;
+use tokio::time::{Instant, timeout};
+
+use crate::access::Connect as _;
+use crate::warrant::no_answer;
+use crate::{Device as _, Surroundings, ipmi, redfish};
+
+/// A BMC that has not been asked anything yet.
+pub enum RemoteBmc {
+    /// By IPMI over LAN.
+    Ipmi(Box<IpmiSensors>),
+    /// By Redfish.
+    Redfish(Box<RedfishSensors>),
+}
+
+/// A session of its own with a BMC that has shown the configured GUID.
+pub struct IpmiSensors(ipmi::Ipmi);
+
+/// A Redfish service, without a session: the login goes with each request.
+pub struct RedfishSensors(redfish::Redfish);
+
+/// Reads the secrets of a device. `None`: it is not a BMC.
+pub fn open(device: &Configured, around: &Surroundings<'_>) -> Option<Result<RemoteBmc, String>> {
+    if let DeviceKind::Ipmi(settings) = &device.kind {
+        return Some(
+            settings
+                .config(around)
+                .map(|config| RemoteBmc::Ipmi(Box::new(IpmiSensors(ipmi::Ipmi::new(config))))),
+        );
+    }
+    let DeviceKind::Redfish(settings) = &device.kind else { return None };
+    let mut settings = settings.clone();
+    settings.auth = RedfishAuth::Basic;
+    Some(
+        settings
+            .config(around)
+            .map(|config| RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::Redfish::new(config))))),
+    )
+}
+
+impl IpmiSensors {
+    /// The completion code and the data of the answer. `lun` is the logical unit of a sensor.
+    ///
+    /// # Errors
+    /// The login fails, or no answer comes in time.
+    pub async fn ask(
+        &mut self,
+        question: &Message,
+        lun: u8,
+        within: Duration,
+    ) -> Result<(u8, Vec<u8>), Failure> {
+        timeout(within, self.0.ask_unit(question, lun)).await.map_err(|_| no_answer(within))?
+    }
+
+    /// Gives the session back.
+    pub async fn close(&mut self, within: Duration) {
+        self.0.close(Instant::now() + within).await;
+    }
+}
+
+impl RedfishSensors {
+    /// The path of the system that has the configured identity.
+    ///
+    /// # Errors
+    /// The login fails, no system has that identity, or no answer comes in time.
+    pub async fn system(&mut self, within: Duration) -> Result<String, Failure> {
+        timeout(within, self.0.system_path()).await.map_err(|_| no_answer(within))?
+    }
+
+    /// A resource. `None`: the service does not have it.
+    ///
+    /// # Errors
+    /// Any other refusal, or no answer in time.
+    pub async fn get(&mut self, path: &str, within: Duration) -> Result<Option<serde_json::Value>, Failure> {
+        timeout(within, self.0.resource(path)).await.map_err(|_| no_answer(within))?
+    }
+}
