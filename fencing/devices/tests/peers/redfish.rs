@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use outcome::within;
 use palisade_devices::redfish::{Certificate, Redfish};
-use palisade_devices::{Device as _, SendDeadline, Warrant};
+use palisade_devices::sensors::{self, RemoteBmc};
+use palisade_devices::{Device as _, Secret, SendDeadline, Surroundings, Warrant};
 use palisade_ladder::{Command, Failure, Reading, Response};
 use redfish_peers::{Fake, OTHER, OldTls, SERVICE, Sushy, UUID, Wrong, device};
 use tokio::sync::Notify;
@@ -91,6 +92,37 @@ async fn one_session_and_one_connection_serve_many_commands_and_are_given_back()
     assert_eq!(fake.counts(), (1, 1, 6));
     device.close(Instant::now() + DEADLINE).await;
     assert!(fake.state().tokens.is_empty(), "the session is deleted");
+}
+
+#[tokio::test]
+async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
+    let fake = Fake::start().await;
+    let reader = |uuid: &str| {
+        let settings = format!(
+            "address = \"{}\"\nuser = \"admin\"\npassword = {{ file = \"/p\" }}\nauth = \"session\"\nuuid = \"{uuid}\"\ninsecure_http = true",
+            fake.address
+        );
+        let cluster = crate::configured::cluster_with("redfish", &settings);
+        let device = &cluster.devices[0];
+        let load = |_: &_| Ok(Secret::new(b"secret".to_vec()));
+        let around = Surroundings {
+            load: &load,
+            read: &|path| std::fs::read(path),
+            cluster: &cluster,
+            fences: device.fences,
+            me: None,
+        };
+        let Some(Ok(RemoteBmc::Redfish(reader))) = sensors::open(device, &around) else {
+            panic!("no reader")
+        };
+        reader
+    };
+    let mut own = reader(UUID);
+    let system = own.system(DEADLINE).await.unwrap();
+    assert_eq!(own.get(&system, DEADLINE).await.unwrap().unwrap()["PowerState"], "On");
+    assert_eq!(own.get("/redfish/v1/Chassis/none", DEADLINE).await, Ok(None));
+    assert!(matches!(reader(OTHER).system(DEADLINE).await, Err(Failure::WrongIdentity { .. })));
+    assert_eq!(fake.state().logins, 0);
 }
 
 /// SAFE-4: a reading, the order, and two readings after it. Each further request delays the recovery.
